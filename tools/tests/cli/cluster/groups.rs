@@ -7,10 +7,15 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::mock::{Mock, Partition};
+use super::protocol::{
+    COMPLETE_COMMIT, COORDINATOR_LOAD_IN_PROGRESS, GROUP_AUTHORIZATION_FAILED, NO_ERROR, NO_LEADER,
+    NOT_COORDINATOR, TOPIC_AUTHORIZATION_FAILED,
+};
 use super::session::Session;
 use crate::offsets_log::OffsetsLog;
 use crate::profile_kafka::column;
 
+/// Two groups have each committed the offsets 0 to 19 in transactions, so with the markers each log ends at 40.
 /// Group `b` hashes to partition 0, which broker 0 leads, and `a` to partition 1.
 fn start() -> (Mock, Session) {
     let (mock, session) = Mock::start();
@@ -20,7 +25,7 @@ fn start() -> (Mock, Session) {
             log.producer_id = Some(7);
             log.commit(group, 1, offset).end_transaction();
         }
-        mock.state().offsets.push(Partition {
+        mock.state().offsets_log.push(Partition {
             leader,
             end: log.end,
             batches: log.segments.concat(),
@@ -43,8 +48,9 @@ fn profile_and_probe_cover_both_logs_by_default_but_mirror_and_list_do_not() {
     let (mock, session) = start();
     assert_eq!(profiled(&session).0, json!(["__transaction_state", "__consumer_offsets"]));
     session.says(GATE, 0, "ready: every coordinator answers");
-    for error in [14, 16] {
-        mock.state().offsets[1].error = error;
+
+    for error in [COORDINATOR_LOAD_IN_PROGRESS, NOT_COORDINATOR] {
+        mock.state().offsets_log[1].error = error;
         session.says(&format!("{GATE} --timeout 1s"), 1, "partition __consumer_offsets-1");
     }
     session.says(
@@ -52,6 +58,7 @@ fn profile_and_probe_cover_both_logs_by_default_but_mirror_and_list_do_not() {
         0,
         "ready: every transaction coordinator answers",
     );
+
     for line in ["mirror @ --out copy", "list @"] {
         assert!(!session.run(line).expect(0).text().contains("__consumer_offsets"));
     }
@@ -60,7 +67,7 @@ fn profile_and_probe_cover_both_logs_by_default_but_mirror_and_list_do_not() {
 #[test]
 fn a_log_that_the_acls_deny_is_left_out_with_a_warning() {
     let (mock, session) = start();
-    mock.state().offsets.iter_mut().for_each(|partition| partition.error = 29);
+    mock.state().offsets_log.iter_mut().for_each(|partition| partition.error = TOPIC_AUTHORIZATION_FAILED);
     let (topics, warnings) = profiled(&session);
     assert_eq!(topics, json!(["__transaction_state", null]));
     assert!(
@@ -69,7 +76,7 @@ fn a_log_that_the_acls_deny_is_left_out_with_a_warning() {
     );
     session.says("offsets @", 3, "add an ACL on the topic");
 
-    mock.state().offsets.iter_mut().for_each(|partition| partition.error = 30);
+    mock.state().offsets_log.iter_mut().for_each(|partition| partition.error = GROUP_AUTHORIZATION_FAILED);
     session.says(GATE, 0, "left out the group coordinator");
     assert!(
         !session
@@ -85,13 +92,14 @@ fn a_log_that_the_acls_deny_is_left_out_with_a_warning() {
 #[test]
 fn a_cluster_with_one_log_needs_no_option_and_refuses_a_request_for_both() {
     let (mock, session) = start();
-    mock.state().partitions.clear();
+    mock.state().transaction_log.clear();
     assert_eq!(profiled(&session).0, json!([null, "__consumer_offsets"]));
     session.says(GATE, 0, "ready: every group coordinator answers");
     for command in ["profile", "probe"] {
         session.says(&format!("{command} @ --coordinator both"), 3, "pass --coordinator group");
     }
-    mock.state().offsets.clear();
+
+    mock.state().offsets_log.clear();
     for command in ["profile", "probe", "offsets"] {
         session.says(&format!("{command} @"), 3, "has no __consumer_offsets, or hides it");
     }
@@ -100,7 +108,7 @@ fn a_cluster_with_one_log_needs_no_option_and_refuses_a_request_for_both() {
 #[test]
 fn an_outage_that_outlasts_the_probe_is_reported_as_open() {
     let (mock, session) = start();
-    mock.state().offsets[1].error = 16;
+    mock.state().offsets_log[1].error = NOT_COORDINATOR;
     let run = session.run("probe @ --duration 200ms").expect(0);
     assert!(run.text().contains("1 still open; the longest lasted at least"), "{}", run.text());
 }
@@ -108,7 +116,7 @@ fn an_outage_that_outlasts_the_probe_is_reported_as_open() {
 #[test]
 fn a_live_group_that_is_not_found_may_predate_added_partitions() {
     let (mock, session) = start();
-    mock.state().offsets.swap(0, 1);
+    mock.state().offsets_log.swap(0, 1);
     session.says("offsets @ --group a", 1, "in case the partition count has changed");
 }
 
@@ -121,18 +129,22 @@ fn a_mirror_gains_the_second_log_and_then_updates_both() {
             "topic",
         )
     };
+
     assert_eq!(topics("--coordinator group"), json!(["__consumer_offsets", "__consumer_offsets"]));
     assert!(!session.path("copy/redrive-mirror.json").exists());
     session.run("verify copy").expect(0);
     assert_eq!(topics("--coordinator transaction").as_array().unwrap().len(), 4);
+
+    // Both logs grow, and a run without options updates both.
     let mut log = OffsetsLog { end: 40, ..OffsetsLog::at(0) };
     log.commit("a", 1, 99);
-    mock.state().offsets[1].batches.extend(log.segments.concat());
-    mock.state().offsets[1].end = log.end;
-    mock.state().partitions[0].append("new", Some(4));
+    mock.state().offsets_log[1].batches.extend(log.segments.concat());
+    mock.state().offsets_log[1].end = log.end;
+    mock.state().transaction_log[0].append("new", Some(COMPLETE_COMMIT));
     topics("");
     assert_eq!(session.run("offsets copy --format csv").expect(0).text(), "a,orders,0,99\nb,orders,0,19\n");
     assert!(session.run("list copy").expect(0).text().ends_with("41 of 41 ids\n"));
+
     for input in ["copy", "@ --coordinator both"] {
         let found = session.run(&format!("profile {input} --runs 0 --format json")).expect(0).json();
         let groups = &found["consumerOffsets"];
@@ -142,6 +154,7 @@ fn a_mirror_gains_the_second_log_and_then_updates_both() {
         );
         assert_eq!(column(&groups["kafka"]["brokers"], "broker"), json!([1, 0]));
     }
+
     mock.state().cluster_id = "other";
     session.says("mirror @ --out copy --coordinator group", 3, "was mirrored with cluster id mock");
 }
@@ -149,7 +162,7 @@ fn a_mirror_gains_the_second_log_and_then_updates_both() {
 #[test]
 fn an_incomplete_mirror_of_the_offsets_is_refused() {
     let (mock, session) = start();
-    mock.state().offsets[1].stops_at = Some(10);
+    mock.state().offsets_log[1].stops_at = Some(10);
     session.says(
         "mirror @ --out copy --coordinator group --timeout 100ms",
         3,
@@ -174,7 +187,7 @@ fn the_first_format_of_the_manifest_resumes() {
 #[test]
 fn a_live_query_for_one_group_fetches_only_its_partition() {
     let (mock, session) = start();
-    mock.state().offsets[0].leader = -1;
+    mock.state().offsets_log[0].leader = NO_LEADER;
     assert_eq!(session.run("offsets @ --group a --format csv").expect(0).text(), "orders,0,19\n");
     assert_eq!((mock.requests(0, Fetch), mock.requests(1, OffsetFetch)), (0, 0));
     session.says("offsets @ --timeout 100ms", 3, "it has no leader");
@@ -187,12 +200,14 @@ fn a_load_of_the_group_coordinator_is_a_window_of_its_topic_alone() {
     session.says("probe @ --coordinator group --id-prefix other-", 3, "DESCRIBE ACL on these groups");
     let mut probe = session.spawn("probe @ --coordinator both --interval 10ms --out report --max-window 5ms");
     probe.wait_for("probing 4 partitions");
-    for error in [16, 14, 0] {
-        mock.state().offsets[1].error = error;
-        mock.wait_for(1, OffsetFetch);
+
+    for error in [NOT_COORDINATOR, COORDINATOR_LOAD_IN_PROGRESS, NO_ERROR] {
+        mock.state().offsets_log[1].error = error;
+        mock.wait_for_requests(1, OffsetFetch);
     }
     probe.wait_for("partition __consumer_offsets-1 unavailable");
     probe.stop(Signal::SIGINT).expect(1);
+
     let report: Value = serde_json::from_str(&session.read("report/probe.json")).unwrap();
     let mut windows = report["windows"].as_array().unwrap().clone();
     // A loaded machine can add windows without a response.
@@ -210,10 +225,12 @@ fn a_silent_group_coordinator_opens_no_window_of_the_other() {
     let (mock, session) = start();
     let mut probe = session.spawn("probe @ --coordinator both --interval 10ms --format json");
     probe.wait_for("probing 4 partitions");
-    mock.state().slow = Some((OffsetFetch, 1500));
-    mock.wait_for(1, OffsetFetch);
+
+    mock.state().delay_ms = Some((OffsetFetch, 1500));
+    mock.wait_for_requests(1, OffsetFetch);
     let report = probe.stop(Signal::SIGINT).expect(0).json();
     let longest_ms = |partition: usize| report["partitions"][partition]["longestMs"].as_u64().unwrap();
+    // The report lists the transaction log first, so entries 1 and 3 are the two coordinators on broker 1.
     assert!(longest_ms(1) < 1400 && longest_ms(3) >= 1400, "{report}");
 }
 
@@ -230,10 +247,14 @@ fn a_mirror_has_earlier_offsets_but_none_from_after_its_last_update() {
 fn a_mirror_cannot_show_that_the_cleaner_has_not_read_a_deletion() {
     let (mock, session) = start();
     let mut log = OffsetsLog::at(1000);
-    log.commit("a", 1, 7).commit("other", 1, 1).commit("other", 1, 2).now_ms = 5000;
-    log.delete("a", 1).segments[0].remove(0);
-    mock.state().offsets[1] =
+    log.commit("a", 1, 7).commit("other", 1, 1).commit("other", 1, 2);
+    log.now_ms = 5000;
+    log.delete("a", 1);
+    // The cleaner has removed the commit that the tombstone deletes.
+    log.segments[0].remove(0);
+    mock.state().offsets_log[1] =
         Partition { leader: 1, end: log.end, batches: log.segments.concat(), ..Partition::default() };
+
     session.says("offsets @ --as-of 4000", 1, "such as that of group a in orders-0");
 }
 

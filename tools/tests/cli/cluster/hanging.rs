@@ -15,10 +15,23 @@ use redrive_kafka::{Kafka, QUIET};
 use redrive_wire::{Client, Producer, Protocol};
 use serde_json::{Value, json};
 
+use super::mock::answer;
+use super::protocol::{
+    CLUSTER_AUTHORIZATION_FAILED, CONSUMER_REPLICA_ID, COORDINATOR_LOAD_IN_PROGRESS,
+    COORDINATOR_NOT_AVAILABLE, LATEST, LIST_OFFSETS_VERSION, LITERAL, NO_ERROR, NO_LEADER, NOT_COORDINATOR,
+    NOT_LEADER_OR_FOLLOWER, PREFIXED, PRODUCE_VERSION, READ_COMMITTED, SECURITY_DISABLED,
+    TOPIC_AUTHORIZATION_FAILED, TRANSACTIONAL_ID_AUTHORIZATION_FAILED, TRANSACTIONAL_ID_NOT_FOUND,
+    UNKNOWN_TOPIC_OR_PARTITION,
+};
 use super::session::Session;
 use crate::common::wait_for;
 
 const LOG: &str = "__transaction_state";
+/// The first offset that DescribeProducers reports for a producer without an open transaction.
+const NO_TRANSACTION: i64 = -1;
+const LAST_STABLE_OFFSET: i64 = 5;
+const HIGH_WATERMARK: i64 = 25;
+/// The producer's last record has the timestamp 1, so it is 999 ms old for this command.
 const FIND: &str = "find-hanging @ --timeout 0s --now 1000";
 
 /// One broker with two coordinator partitions, and the topic `orders`. Producer 7, of the id `app`, has a transaction
@@ -28,8 +41,8 @@ struct Script {
     port: i32,
     partitions: i32,
     offline: Option<i32>,
-    /// The first offset of the transaction, or -1.
-    start: i64,
+    /// The first offset of the transaction, or [`NO_TRANSACTION`].
+    first_offset: i64,
     /// The state of `app`, and its partition of `orders`.
     owner: Option<(&'static str, i32)>,
     timeout_ms: i32,
@@ -49,6 +62,7 @@ struct Script {
     requests: Vec<ApiKey>,
 }
 
+/// Starts a broker on which the transaction hangs: it is open in the partition, and complete in its coordinator.
 fn start() -> (Arc<Mutex<Script>>, Session) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -56,7 +70,7 @@ fn start() -> (Arc<Mutex<Script>>, Session) {
     let script = Script {
         port: address.port().into(),
         partitions: 2,
-        start: 5,
+        first_offset: LAST_STABLE_OFFSET,
         started_ms: 1,
         owner,
         ..Script::default()
@@ -83,17 +97,6 @@ fn serve(script: &Mutex<Script>, mut stream: TcpStream) -> io::Result<()> {
     }
 }
 
-fn answer<R: Request>(
-    header: &RequestHeader,
-    mut body: Bytes,
-    handle: impl FnOnce(R) -> R::Response,
-) -> Vec<u8> {
-    let response = handle(R::decode(&mut body, header.request_api_version).unwrap());
-    redrive_wire::encode_response(&response, header.request_api_version, header.correlation_id)
-        .unwrap()
-        .into()
-}
-
 impl Script {
     fn respond(&mut self, mut body: Bytes) -> Vec<u8> {
         let header = &decode_request_header_from_buffer(&mut body).unwrap();
@@ -116,13 +119,13 @@ impl Script {
                 assert_eq!(request.producer_id_filters, [ProducerId(7)]);
                 let app = list_transactions_response::TransactionState::default()
                     .with_transactional_id(TransactionalId("app".into()));
-                let is_listed = self.coordinator_error == 0 && self.denying_acl.is_none();
+                let is_listed = self.coordinator_error == NO_ERROR && self.denying_acl.is_none();
                 let listed = self.owner.filter(|_| is_listed).map(|_| app);
                 ListTransactionsResponse::default().with_transaction_states(listed.into_iter().collect())
             }),
             ApiKey::DescribeAcls => answer(header, body, |_: DescribeAclsRequest| {
                 let resources =
-                    self.denying_acl.filter(|_| self.acls_error == 0).map(|(name, pattern_type)| {
+                    self.denying_acl.filter(|_| self.acls_error == NO_ERROR).map(|(name, pattern_type)| {
                         describe_acls_response::DescribeAclsResource::default()
                             .with_resource_name(name.into())
                             .with_pattern_type(pattern_type)
@@ -144,12 +147,20 @@ impl Script {
             .into_iter()
             .map(|name| {
                 let (count, offline, error) = match name.as_str() {
-                    LOG => (2, None, 0),
-                    "orders" => (self.partitions, self.offline, 0),
-                    _ => (0, None, if self.hides_topics { 29 } else { 3 }),
+                    LOG => (2, None, NO_ERROR),
+                    "orders" => (self.partitions, self.offline, NO_ERROR),
+                    _ => (
+                        0,
+                        None,
+                        if self.hides_topics {
+                            TOPIC_AUTHORIZATION_FAILED
+                        } else {
+                            UNKNOWN_TOPIC_OR_PARTITION
+                        },
+                    ),
                 };
                 let partitions = (0..count).map(|index| {
-                    let leader = if offline == Some(index) { -1 } else { 0 };
+                    let leader = if offline == Some(index) { NO_LEADER } else { 0 };
                     MetadataResponsePartition::default()
                         .with_partition_index(index)
                         .with_leader_id(leader.into())
@@ -169,15 +180,12 @@ impl Script {
     fn producers(&self, request: DescribeProducersRequest) -> DescribeProducersResponse {
         use describe_producers_response::*;
         let partitions = request.topics[0].partition_indexes.iter().map(|&index| {
+            let first_offset = if index == 0 { self.first_offset } else { NO_TRANSACTION };
             let producer = ProducerState::default().with_producer_id(7.into()).with_last_timestamp(1);
             PartitionResponse::default()
                 .with_partition_index(index)
                 .with_error_code(self.producers_error)
-                .with_active_producers(vec![producer.with_current_txn_start_offset(if index == 0 {
-                    self.start
-                } else {
-                    -1
-                })])
+                .with_active_producers(vec![producer.with_current_txn_start_offset(first_offset)])
         });
         let topic = TopicResponse::default().with_name(request.topics[0].name.clone());
         DescribeProducersResponse::default().with_topics(vec![topic.with_partitions(partitions.collect())])
@@ -185,7 +193,8 @@ impl Script {
 
     fn offsets(&self, request: ListOffsetsRequest) -> ListOffsetsResponse {
         use list_offsets_response::*;
-        let offset = if request.isolation_level == 1 { 5 } else { 25 };
+        let offset =
+            if request.isolation_level == READ_COMMITTED { LAST_STABLE_OFFSET } else { HIGH_WATERMARK };
         let partition =
             ListOffsetsPartitionResponse::default().with_offset(offset).with_error_code(self.offsets_error);
         let topic = ListOffsetsTopicResponse::default().with_name(request.topics[0].name.clone());
@@ -198,9 +207,9 @@ impl Script {
         let states = request.transactional_ids.into_iter().map(|id| {
             match self.owner.filter(|_| id.as_str() == "app") {
                 _ if self.denying_acl.is_some_and(|(name, _)| id.starts_with(name)) => {
-                    TransactionState::default().with_error_code(53)
+                    TransactionState::default().with_error_code(TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
                 }
-                _ if self.coordinator_error != 0 && number(&id) == number("app") => {
+                _ if self.coordinator_error != NO_ERROR && number(&id) == number("app") => {
                     TransactionState::default().with_error_code(self.coordinator_error)
                 }
                 Some((state, partition)) => TransactionState::default()
@@ -213,7 +222,7 @@ impl Script {
                             .with_topic(TopicName("orders".into()))
                             .with_partitions(vec![partition]),
                     ]),
-                None => TransactionState::default().with_error_code(105),
+                None => TransactionState::default().with_error_code(TRANSACTIONAL_ID_NOT_FOUND),
             }
             .with_transactional_id(id)
         });
@@ -221,21 +230,33 @@ impl Script {
     }
 }
 
-/// Returns the exit status, each finding's kind and reason, and standard error.
-fn outcome(options: &str, edit: impl FnOnce(&mut Script)) -> (i32, String, String) {
+struct Outcome {
+    code: i32,
+    /// The kind and reason of each finding.
+    findings: String,
+    stderr: String,
+}
+
+/// Runs `find-hanging` on a new broker, whose script `edit` changes first.
+fn outcome(options: &str, edit: impl FnOnce(&mut Script)) -> Outcome {
     let (script, session) = start();
     edit(&mut script.lock());
     let run = session.run(&format!("find-hanging @ {options} --format ndjson"));
     let findings =
         run.lines().into_iter().map(|line| format!("{} {}", line["kind"], line["reason"]).replace('"', ""));
-    (run.code.unwrap(), findings.collect(), run.stderr)
+    Outcome { code: run.code.unwrap(), findings: findings.collect(), stderr: run.stderr }
 }
 
+/// Asserts an [`Outcome`]. An empty `finding` or `message` means that there must be none.
 #[track_caller]
 fn check(edit: impl FnOnce(&mut Script), code: i32, finding: &str, message: &str) {
     let found = outcome("--timeout 0s --now 1000", edit);
-    assert_eq!((found.0, &*found.1), (code, finding), "{}", found.2);
-    assert!(found.2.contains(message) && found.2.is_empty() == message.is_empty(), "{}", found.2);
+    assert_eq!((found.code, &*found.findings), (code, finding), "{}", found.stderr);
+    assert!(
+        found.stderr.contains(message) && found.stderr.is_empty() == message.is_empty(),
+        "{}",
+        found.stderr
+    );
 }
 
 #[test]
@@ -255,6 +276,8 @@ fn a_hanging_transaction_comes_with_commands_for_this_cluster() {
   cluster mock · 2 partitions · 1 open transaction · 1 hanging\n"
     );
     assert_eq!(session.run(FIND).expect(1).text(), expected);
+
+    // Kafka's tool cannot read librdkafka's properties, so its command names another file.
     session.configure(&["sasl.username=ops"]);
     let document = session.run(&format!("{FIND} --format json")).expect(1).json();
     let finding = &document["findings"][0];
@@ -265,6 +288,7 @@ fn a_hanging_transaction_comes_with_commands_for_this_cluster() {
     assert!(
         finding["remedy"][1]["command"].as_str().unwrap().contains("--command-config java.properties abort")
     );
+
     assert!(
         session
             .run(&format!("{FIND} --topic orders --partition 1"))
@@ -288,36 +312,59 @@ fn only_an_open_state_with_the_partition_explains_a_transaction() {
 #[test]
 fn an_old_transaction_is_late_unless_it_has_two_phases() {
     let late = |timeout_ms| {
-        outcome("", |script| (script.owner, script.timeout_ms) = (Some(("Ongoing", 0)), timeout_ms))
+        outcome("", |script| {
+            script.owner = Some(("Ongoing", 0));
+            script.timeout_ms = timeout_ms;
+        })
     };
     assert_eq!(
-        late(60_000).1,
+        late(60_000).findings,
         "late-transaction transactional id app is Ongoing, and no marker has been written; its timeout of 1 min ended at \
          1970-01-01 00:01:00.001 UTC"
     );
-    assert_eq!(late(i32::MAX).0, 0);
+    // This timeout marks a transaction with two-phase commit.
+    assert_eq!(late(i32::MAX).code, 0);
 }
 
 #[test]
 fn a_new_transaction_with_old_record_timestamps_is_not_late() {
-    let edit = |script: &mut Script| (script.owner, script.started_ms) = (Some(("Ongoing", 0)), 9_000_000);
-    assert_eq!(outcome("--now 9001000", edit).0, 0);
+    let edit = |script: &mut Script| {
+        script.owner = Some(("Ongoing", 0));
+        script.started_ms = 9_000_000;
+    };
+    assert_eq!(outcome("--now 9001000", edit).code, 0);
 }
 
 #[test]
 fn a_transaction_that_began_below_the_log_start_still_hangs() {
-    check(|script| script.start = 2, 1, "hanging-transaction transactional id app is CompleteCommit", "");
+    check(
+        |script| script.first_offset = 2,
+        1,
+        "hanging-transaction transactional id app is CompleteCommit",
+        "",
+    );
 }
 
 #[test]
 fn a_transaction_that_completes_during_the_check_is_not_reported() {
     let races: [fn(&mut Script, ApiKey, usize); 4] = [
-        |script, key, _| script.start = if key == ApiKey::ListTransactions { -1 } else { script.start },
+        // The transaction ends just before the coordinator is asked.
+        |script, key, _| {
+            if key == ApiKey::ListTransactions {
+                script.first_offset = NO_TRANSACTION;
+            }
+        },
         // The producer has already started its next transaction.
-        |script, key, _| script.start += i64::from(key == ApiKey::ListTransactions),
+        |script, key, _| {
+            if key == ApiKey::ListTransactions {
+                script.first_offset += 1;
+            }
+        },
         // A former leader or coordinator gave the first answer.
         |script, key, earlier| {
-            script.start = if (key, earlier) == (ApiKey::ListTransactions, 1) { -1 } else { script.start }
+            if (key, earlier) == (ApiKey::ListTransactions, 1) {
+                script.first_offset = NO_TRANSACTION;
+            }
         },
         |script, key, earlier| {
             if (key, earlier) == (ApiKey::ListTransactions, 1) {
@@ -334,14 +381,26 @@ fn a_transaction_that_completes_during_the_check_is_not_reported() {
 fn a_partition_that_cannot_be_asked_gives_no_all_clear() {
     check(|script| script.offline = Some(0), 3, "", "cannot check orders-0: it has no leader");
     check(
-        |script| script.producers_error = 29,
+        |script| script.producers_error = TOPIC_AUTHORIZATION_FAILED,
         3,
         "",
         "cannot check orders-0 and 1 more: the user may not read the topic",
     );
+
     let unconfirmed = "undecided-transaction its leader could not confirm that it is still open";
-    check(|script| script.offsets_error = 6, 3, unconfirmed, "cannot check orders-0: error 6");
-    check(|script| (script.start, script.hides_topics) = (-1, true), 3, "", "may not see every topic");
+    check(
+        |script| script.offsets_error = NOT_LEADER_OR_FOLLOWER,
+        3,
+        unconfirmed,
+        "cannot check orders-0: error 6",
+    );
+
+    let hide_topics = |script: &mut Script| {
+        script.first_offset = NO_TRANSACTION;
+        script.hides_topics = true;
+    };
+    check(hide_topics, 3, "", "may not see every topic");
+
     let (script, session) = start();
     script.lock().offline = Some(1);
     let refused = session.run(&format!("{FIND} --format json")).expect(1).json()["refused"][0].clone();
@@ -353,21 +412,22 @@ fn an_id_that_may_be_missing_from_the_listing_is_undecided() {
     let missing = format!(
         "undecided-transaction its transactional id may be in a partition of {LOG} that could not be asked: 1"
     );
-    for error in [14, 15, 16] {
+    for error in [COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR] {
         check(|script| script.coordinator_error = error, 3, &missing, &format!("{LOG}-1: error {error}"));
     }
     let hidden = "undecided-transaction its transactional id may be one that the user may not describe";
-    check(|script| script.coordinator_error = 53, 3, hidden, "");
+    check(|script| script.coordinator_error = TRANSACTIONAL_ID_AUTHORIZATION_FAILED, 3, hidden, "");
 }
 
 #[test]
 fn an_id_that_another_users_acl_hides_is_not_called_hanging() {
     let hidden = "undecided-transaction its transactional id may be one that the user may not describe";
-    for literal_or_prefixed in [("app", 3), ("ap", 4)] {
+    for literal_or_prefixed in [("app", LITERAL), ("ap", PREFIXED)] {
         check(|script| script.denying_acl = Some(literal_or_prefixed), 3, hidden, "");
     }
+
     let (script, session) = start();
-    script.lock().denying_acl = Some(("app", 3));
+    script.lock().denying_acl = Some(("app", LITERAL));
     let run = session.run("find-hanging @").expect(3);
     assert!(run.text().contains("first ACL locks out every other user"), "{}", run.text());
 
@@ -379,9 +439,9 @@ fn an_id_that_another_users_acl_hides_is_not_called_hanging() {
             script.acls_error = acls_error;
         }
     };
-    check(edit(31), 3, unreadable, "");
+    check(edit(CLUSTER_AUTHORIZATION_FAILED), 3, unreadable, "");
     // The cluster has no authorizer.
-    check(edit(54), 1, "hanging-transaction no transactional id has its producer id", "");
+    check(edit(SECURITY_DISABLED), 1, "hanging-transaction no transactional id has its producer id", "");
 }
 
 #[test]
@@ -389,8 +449,12 @@ fn failovers_are_retried_and_large_topics_are_checked_in_full() {
     let (script, session) = start();
     script.lock().partitions = 5000;
     script.lock().before = Some(|script, key, earlier| match key {
-        ApiKey::DescribeProducers => script.producers_error = if earlier == 0 { 6 } else { 0 },
-        ApiKey::DescribeTransactions => script.coordinator_error = if earlier == 0 { 14 } else { 0 },
+        ApiKey::DescribeProducers => {
+            script.producers_error = if earlier == 0 { NOT_LEADER_OR_FOLLOWER } else { NO_ERROR }
+        }
+        ApiKey::DescribeTransactions => {
+            script.coordinator_error = if earlier == 0 { COORDINATOR_LOAD_IN_PROGRESS } else { NO_ERROR }
+        }
         _ => {}
     });
     let run = session.run("find-hanging @").expect(1);
@@ -402,18 +466,22 @@ fn failovers_are_retried_and_large_topics_are_checked_in_full() {
 #[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn the_printed_command_unblocks_a_real_partition() {
     let kafka = Kafka::for_test();
-    let mut session = Session::new(String::new());
+    let mut session = Session::without_cluster();
     let settings = [&QUIET[..], &["transaction.partition.verification.enable=false"]].concat();
     let broker = kafka.start(&session.path("broker"), &settings).unwrap();
     session.bootstrap = broker.address();
     session.configure(&["client.id=operator"]);
     let client = || Client::new(&[broker.address().parse().unwrap()]);
     client().create_topic("orders", 2, 1, &[]).unwrap();
+
+    // A record and its marker take offsets 0 and 1. The late record at offset 2 never gets a marker.
     let mut late = Producer::init(client(), "late", Protocol::V1).unwrap();
     late.send("orders", &[0], b"committed").unwrap();
     late.end(true).unwrap();
     wait_for("the commit", || client().transaction_state("late").unwrap() == "CompleteCommit");
     send_late_record(&broker.address(), late.producer_id());
+
+    // Neither an ordinary open transaction nor one that the late record blocks may be reported.
     let mut open = Producer::init(client(), "open", Protocol::V2).unwrap();
     open.send("orders", &[1], b"open").unwrap();
     let mut busy = Producer::init(client(), "busy", Protocol::V2).unwrap();
@@ -427,18 +495,22 @@ fn the_printed_command_unblocks_a_real_partition() {
     let facts = ["kind", "partition", "transactionalId", "startOffset", "lastStableOffset"]
         .map(|key| finding[key].clone());
     assert_eq!(Value::from(facts), json!(["hanging-transaction", 0, "late", 2, 2]));
+
     let [history, abort] = [0, 1].map(|step| finding["remedy"][step]["command"].as_str().unwrap());
     assert!(
         session.run(history.strip_prefix("redrive ").unwrap()).expect(0).text().contains("PrepareCommit")
     );
     let listed = session.run("list @ --state Ongoing --format ndjson").expect(0).json();
     assert_eq!(listed["transactionalId"], "open");
+
+    // The abort marker takes offset 5, after the blocked record and its marker.
     let mut tool = kafka.java(&[]);
     tool.arg("org.apache.kafka.tools.TransactionsCommand").args(abort.split(' ').skip(1));
     redrive_kafka::output(tool.current_dir(session.path(""))).unwrap();
     assert_eq!(last_stable_offset(&broker.address()), 6);
     assert_eq!(client().read_committed("orders", 0).unwrap(), ["committed", "blocked"]);
 
+    // Transactions that complete during a check are not reported.
     thread::scope(|scope| {
         let checks = scope.spawn(|| (0..30).for_each(|_| drop(session.run("find-hanging @").expect(0))));
         while !checks.is_finished() {
@@ -455,11 +527,13 @@ fn call<R: Request>(address: &str, request: &R, version: i16) -> R::Response {
 
 fn last_stable_offset(address: &str) -> i64 {
     use list_offsets_request::*;
-    let latest = ListOffsetsPartition::default().with_timestamp(-1);
+    let latest = ListOffsetsPartition::default().with_timestamp(LATEST);
     let topic =
         ListOffsetsTopic::default().with_name(TopicName("orders".into())).with_partitions(vec![latest]);
-    let request = ListOffsetsRequest::default().with_replica_id((-1).into()).with_isolation_level(1);
-    call(address, &request.with_topics(vec![topic]), 7).topics[0].partitions[0].offset
+    let request = ListOffsetsRequest::default()
+        .with_replica_id(CONSUMER_REPLICA_ID.into())
+        .with_isolation_level(READ_COMMITTED);
+    call(address, &request.with_topics(vec![topic]), LIST_OFFSETS_VERSION).topics[0].partitions[0].offset
 }
 
 fn send_late_record(address: &str, producer_id: i64) {
@@ -475,5 +549,8 @@ fn send_late_record(address: &str, producer_id: i64) {
         .with_acks(-1)
         .with_timeout_ms(30_000)
         .with_topic_data(vec![topic]);
-    assert_eq!(call(address, &request, 9).responses[0].partition_responses[0].error_code, 0);
+    assert_eq!(
+        call(address, &request, PRODUCE_VERSION).responses[0].partition_responses[0].error_code,
+        NO_ERROR
+    );
 }

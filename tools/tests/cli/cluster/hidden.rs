@@ -5,6 +5,9 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 
 use super::mock::Mock;
+use super::protocol::{
+    COORDINATOR_LOAD_IN_PROGRESS, NO_ERROR, NO_LEADER, TOPIC_AUTHORIZATION_FAILED, UNKNOWN_TOPIC_OR_PARTITION,
+};
 use super::session::Session;
 
 /// Both hash to partition 1, which broker 1 leads.
@@ -18,8 +21,7 @@ fn start(error: i16) -> (Mock, Session) {
 
 #[test]
 fn commands_that_need_a_hidden_topic_say_what_still_works() {
-    // UNKNOWN_TOPIC_OR_PARTITION and TOPIC_AUTHORIZATION_FAILED.
-    for error in [3, 29] {
+    for error in [UNKNOWN_TOPIC_OR_PARTITION, TOPIC_AUTHORIZATION_FAILED] {
         let (_mock, session) = start(error);
         for line in [
             "list @",
@@ -37,13 +39,14 @@ fn commands_that_need_a_hidden_topic_say_what_still_works() {
 
 #[test]
 fn a_failover_of_named_ids_is_recorded_by_name() {
-    let (mock, session) = start(3);
+    let (mock, session) = start(UNKNOWN_TOPIC_OR_PARTITION);
     let mut probe = session.spawn(&format!("probe @ {NAMES} --interval 10ms --out out"));
     probe.wait_for("probing 2 ids");
-    mock.state().offsets[1].error = 14;
-    mock.state().offsets[1].elect(0);
-    mock.wait_for(0, ApiKey::OffsetFetch);
-    mock.state().offsets[1].error = 0;
+
+    mock.state().offsets_log[1].error = COORDINATOR_LOAD_IN_PROGRESS;
+    mock.state().offsets_log[1].elect(0);
+    mock.wait_for_requests(0, ApiKey::OffsetFetch);
+    mock.state().offsets_log[1].error = NO_ERROR;
     probe.wait_for("group redrive-a unavailable for");
     assert!(probe.stop(Signal::SIGHUP).expect(0).text().contains("on 1 of 2 ids"));
 
@@ -65,16 +68,18 @@ fn a_failover_of_named_ids_is_recorded_by_name() {
 
 #[test]
 fn a_gate_on_named_ids_waits_for_their_coordinators_and_claims_no_more() {
-    let (mock, session) = start(3);
-    mock.state().partitions[1].elect(-1);
+    let (mock, session) = start(UNKNOWN_TOPIC_OR_PARTITION);
+    mock.state().transaction_log[1].elect(NO_LEADER);
     let gate = format!("probe @ {NAMES} --interval 10ms --stable-for 20ms --wait-for");
     let mut waiting = session.spawn(&format!("{gate} serving"));
     waiting
         .wait_for("no coordinator for 1 id, such as transactional id redrive-c (COORDINATOR_NOT_AVAILABLE)");
-    mock.state().partitions[1].elect(0);
+
+    mock.state().transaction_log[1].elect(0);
     let stderr = waiting.finish().expect(0).stderr;
     assert!(stderr.contains("other ids were not checked") && !stderr.contains("failback"), "{stderr}");
     assert!(stderr.contains("writes were not checked"), "{stderr}");
+
     session.says(&format!("{gate} in-sync"), 2, "use --wait-for serving");
     session.says("probe @ --group secret", 3, "coordinator of group secret: add a DESCRIBE ACL");
 }

@@ -1,4 +1,5 @@
-//! Three real brokers. The scenarios share one cluster, because startup dominates their cost.
+//! `mirror` and `probe` on three real brokers. The scenarios are the methods of [`Live`], and share one cluster, because
+//! startup dominates their cost. The submodules start their own brokers.
 
 mod archives;
 mod groups;
@@ -17,10 +18,12 @@ use redrive_tests::logs::{BatchSpec, encode_key};
 use serde_json::{Value, json};
 
 pub(super) use self::groups::{commit_offsets, fetch_offsets};
+use super::protocol::ONGOING;
 use super::session::{SECRET, Session, jaas};
 use crate::common::{value, wait_for};
 
 const PARTITIONS: usize = 6;
+/// The node id of the broker that is killed.
 const KILLED: i32 = 3;
 const LIMIT: Duration = Duration::from_secs(120);
 
@@ -42,20 +45,23 @@ fn mirror_and_probe_agree_with_three_brokers() {
     live.every_security_protocol_works();
     live.security_errors_name_their_cause();
     live.a_diverged_copy_is_replaced();
+
     let before = live.mirror_equals_kafka("copy");
     let profile = live.session.run("profile @ --runs 0 --format json").expect(0).json();
     assert_eq!((&profile["ids"], profile["kafka"]["brokers"].as_array().unwrap().len()), (&json!(before), 3));
     live.kill_a_leader();
+    // The failover scenario has added the id `after-failover`.
     assert_eq!(live.mirror_equals_kafka("interrupted"), before + 1);
 }
 
 impl Live {
     fn start(kafka: Kafka) -> Self {
-        let mut session = Session::new(String::new());
+        let mut session = Session::without_cluster();
         session.create_certificates();
         for kind in ["JKS", "PKCS12"] {
             session.tool(&format!("keytool -importcert -noprompt -file ca.pem -keystore ca.{kind} -storetype {kind} -storepass hunter2"));
         }
+
         let users = [(256, "admin"), (512, "admin"), (512, "guest")];
         let flags =
             users.map(|(bits, name)| format!("--add-scram SCRAM-SHA-{bits}=[name={name},password=hunter2]"));
@@ -69,12 +75,14 @@ impl Live {
     }
 
     fn an_absent_topic_is_not_created(&self) {
+        // The later commands would find the topic if an earlier one had created it.
         for line in ["mirror @ --out copy", "probe @", "mirror @ --out copy"] {
             self.session.says(line, 3, "the cluster has no __transaction_state");
         }
         assert!(self.cluster.leaders().unwrap().is_empty());
     }
 
+    /// Gives the cluster a transaction log of about 30,000 ids, and mirrors it to `copy`.
     fn fill(&mut self) {
         let spec = "update-heavy --ids 30000 --transactions 10 --gaps 0 --prepare-commit 0 --prepare-abort 0";
         self.session.run(&format!("generate {spec} --partitions {PARTITIONS} --out generated")).expect(0);
@@ -103,6 +111,7 @@ impl Live {
                 run.stderr
             );
         }
+
         self.session.bootstrap = format!("127.0.0.1:{}", self.secure_port + 1);
         let stores =
             "ssl.truststore.location=ca.JKS\nssl.keystore.location=node.p12\nssl.keystore.password=hunter2";
@@ -119,8 +128,10 @@ impl Live {
             self.session.configure(lines);
             self.session.says("probe @", 3, "matches the listener");
         }
+
         self.log_in("SCRAM-SHA-512", "guest", SECRET, "ca.pem");
         self.session.says("mirror @ --out copy", 3, "add an ACL on the topic");
+
         // The remaining scenarios run with only the documented ACLs.
         let allow = "--add --allow-principal User:guest --operation";
         self.tool("AclCommand", &format!("{allow} Read --topic __transaction_state"));
@@ -138,7 +149,7 @@ impl Live {
     fn a_diverged_copy_is_replaced(&self) {
         let json = self.session.run("mirror @ --out copy --format json").expect(0).json();
         let end = json["partitions"][0]["endOffset"].as_i64().unwrap();
-        let batch = BatchSpec::single(end, encode_key(0, b"lost"), Some(value(1).encode()));
+        let batch = BatchSpec::single(end, encode_key(0, b"lost"), Some(value(ONGOING).encode()));
         let segment = self.session.path("copy/__transaction_state-0/00000000000000000000.log");
         fs::File::options().append(true).open(segment).unwrap().write_all(&batch.encode()).unwrap();
         self.session.says("mirror @ --out copy", 0, "the leader's log was truncated");
@@ -147,9 +158,10 @@ impl Live {
     /// Compares every id with Kafka's list, and every tenth with its description. Returns the number of ids.
     fn mirror_equals_kafka(&self, dir: &str) -> usize {
         let rows = self.session.run(&format!("list {dir} --format ndjson")).expect(0).lines();
-        let (leaders, text) =
-            (self.cluster.leaders().unwrap(), |value: &Value| value.as_str().unwrap().to_owned());
+        let leaders = self.cluster.leaders().unwrap();
+        let text = |value: &Value| value.as_str().unwrap().to_owned();
         let leader = |row: &Value| leaders[row["partition"].as_u64().unwrap() as usize];
+
         let ours = rows.iter().map(|row| {
             vec![
                 text(&row["transactionalId"]),
@@ -158,6 +170,7 @@ impl Live {
                 text(&row["transactionStatus"]),
             ]
         });
+
         let listed = self.tool("TransactionsCommand", "list");
         let theirs = listed.lines().filter(|line| line.contains('\t')).skip(1);
         let theirs: BTreeSet<Vec<_>> =
@@ -181,6 +194,7 @@ impl Live {
             self.kafka.java(&[&self.session.path("classes")]).args(args).current_dir(self.session.path("")),
         )
         .unwrap();
+
         let described = self.session.read("described");
         fs::remove_file(self.session.path("described")).unwrap();
         assert_eq!(described.lines().count(), sample.len());
@@ -195,6 +209,8 @@ impl Live {
         let moved: Vec<_> = (0..PARTITIONS).filter(|&partition| before[partition] == KILLED).collect();
         let mut probe = self.session.spawn("probe @ --interval 20ms --out report");
         probe.wait_for("probing");
+
+        // The broker is killed in the middle of a copy, which must finish without fetching a byte twice.
         let mirror =
             self.session.spawn("mirror @ --out interrupted --max-rate 20M --timeout 2m --format json");
         let size = |dir: &str| -> u64 {
@@ -209,6 +225,7 @@ impl Live {
         let json = mirror.finish().expect(0).json();
         assert_eq!((size("interrupted"), &json["fetchedBytes"]), (size("copy"), &json["bytes"]));
 
+        // The cluster takes a new transaction, and the probe has seen each partition move.
         let args = "--topic orders --num-records 5 --record-size 1 --throughput -1 --transactional-id after-failover";
         self.tool("ProducerPerformance", args);
         wait_for("the windows", || {
@@ -218,6 +235,7 @@ impl Live {
         moved.iter().for_each(|&partition| {
             assert_window_agrees(&mut self.cluster, &self.session, "__transaction_state", partition)
         });
+
         wait_for("the commit", || {
             self.session.run("mirror @ --out interrupted").expect(0);
             let args = "list interrupted --state CompleteCommit --id-pattern after-failover --format ndjson";
@@ -238,6 +256,7 @@ fn assert_window_agrees(cluster: &mut Cluster, session: &Session, topic: &str, p
     const TOLERANCE_MS: u64 = 1000;
     /// The log has local time, and every UTC offset is a multiple of this.
     const ZONE_MS: i64 = 900_000;
+
     let report: Value = serde_json::from_str(&session.read("report/probe.json")).unwrap();
     let number = |value: &Value| value.as_i64().unwrap();
     let mut windows = report["windows"].as_array().unwrap().iter();
@@ -246,6 +265,8 @@ fn assert_window_agrees(cluster: &mut Cluster, session: &Session, topic: &str, p
             window["topic"] == topic && window["partition"] == partition && window["fromBroker"] == KILLED
         })
         .unwrap();
+
+    // The log has the duration of the load, and the time of its end.
     let marker = format!("metadata from {topic}-{partition} ");
     let find = |log: &str| {
         log.lines()
@@ -256,6 +277,8 @@ fn assert_window_agrees(cluster: &mut Cluster, session: &Session, topic: &str, p
     let logged_ms: i64 =
         line.split_once(" in ").unwrap().1.split([' ', 'm']).next().unwrap().parse().unwrap();
     let finished: jiff::Timestamp = format!("{}Z", line.split(' ').next().unwrap()).parse().unwrap();
+
+    // The window must end with the load. The remainder removes the time zone from the difference.
     let late_ms = number(&window["startMs"]) + number(&window["durationMs"]) - finished.as_millisecond();
     let late_ms = (late_ms + ZONE_MS / 2).rem_euclid(ZONE_MS) - ZONE_MS / 2;
     let phases = window["phases"].as_array().unwrap().iter();
@@ -269,7 +292,8 @@ fn assert_window_agrees(cluster: &mut Cluster, session: &Session, topic: &str, p
 }
 
 fn broker_settings(session: &Session, port: u16) -> Vec<String> {
-    let (dir, security) = (session.path("").display().to_string(), "org.apache.kafka.common.security");
+    let dir = session.path("").display().to_string();
+    let security = "org.apache.kafka.common.security";
     let settings = format!(
         "listeners+=SASL_SSL://127.0.0.1:{port},SSL://127.0.0.1:{}
          listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SASL_SSL:SASL_SSL,SSL:SSL

@@ -7,14 +7,16 @@ use kafka_protocol::messages::ApiKey;
 use serde_json::{Value, json};
 
 use super::mock::Mock;
+use super::protocol::{NO_LEADER, ONGOING};
 use crate::common::finish;
 
 #[test]
 fn live_queries_equal_those_of_a_mirror_and_leave_no_files() {
     let (mock, session) = Mock::start();
-    mock.state().partitions[1].append("id-1-3", Some(1));
-    mock.state().partitions[0].append("id-0-5", None);
+    mock.state().transaction_log[1].append("id-1-3", Some(ONGOING));
+    mock.state().transaction_log[0].append("id-0-5", None);
     session.run("mirror @ --out copy").expect(0);
+
     for (command, options) in [
         ("list", ""),
         ("list", "--state Ongoing --topic-partition orders-3 --older-than 1s --format json"),
@@ -25,16 +27,18 @@ fn live_queries_equal_those_of_a_mirror_and_leave_no_files() {
         let run = |input| session.run(&format!("{command} {input} {options} --now 2030-01-01")).expect(0);
         assert_eq!(run("@").text(), run("copy").text());
     }
+
     assert!(session.run("list @").expect(0).text().ends_with("39 of 39 ids\n"));
     assert!(session.run("describe id-1-3 @").expect(0).text().contains("UTC, the current time\n"));
     session.says("describe @ id-0-5", 1, "there is no transactional id id-0-5");
+    // Only `copy` is left.
     assert_eq!(fs::read_dir(session.path("")).unwrap().count(), 1);
 }
 
 #[test]
 fn a_live_history_has_no_file_positions() {
     let (mock, session) = Mock::start();
-    mock.state().partitions[0].append("id-0-5", None);
+    mock.state().transaction_log[0].append("id-0-5", None);
     let rows = session.run("describe @ id-0-5 --history --format ndjson").expect(0).lines();
     let rows: Vec<_> = rows.iter().map(|row| json!([row["offset"], row["path"], row["position"]])).collect();
     assert_eq!(Value::from(rows), json!([[5, null, null], [20, null, null]]));
@@ -45,7 +49,7 @@ fn a_live_history_has_no_file_positions() {
 #[test]
 fn an_unavailable_partition_gives_no_partial_list() {
     let (mock, session) = Mock::start();
-    mock.state().partitions[1].elect(-1);
+    mock.state().transaction_log[1].elect(NO_LEADER);
     let run = session.run("list @ --timeout 0s").expect(3);
     assert!(run.text().is_empty() && run.stderr.contains("it has no leader"), "{}", run.stderr);
 }
@@ -69,6 +73,7 @@ fn options_that_need_files_are_refused_live() {
     for line in ["list", "describe", "describe logs", "find-hanging"] {
         session.says(line, 2, "required arguments");
     }
+
     session.run("mirror @ --out copy").expect(0);
     session.says("find-hanging copy", 3, "a mirror has no data partitions; pass --bootstrap-server");
 }
@@ -80,8 +85,10 @@ fn a_temporary_mirror_states_its_size_and_is_refused_before_it_starts_if_that_do
     session.says("list @", 3, "it needs at least 8.0 PB, but only");
     session.says("list @", 3, "; set TMPDIR to");
     assert_eq!(mock.requests(0, ApiKey::Fetch), 0);
+
     mock.state().partition_bytes = Some(1500);
     session.says("list @", 0, "copying 3.0 kB to a temporary mirror in");
+
     mock.state().partition_bytes = None;
     session.says("list @", 0, "the size is unknown");
     assert_eq!(fs::read_dir(session.path("")).unwrap().count(), 0);

@@ -9,31 +9,32 @@ use redrive_kafka::{Cluster, Controllers, Jvm, Kafka, QUIET};
 use serde_json::json;
 
 use super::mock::{Mock, Partition};
+use super::protocol::{COORDINATOR_LOAD_IN_PROGRESS, NO_ERROR};
 use super::session::Session;
 use crate::common::{command, finish_within};
 use crate::profile_progress::{ends, unwrapped};
 
-const LOAD_IN_PROGRESS: i16 = 14;
 const LIMIT: Duration = Duration::from_secs(600);
 
 /// Broker 0 leads four partitions of `__consumer_offsets`, of 1 GB each, and has loaded the first.
 fn loading_groups() -> (Mock, Session) {
     let (mock, session) = Mock::start();
-    let errors = [0, LOAD_IN_PROGRESS, LOAD_IN_PROGRESS, LOAD_IN_PROGRESS];
-    mock.state().offsets = errors.map(|error| Partition { error, ..Partition::default() }).into();
+    let errors =
+        [NO_ERROR, COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_LOAD_IN_PROGRESS];
+    mock.state().offsets_log = errors.map(|error| Partition { error, ..Partition::default() }).into();
     mock.state().partition_bytes = Some(1_000_000_000);
     (mock, session)
 }
 
 fn finish_loads(mock: &Mock) {
-    mock.state().offsets.iter_mut().for_each(|partition| partition.error = 0);
+    mock.state().offsets_log.iter_mut().for_each(|partition| partition.error = NO_ERROR);
 }
 
 #[test]
 fn a_live_profile_reports_a_load_before_it_copies_and_says_when_it_has_ended() {
     let (mock, session) = loading_groups();
     // The copy cannot end while this partition withholds its records.
-    mock.state().partitions[0].stops_at = Some(12);
+    mock.state().transaction_log[0].stops_at = Some(12);
     let mut running = session.spawn("profile @");
     running.wait_for("adds to the work of the loading broker");
     let first_lines = session.read("profi.out");
@@ -47,8 +48,8 @@ fn a_live_profile_reports_a_load_before_it_copies_and_says_when_it_has_ended() {
     }
 
     finish_loads(&mock);
-    mock.wait_for(0, ApiKey::OffsetFetch);
-    mock.state().partitions[0].stops_at = None;
+    mock.wait_for_requests(0, ApiKey::OffsetFetch);
+    mock.state().transaction_log[0].stops_at = None;
     let text = unwrapped(&running.finish().expect(0));
     assert!(text.contains("redrive profile LOG_DIR The load has ended."), "{text}");
 }
@@ -78,6 +79,7 @@ fn a_load_in_progress_is_in_the_json_and_fails_a_limit() {
 #[test]
 fn a_profile_that_cannot_ask_the_coordinators_says_so_and_goes_on() {
     let (mock, session) = Mock::start();
+    // No version of the API is usable.
     mock.state().newest_version = Some((ApiKey::DescribeTransactions, -1));
     let text = unwrapped(&session.run("profile @").expect(0));
     assert!(
@@ -140,12 +142,13 @@ fn time_ms(line: &str) -> Option<i64> {
 #[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn a_real_load_is_reported_while_it_runs_and_ends_within_the_range() {
     let kafka = Kafka::for_test().with_jvm(Jvm::Production { heap_mib: 1024 });
-    let mut session = Session::new(String::new());
+    let mut session = Session::without_cluster();
     let settings =
         |_| QUIET.into_iter().chain(["transaction.state.log.num.partitions=50"]).map(str::to_owned).collect();
     let mut cluster = Cluster::start(&kafka, &session.path("."), 1, Controllers::First, settings).unwrap();
     cluster.create_transaction_log(None).unwrap();
     session.bootstrap = cluster.bootstrap();
+
     let broker = cluster.broker(1);
     broker.stop().unwrap();
     // Few ids with many records each make the load long, and need little heap.
@@ -155,6 +158,7 @@ fn a_real_load_is_reported_while_it_runs_and_ends_within_the_range() {
     finish_within(LIMIT, &mut generate).expect(0);
     broker.restart().unwrap();
 
+    // Both commands report the load while it runs.
     let mut gate = session.spawn("probe @ --wait-for serving --stable-for 0s");
     gate.wait_for(" left (");
     let mut profile = session.spawn("profile @");
@@ -165,11 +169,13 @@ fn a_real_load_is_reported_while_it_runs_and_ends_within_the_range() {
         "{first_lines}"
     );
     assert!(first_lines.contains(" of 50 partitions (") && first_lines.contains(" left ("), "{first_lines}");
+
     let whole_log =
         |log: &str| (log.matches("Completed loading transaction").count() >= 50).then(|| log.to_owned());
     let log = broker.wait_for("the load", LIMIT, whole_log).unwrap();
     gate.finish().expect(0);
 
+    // Given only the first part of the broker's log, `profile` must predict the time that was left.
     let start_ms = log.lines().find(|line| line.contains("Elected as the txn")).and_then(time_ms).unwrap();
     let end_ms =
         log.lines().rfind(|line| line.contains("Completed loading transaction")).and_then(time_ms).unwrap();
@@ -186,11 +192,15 @@ fn a_real_load_is_reported_while_it_runs_and_ends_within_the_range() {
             ))
             .expect(0)
             .json();
+
         let range = &found["loadsInProgress"][0]["left"];
         let left = (end_ms - now_ms) as f64 / 1e3;
         println!("at {percent} %, {left} s were left: {range}");
         let (low, high) = ends(range);
-        misses.extend((!(low..=high).contains(&left)).then_some(percent));
+        if !(low..=high).contains(&left) {
+            misses.push(percent);
+        }
+        // Halfway through, the range must also be narrow.
         assert!(percent < 50 || high <= 3.0 * low, "{range}");
     }
     // The machine's other work can change the pace, so one miss is tolerated.

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::issuer::{Issuer, response, token_response};
 use super::mock::Mock;
+use super::protocol::{COMPLETE_COMMIT, SASL_AUTHENTICATION_FAILED};
 use super::session::{SECRET, Session};
 use crate::common::{files, wait_for};
 
@@ -51,6 +52,7 @@ fn last_login(mock: &Mock) -> String {
     mock.state().logins.last().unwrap().clone()
 }
 
+/// The OAUTHBEARER message that a broker receives.
 fn bearer(token: &str, extensions: &str) -> String {
     format!("n,,\x01auth=Bearer {token}\x01{extensions}\x01")
 }
@@ -67,7 +69,10 @@ fn each_client_file_sends_its_own_clients_request() {
         &client_assertion_type=urn%3Aietf%3Aparams%3Aoauth%3Aclient-assertion-type%3Ajwt-bearer&client_assertion=hunter2.a";
     let new_keys = "sasl.oauthbearer.client.credentials.client.id=ops
         sasl.oauthbearer.client.credentials.client.secret=hunter2+\nsasl.oauthbearer.scope=a/b";
+
+    // Each row has the client's properties, the request that the issuer gets, and the SASL extensions that the broker gets.
     let rows: [(&[&str], &str, &str); 12] = [
+        // Kafka's handler sends the JAAS options without encoding them.
         (
             &[
                 KAFKA,
@@ -77,11 +82,13 @@ fn each_client_file_sends_its_own_clients_request() {
             "ops:hunter2+ grant_type=client_credentials&scope=a%20b",
             "logicalCluster=lkc-1\x01",
         ),
+        // The newer properties override the JAAS options, and can be URL-encoded.
         (
             &[KAFKA, url, new_keys, "sasl.oauthbearer.header.urlencode=true", &jaas("clientId=old")],
             "ops:hunter2%2B grant_type=client_credentials&scope=a%2Fb",
             "",
         ),
+        // An assertion replaces the secret.
         (
             &[
                 KAFKA,
@@ -92,6 +99,7 @@ fn each_client_file_sends_its_own_clients_request() {
             client_assertion,
             "",
         ),
+        // An assertion is the grant.
         (
             &[
                 KAFKA,
@@ -102,6 +110,7 @@ fn each_client_file_sends_its_own_clients_request() {
             " grant_type=urn%3Aietf%3Aparams%3Aoauth%3Agrant-type%3Ajwt-bearer&assertion=hunter2.a",
             "",
         ),
+        // librdkafka's properties have no escapes.
         (
             &[
                 url,
@@ -111,6 +120,7 @@ fn each_client_file_sends_its_own_clients_request() {
             "ops:hunter2\\n grant_type=client_credentials&scope=kafka",
             "a=1\x01b=2=3\x01",
         ),
+        // Strimzi's handler encodes the scope, and sends an audience.
         (
             &[
                 STRIMZI,
@@ -121,11 +131,13 @@ fn each_client_file_sends_its_own_clients_request() {
             "ops:hunter2 grant_type=client_credentials&scope=a%20b&audience=kafka",
             "a=b\x01",
         ),
+        // A refresh token needs no secret.
         (
             &[STRIMZI, &strimzi("oauth.refresh.token='hunter2&'")],
             " grant_type=refresh_token&client_id=ops&refresh_token=hunter2%26",
             "",
         ),
+        // A refresh token in a file overrides the inline one.
         (
             &[
                 STRIMZI,
@@ -136,12 +148,15 @@ fn each_client_file_sends_its_own_clients_request() {
             "ops:hunter2 grant_type=refresh_token&client_id=ops&refresh_token=hunter2.a",
             "",
         ),
+        // A user's password is the grant.
         (
             &[STRIMZI, &strimzi("oauth.password.grant.username=al oauth.password.grant.password=hunter2")],
             "ops: grant_type=password&username=al&password=hunter2",
             "",
         ),
+        // Strimzi's assertion gives the same request as Kafka's.
         (&[STRIMZI, &strimzi("oauth.client.assertion.location=assertion")], client_assertion, ""),
+        // A custom grant type works with a secret.
         (
             &[
                 STRIMZI,
@@ -150,6 +165,7 @@ fn each_client_file_sends_its_own_clients_request() {
             "ops:hunter2%2B%2F%3D grant_type=custom",
             "",
         ),
+        // A custom grant type works with an assertion.
         (
             &[
                 STRIMZI,
@@ -159,6 +175,7 @@ fn each_client_file_sends_its_own_clients_request() {
             "",
         ),
     ];
+
     for (index, (lines, request, extensions)) in rows.into_iter().enumerate() {
         session.configure(&[&[SASL, OAUTH], lines].concat());
         let run = session.run(MIRROR).expect(0);
@@ -168,10 +185,12 @@ fn each_client_file_sends_its_own_clients_request() {
         assert_eq!(last_login(&mock), bearer(&format!("hunter2-{}", index + 1), extensions));
     }
 
+    // Strimzi's environment variable overrides its option.
     session.env.push(("OAUTH_CLIENT_SECRET", "hunter2-variable".to_owned()));
     session.configure(&[SASL, OAUTH, STRIMZI, &strimzi("oauth.client.secret=hunter2")]);
     session.run(MIRROR).expect(0);
     assert_eq!(issuer.requests().last().unwrap(), "ops:hunter2-variable grant_type=client_credentials");
+
     let stored = files(&session.path("copy"));
     assert!(stored.values().all(|bytes| !String::from_utf8_lossy(bytes).contains(SECRET)));
 }
@@ -233,6 +252,7 @@ fn tokens_come_from_files_settings_and_commands() {
         assert_eq!(last_login(&mock), bearer(token, ""));
     }
 
+    // A custom Java handler cannot run, so a command must supply the token.
     session.configure(&[
         SASL,
         OAUTH,
@@ -247,6 +267,7 @@ fn tokens_come_from_files_settings_and_commands() {
         session.run(WITH_COMMAND).expect(0);
         assert_eq!(last_login(&mock), bearer("hunter2-a", "a=b\x01"));
     }
+
     let expired = format!("echo hunter2.{}.a", URL_SAFE_NO_PAD.encode(r#"{"exp":86400}"#));
     for (script, message) in [
         ("echo hunter2; echo hunter2 >&2; exit 7", "--token-command failed (exit status: 7)"),
@@ -264,7 +285,9 @@ fn tokens_come_from_files_settings_and_commands() {
 #[test]
 fn a_printed_command_has_a_placeholder_for_the_token_command() {
     let (mock, session) = Mock::start();
-    (0..3000).for_each(|number| mock.state().partitions[0].append(&format!("app-{number}"), Some(4)));
+    for number in 0..3000 {
+        mock.state().transaction_log[0].append(&format!("app-{number}"), Some(COMPLETE_COMMIT));
+    }
     session.configure(&[SASL]);
     let run = session
         .run("profile @ --max-window 0s --details --runs 0 --token-command echo${IFS}hunter2")
@@ -298,6 +321,7 @@ fn the_endpoint_has_its_own_truststore() {
         ))
     };
     let librdkafka = "sasl.oauthbearer.client.id=a\nsasl.oauthbearer.client.secret=hunter2";
+
     let rows: [(&[&str], i32, &str); 7] = [
         (&[KAFKA, url, &kafka("ssl.truststore.location=ca.p12 ssl.truststore.password=hunter2")], 0, ""),
         (
@@ -311,10 +335,12 @@ fn the_endpoint_has_its_own_truststore() {
         (&[url, librdkafka, "https.ca.location=ca.pem"], 0, ""),
         (&[url, librdkafka], 3, "set https.ca.location"),
     ];
+
     for (lines, code, message) in rows {
         session.configure(&[&[SASL, OAUTH], lines].concat());
         session.says(MIRROR, code, message);
     }
+    // Only the three rows that succeed have sent a request.
     assert_eq!(issuer.requests().len(), 3, "an untrusted endpoint gets no secret");
 }
 
@@ -325,6 +351,7 @@ fn endpoint_responses_are_parsed_or_refused_without_being_quoted() {
     configure_client_credentials(&session, &issuer);
     let body = r#"{"access_token":"hunter2"}"#;
     let chunks = format!("5\r\n{}\r\n15\r\n{}\r\n0\r\n\r\n", &body[..5], &body[5..]);
+
     for (bytes, code, message) in [
         (
             format!(
@@ -410,14 +437,15 @@ fn a_probe_renews_its_token_and_counts_an_outage_of_the_issuer_as_unobserved() {
     configure_client_credentials(&session, &issuer);
     let mut probe = session.spawn("probe @ --interval 10ms --format json");
     wait_for("a second token", || mock.state().logins.contains(&bearer("hunter2-2", "")));
-    mock.wait_for(1, ApiKey::DescribeTransactions);
+    mock.wait_for_requests(1, ApiKey::DescribeTransactions);
 
     issuer.respond_with(|_| response(503, ""));
     probe.wait_for("HTTP 503; try again later; broker 1 is unobserved");
     let failures = issuer.requests().len();
     wait_for("two more attempts", || issuer.requests().len() >= failures + 2);
+
     issuer.respond_with(short_lived);
-    mock.wait_for(1, ApiKey::DescribeTransactions);
+    mock.wait_for_requests(1, ApiKey::DescribeTransactions);
     let report = probe.stop(Signal::SIGINT).expect(0).json();
     assert_eq!(report["windows"], json!([]));
     assert!(report["partitions"][1]["unobservedMs"].as_u64().unwrap() > 0, "{report}");
@@ -429,12 +457,12 @@ fn a_following_mirror_replaces_a_revoked_token_from_its_file() {
     write(&session, "token", "hunter2-old");
     session.configure(&[SASL, OAUTH, STRIMZI, &jaas("oauth.access.token.location=token")]);
     let mirror = session.spawn("mirror @ --out copy --follow");
-    mock.wait_for(1, ApiKey::Fetch);
+    mock.wait_for_requests(1, ApiKey::Fetch);
     write(&session, "token", "hunter2-new");
     mock.state().revoked = Some("hunter2-old");
     mock.state().closes_after = Some(ApiKey::Fetch);
     wait_for("the new token", || mock.state().logins.contains(&bearer("hunter2-new", "")));
-    mock.wait_for(1, ApiKey::Fetch);
+    mock.wait_for_requests(1, ApiKey::Fetch);
     mirror.stop(Signal::SIGINT).expect(0);
 }
 
@@ -469,6 +497,8 @@ fn iam_credentials_are_taken_in_the_order_of_amazons_module() {
         "Expiration": "2100-01-01T00:00:00+00:00",
     });
     write(&session, "keys.json", &process.to_string());
+
+    // Each row has the JAAS options, the environment, and the two results of `iam_identity`.
     let exported =
         [("AWS_ACCESS_KEY_ID", "EXPORTED"), ("AWS_SECRET_ACCESS_KEY", SECRET), ("AWS_REGION", "sa-east-1")];
     let rows = [
@@ -480,6 +510,7 @@ fn iam_credentials_are_taken_in_the_order_of_amazons_module() {
         ("awsProfileName=sso", &exported, "EXPORTED sa-east-1", Value::Null),
         ("awsProfileName=absent", &[], "DEFAULT us-east-1", Value::Null),
     ];
+
     for (options, variables, identity, session_token) in rows {
         session.env = variables.iter().map(|&(name, value)| (name, value.to_owned())).collect();
         session.configure(&[SASL, IAM, &jaas(options)]);
@@ -492,6 +523,7 @@ fn iam_credentials_are_taken_in_the_order_of_amazons_module() {
     session.run(WITH_COMMAND).expect(0);
     assert_eq!(iam_identity(&mock).0, "PROCESS us-east-1");
 
+    // With OAUTHBEARER, the token is a signed URL.
     session.configure(&[SASL, IAM_BEARER, &jaas("")]);
     session.run(MIRROR).expect(0);
     let login = last_login(&mock);
@@ -518,6 +550,7 @@ fn iam_without_local_keys_prints_the_export_command_and_asks_no_metadata_service
         ".aws/config",
         "[profile role]\nrole_arn=arn:a\naws_access_key_id=A\naws_secret_access_key=hunter2",
     );
+
     for (options, code, message) in [
         ("", 3, "eval \"$(aws configure export-credentials --format env)\""),
         ("awsProfileName=role", 3, "--token-command 'aws configure export-credentials --profile role'"),
@@ -536,6 +569,7 @@ fn iam_without_local_keys_prints_the_export_command_and_asks_no_metadata_service
     session.says(MIRROR, 3, "set AWS_REGION");
     session.env.push(("AWS_WEB_IDENTITY_TOKEN_FILE", "token".to_owned()));
     session.says(MIRROR, 3, "aws configure export-credentials");
+
     for (script, message) in [
         ("echo hunter2", "must print JSON with AccessKeyId"),
         (
@@ -546,6 +580,7 @@ fn iam_without_local_keys_prints_the_export_command_and_asks_no_metadata_service
         write(&session, "token.sh", script);
         session.says(WITH_COMMAND, 3, message);
     }
+
     service.set_nonblocking(true).unwrap();
     assert!(service.accept().is_err() && mock.state().logins.is_empty());
 }
@@ -559,6 +594,7 @@ fn an_unusable_aws_profile_never_falls_back_silently() {
         "[default]\nregion=us-east-1\naws_access_key_id=A\naws_secret_access_key=hunter2\n[profile sso]\nsso_account_id=1",
     );
     let exported = [("AWS_ACCESS_KEY_ID", "EXPORTED"), ("AWS_SECRET_ACCESS_KEY", SECRET)];
+
     for (options, variables, code, message) in [
         ("awsProfileName=typo", &[][..], 0, "trying the default credentials, which may be another identity"),
         ("awsProfileName=sso", &exported, 0, "trying those in the environment"),
@@ -583,11 +619,14 @@ fn a_limit_on_the_login_rate_is_named_and_is_not_final() {
         // The length, the correlation id and the header's empty tags.
         frame.truncate(9);
         let message = Some("[hunter2]: Too many connects".into());
-        let response = SaslAuthenticateResponse::default().with_error_code(58).with_error_message(message);
+        let response = SaslAuthenticateResponse::default()
+            .with_error_code(SASL_AUTHENTICATION_FAILED)
+            .with_error_message(message);
         response.encode(frame, 2).unwrap();
         let len = u32::try_from(frame.len() - 4).unwrap();
         frame[..4].copy_from_slice(&len.to_be_bytes());
     }
+
     let (mock, mut session) = Mock::start();
     write(
         &session,
@@ -595,9 +634,11 @@ fn a_limit_on_the_login_rate_is_named_and_is_not_final() {
         "[default]\nregion=us-east-1\naws_access_key_id=A\naws_secret_access_key=hunter2",
     );
     session.configure(&[SASL, IAM]);
+
     mock.state().tamper = Some((ApiKey::SaslAuthenticate, reject));
     session.says(WITHOUT_RETRY, 3, "the broker limits the rate of logins (Too many connects)");
 
+    // Only the first login is rejected.
     mock.state().tamper = Some((ApiKey::SaslAuthenticate, |frame| {
         if !HAS_REJECTED.swap(true, Relaxed) {
             reject(frame);

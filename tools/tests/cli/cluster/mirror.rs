@@ -1,4 +1,6 @@
-//! Copying, resuming and restarting.
+//! `mirror` on the transaction log of mock brokers: copying, resuming, and copying a partition again.
+//!
+//! The counts of ids start from the 40 of [`Mock::start`]: one at each of the offsets 0 to 19 of two partitions.
 
 use std::fs;
 
@@ -6,19 +8,22 @@ use kafka_protocol::messages::ApiKey;
 use nix::sys::signal::Signal;
 
 use super::mock::{Mock, Partition};
+use super::protocol::{COMPLETE_COMMIT, ONGOING};
 use super::session::{Session, jaas};
 use crate::common::{files, wait_for};
 
 const MIRROR: &str = "mirror @ --out copy --format json";
 const SEGMENT: &str = "copy/__transaction_state-0/00000000000000000000.log";
 
+/// Whether the copy of each partition has exactly the bytes that its leader serves.
 fn is_identical(mock: &Mock, session: &Session) -> bool {
-    mock.state().partitions.iter().zip(0..).all(|(partition, index)| {
+    mock.state().transaction_log.iter().zip(0..).all(|(partition, index)| {
         let path = session.path(&format!("copy/__transaction_state-{index}/{:020}.log", partition.start));
         fs::read(path).is_ok_and(|bytes| bytes == partition.bytes_from(partition.start))
     })
 }
 
+/// Starts the brokers, and makes a complete mirror in `copy`.
 fn mirrored() -> (Mock, Session) {
     let (mock, session) = Mock::start();
     assert_eq!(session.run(MIRROR).expect(0).stderr, "");
@@ -40,11 +45,13 @@ fn expire_first_id(partition: &mut Partition) {
 fn a_second_run_fetches_only_new_batches() {
     let (mock, session) = mirrored();
     assert_eq!(ids(&session), 40);
-    mock.state().partitions[1].elect(0);
-    mock.state().partitions[1].append("id-1-3", None);
-    mock.state().throttled = 2;
+
+    mock.state().transaction_log[1].elect(0);
+    mock.state().transaction_log[1].append("id-1-3", None);
+    mock.state().throttled_fetches = 2;
+
     let json = session.run(MIRROR).expect(0).json();
-    assert_eq!(json["fetchedBytes"], mock.state().partitions[1].bytes_from(20).len());
+    assert_eq!(json["fetchedBytes"], mock.state().transaction_log[1].bytes_from(20).len());
     assert_eq!([&json["partitions"][1]["leader"], &json["partitions"][1]["endOffset"]], [0, 21]);
     assert!(is_identical(&mock, &session));
     assert_eq!(ids(&session), 39);
@@ -56,10 +63,11 @@ fn a_leader_that_names_a_preferred_read_replica_is_copied_whole() {
     mock.state().redirects = true;
     assert_eq!(session.run(MIRROR).expect(0).stderr, "");
     assert_eq!(ids(&session), 40);
+
     let mut running = session.spawn("mirror @ --out copy --follow");
     running.wait_for("caught up");
-    mock.state().partitions[0].elect(1);
-    mock.state().partitions[0].append("new", Some(1));
+    mock.state().transaction_log[0].elect(1);
+    mock.state().transaction_log[0].append("new", Some(ONGOING));
     wait_for("the new record", || is_identical(&mock, &session));
     assert!(!running.stop(Signal::SIGTERM).expect(0).stderr.contains("again"));
     assert_eq!(ids(&session), 41);
@@ -69,14 +77,13 @@ fn a_leader_that_names_a_preferred_read_replica_is_copied_whole() {
 fn an_empty_response_before_the_last_record_leaves_the_mirror_incomplete() {
     for (withholds_from, high_watermark) in [(Some(0), None), (Some(19), None), (None, Some(12))] {
         let (mock, session) = Mock::start();
-        let set = |values| {
-            let partition = &mut mock.state().partitions[0];
-            (partition.withholds_from, partition.high_watermark) = values;
-        };
-        set((withholds_from, high_watermark));
+        mock.state().transaction_log[0].withholds_from = withholds_from;
+        mock.state().transaction_log[0].high_watermark = high_watermark;
         session.says("mirror @ --out copy --timeout 0s", 3, "broker 0 returns no records at offset");
         session.says("list copy", 3, "incomplete mirror");
-        set((None, None));
+
+        mock.state().transaction_log[0].withholds_from = None;
+        mock.state().transaction_log[0].high_watermark = None;
         session.run(MIRROR).expect(0);
         assert_eq!(ids(&session), 40);
     }
@@ -86,10 +93,10 @@ fn an_empty_response_before_the_last_record_leaves_the_mirror_incomplete() {
 fn a_compacted_tail_completes_the_mirror() {
     for (kept, redirects) in [(0, false), (15, false), (15, true)] {
         let (mock, session) = Mock::start();
-        mock.state().partitions[0].batches.truncate(kept);
-        mock.state().partitions[1].elect(0);
+        mock.state().transaction_log[0].batches.truncate(kept);
+        mock.state().transaction_log[1].elect(0);
         mock.state().redirects = redirects;
-        mock.state().throttled = 3;
+        mock.state().throttled_fetches = 3;
         assert_eq!(session.run(MIRROR).expect(0).stderr, "");
         assert_eq!(ids(&session), 20 + kept);
     }
@@ -98,17 +105,21 @@ fn a_compacted_tail_completes_the_mirror() {
 #[test]
 fn a_key_whose_record_is_replaced_during_the_copy_is_not_missed() {
     let (mock, session) = Mock::start();
-    mock.state().partitions[0].stops_at = Some(2);
+    mock.state().transaction_log[0].stops_at = Some(2);
     let mirror = session.spawn(MIRROR);
-    mock.wait_for(0, ApiKey::Fetch);
+    mock.wait_for_requests(0, ApiKey::Fetch);
+
     let mut state = mock.state();
-    let partition = &mut state.partitions[0];
+    let partition = &mut state.transaction_log[0];
     // The new record is several fetches beyond the offset that the mirror set out to reach.
-    (0..40).for_each(|_| partition.append("id-0-0", Some(4)));
-    partition.append("id-0-5", Some(4));
+    for _ in 0..40 {
+        partition.append("id-0-0", Some(COMPLETE_COMMIT));
+    }
+    partition.append("id-0-5", Some(COMPLETE_COMMIT));
     partition.batches.remove(5);
     partition.stops_at = None;
     drop(state);
+
     mirror.finish().expect(0);
     assert_eq!(ids(&session), 40);
 }
@@ -128,7 +139,7 @@ fn an_unreachable_leader_is_named_with_its_advertised_address() {
 #[test]
 fn profile_estimates_each_leader_of_a_live_cluster() {
     let (mock, session) = Mock::start();
-    mock.state().partitions[1].append("new", Some(4));
+    mock.state().transaction_log[1].append("new", Some(COMPLETE_COMMIT));
     let json = session.run("profile @ --runs 0 --format json").expect(0).json();
     let brokers = json["kafka"]["brokers"].as_array().unwrap();
     let ids = |id: i32| &brokers.iter().find(|broker| broker["broker"] == id).unwrap()["ids"];
@@ -140,9 +151,9 @@ fn sigterm_removes_the_temporary_mirror_of_a_profile() {
     let (mock, session) = Mock::start();
     let directories =
         || fs::read_dir(session.path("")).unwrap().flatten().filter(|entry| entry.path().is_dir()).count();
-    mock.state().partitions[0].stops_at = Some(12);
+    mock.state().transaction_log[0].stops_at = Some(12);
     let running = session.spawn("profile @");
-    mock.wait_for(0, ApiKey::Fetch);
+    mock.wait_for_requests(0, ApiKey::Fetch);
     assert_eq!(directories(), 1);
     assert_eq!((running.stop(Signal::SIGTERM).code, directories()), (Some(130), 0));
 }
@@ -155,10 +166,12 @@ fn following_survives_a_temporary_sasl_rejection() {
     session.configure(&["security.protocol=SASL_PLAINTEXT", &jaas("PLAIN", "alice", "hunter2")]);
     let mut running = session.spawn("mirror @ --out copy --follow --timeout 100ms");
     running.wait_for("caught up");
+
     let credentials = std::mem::take(&mut mock.state().credentials);
     running.wait_for("sasl.jaas.config; still retrying");
+
     mock.state().credentials = credentials;
-    mock.state().partitions[1].append("new", Some(4));
+    mock.state().transaction_log[1].append("new", Some(COMPLETE_COMMIT));
     wait_for("the new record", || is_identical(&mock, &session));
     running.stop(Signal::SIGTERM).expect(0);
 }
@@ -167,17 +180,19 @@ fn following_survives_a_temporary_sasl_rejection() {
 fn an_unfinished_mirror_is_refused_until_it_is_resumed() {
     for (signal, code) in [(Signal::SIGINT, Some(130)), (Signal::SIGKILL, None)] {
         let (mock, session) = Mock::start();
-        mock.state().partitions[0].stops_at = Some(12);
+        mock.state().transaction_log[0].stops_at = Some(12);
         let running = session.spawn(MIRROR);
         wait_for("the first part", || is_identical(&mock, &session));
         session.says(MIRROR, 3, "another process is writing");
+
         assert_eq!(running.stop(signal).code, code);
         session.says("list copy", 3, "incomplete mirror");
         session.says("replay copy/__transaction_state-0", 3, "incomplete mirror");
-        mock.state().partitions[0].stops_at = None;
+
+        mock.state().transaction_log[0].stops_at = None;
         assert_eq!(
             session.run(MIRROR).expect(0).json()["fetchedBytes"],
-            mock.state().partitions[0].bytes_from(12).len()
+            mock.state().transaction_log[0].bytes_from(12).len()
         );
         assert_eq!(ids(&session), 40);
     }
@@ -189,10 +204,12 @@ fn following_survives_the_loss_of_the_bootstrap_broker() {
     let mut running = session.spawn("mirror @ --out copy --follow --timeout 1s");
     running.wait_for("caught up");
     assert_eq!(ids(&session), 40);
+
     mock.state().down = Some(0);
     running.wait_for("still retrying");
-    mock.state().partitions[0].elect(1);
-    mock.state().partitions[0].append("new", Some(1));
+
+    mock.state().transaction_log[0].elect(1);
+    mock.state().transaction_log[0].append("new", Some(ONGOING));
     wait_for("the new record", || is_identical(&mock, &session));
     assert!(running.stop(Signal::SIGTERM).expect(0).text().starts_with("mirrored 2 partitions to copy"));
     assert_eq!(ids(&session), 41);
@@ -203,13 +220,17 @@ fn truncated_records_are_dropped() {
     for (rewritten, redirects) in [(0, false), (5, false), (9, false), (0, true), (5, true), (9, true)] {
         let (mock, session) = mirrored();
         mock.state().redirects = redirects;
+        // The new leader lacks five records. Its log then ends before, at or after the end of the copy.
         {
-            let partition = &mut mock.state().partitions[0];
+            let partition = &mut mock.state().transaction_log[0];
             partition.elect(1);
             partition.batches.truncate(15);
             partition.end = 15;
-            (0..rewritten).for_each(|n| partition.append(&format!("new-{n}"), Some(1)));
+            for n in 0..rewritten {
+                partition.append(&format!("new-{n}"), Some(ONGOING));
+            }
         }
+
         session.says(MIRROR, 0, "__transaction_state-0 again: the leader's log was truncated");
         assert!(is_identical(&mock, &session));
         assert_eq!(ids(&session), 35 + rewritten);
@@ -218,13 +239,15 @@ fn truncated_records_are_dropped() {
 
 #[test]
 fn a_gap_after_the_tombstone_retention_restarts_the_partition() {
-    for has_later_record in [true, false] {
+    // In partition 0, the new record follows the gap. Otherwise the gap is at the end of the log.
+    for appended_partition in [0, 1] {
         let (mock, session) = mirrored();
         // A manifest in format 1, from long ago.
         let fixture = redrive_tests::corpus::fixtures().join("redrive-mirror-v1.json");
         fs::copy(fixture, session.path("copy/redrive-mirror.json")).unwrap();
-        expire_first_id(&mut mock.state().partitions[0]);
-        mock.state().partitions[usize::from(!has_later_record)].append("new", Some(1));
+        expire_first_id(&mut mock.state().transaction_log[0]);
+        mock.state().transaction_log[appended_partition].append("new", Some(ONGOING));
+
         let stderr = session.run(MIRROR).expect(0).stderr;
         assert!(stderr.contains("state-0 again: the cleaner") && !stderr.contains("state-1"), "{stderr}");
         assert!(is_identical(&mock, &session));
@@ -236,10 +259,12 @@ fn a_gap_after_the_tombstone_retention_restarts_the_partition() {
 fn the_retention_comes_from_the_flag_or_the_cluster() {
     let (mock, session) = mirrored();
     mock.state().delete_retention_ms = Some("0");
-    mock.state().partitions[0].end += 5;
+    // A higher end offset without records is a gap that the cleaner has left.
+    mock.state().transaction_log[0].end += 5;
     assert_eq!(session.run("mirror @ --out copy --delete-retention-ms 3600000").expect(0).stderr, "");
     assert_eq!(session.run(MIRROR).expect(0).stderr, "", "this gap is known");
-    mock.state().partitions[0].end += 5;
+
+    mock.state().transaction_log[0].end += 5;
     session.says(MIRROR, 0, "state-0 again: the cleaner may have removed tombstones");
     assert_eq!(ids(&session), 40);
 }
@@ -247,10 +272,11 @@ fn the_retention_comes_from_the_flag_or_the_cluster() {
 #[test]
 fn a_first_copy_does_not_mix_differently_cleaned_replicas() {
     let (mock, session) = Mock::start();
-    mock.state().partitions[0].stops_at = Some(12);
+    mock.state().transaction_log[0].stops_at = Some(12);
     session.says("mirror @ --out copy --timeout 0s", 3, "error 6");
-    expire_first_id(&mut mock.state().partitions[0]);
-    mock.state().partitions[0].elect(1);
+
+    expire_first_id(&mut mock.state().transaction_log[0]);
+    mock.state().transaction_log[0].elect(1);
     session.says(MIRROR, 0, "tombstones");
     assert_eq!(ids(&session), 39);
 }
@@ -258,11 +284,15 @@ fn a_first_copy_does_not_mix_differently_cleaned_replicas() {
 #[test]
 fn the_log_start_offset_is_followed() {
     let (mock, session) = mirrored();
-    mock.state().partitions[0].start = 5;
+    mock.state().transaction_log[0].start = 5;
     session.run(MIRROR).expect(0);
     assert_eq!(ids(&session), 35);
-    (0..5).for_each(|n| mock.state().partitions[0].append(&format!("new-{n}"), Some(1)));
-    mock.state().partitions[0].start = 23;
+
+    // The log now starts after the end of the copy, and keeps two of the new ids.
+    for n in 0..5 {
+        mock.state().transaction_log[0].append(&format!("new-{n}"), Some(ONGOING));
+    }
+    mock.state().transaction_log[0].start = 23;
     session.says(MIRROR, 0, "starts outside the copy");
     assert_eq!(ids(&session), 22);
 }
@@ -289,10 +319,12 @@ fn the_rate_limit_covers_all_brokers() {
 #[test]
 fn a_corrupt_batch_is_not_stored() {
     let (mock, session) = mirrored();
-    mock.state().partitions[0].append("new", Some(1));
-    mock.state().partitions[0].batches[20].crc_flip = 1;
+    mock.state().transaction_log[0].append("new", Some(ONGOING));
+    mock.state().transaction_log[0].batches[20].crc_flip = 1;
     session.says(MIRROR, 3, "broker 0 sent an invalid batch for offset 20");
-    mock.state().partitions[0].batches[20].payload = Some(vec![0; 2000]);
+
+    // This batch is larger than any response of the mock.
+    mock.state().transaction_log[0].batches[20].payload = Some(vec![0; 2000]);
     session.says(MIRROR, 3, "sent no complete batch");
     assert_eq!(ids(&session), 40);
 }
@@ -305,16 +337,21 @@ fn other_directories_are_left_unchanged() {
         session.says(line, code, message);
         assert_eq!(files(&session.path("")), before);
     };
-    mock.state().partitions.push(Partition::default());
+
+    mock.state().transaction_log.push(Partition::default());
     refused(MIRROR, 3, "partition count 2, but the cluster has 3");
+
     mock.state().cluster_id = "other\x1b[2J";
     refused(MIRROR, 3, "cluster id mock, but the cluster has other\\u{1b}");
+
     let manifest = session.path("copy/redrive-mirror.json");
     fs::write(&manifest, fs::read_to_string(&manifest).unwrap().replace("\"version\":1", "\"version\":2"))
         .unwrap();
     refused(MIRROR, 3, "version 2 is not supported");
+
     fs::remove_file(manifest).unwrap();
     refused(MIRROR, 3, "not an empty directory");
+
     fs::write(session.path("copy/meta.properties"), "").unwrap();
     refused("mirror @ --out copy/a/b", 2, "inside the log directory");
     refused("probe @ --out copy/a", 2, "inside the log directory");

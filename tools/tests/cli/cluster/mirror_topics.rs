@@ -19,20 +19,39 @@ const MIRROR: &str = "mirror @ --topic orders --out copy --format json";
 const MANIFEST: &str = "copy/redrive-mirror-topics.json";
 
 impl Partition {
-    /// Appends one batch. `a=1` is a record and `a` a tombstone. A producer makes the batch transactional.
-    fn write(&mut self, producer: Option<i64>, records: &str) {
+    /// Appends one batch, in which `a=1` is a record and `a` a tombstone.
+    fn write(&mut self, records: &str) {
+        self.write_batch(BatchSpec::default(), records);
+    }
+
+    fn write_in_transaction(&mut self, producer_id: i64, records: &str) {
+        let header = BatchSpec {
+            attributes: TRANSACTIONAL,
+            producer_id,
+            producer_epoch: 0,
+            base_sequence: 0,
+            ..BatchSpec::default()
+        };
+        self.write_batch(header, records);
+    }
+
+    fn write_batch(&mut self, header: BatchSpec, records: &str) {
         let record = |(text, delta): (&str, i32)| match text.split_once('=') {
             Some((key, value)) => RecordSpec::new(delta, key.into(), Some(value.into())),
             None => RecordSpec::new(delta, text.into(), None),
         };
         let records = records.split(' ').zip(0..).map(record).collect();
-        let mut batch = BatchSpec { base_offset: self.end, records, ..BatchSpec::default() };
-        if let Some(producer_id) = producer {
-            batch = BatchSpec { attributes: TRANSACTIONAL, producer_id, producer_epoch: 0, ..batch };
-            batch.base_sequence = 0;
-        }
+        let batch = BatchSpec { base_offset: self.end, records, ..header };
         self.end += batch.records.len() as i64;
         self.batches.push(batch);
+    }
+
+    fn commit(&mut self, producer: i64) {
+        self.end_transaction(producer, true);
+    }
+
+    fn abort(&mut self, producer: i64) {
+        self.end_transaction(producer, false);
     }
 
     fn end_transaction(&mut self, producer: i64, commits: bool) {
@@ -48,7 +67,7 @@ impl Partition {
 
 fn topic(id: u128, records: &[&str]) -> Topic {
     let mut partition = Partition::default();
-    records.iter().for_each(|records| partition.write(None, records));
+    records.iter().for_each(|records| partition.write(records));
     Topic { id: Uuid::from_u128(id), partitions: vec![partition] }
 }
 
@@ -60,8 +79,9 @@ fn start(records: &[&str]) -> (Mock, Session) {
     (mock, session)
 }
 
-fn change<T>(mock: &Mock, change: impl FnOnce(&mut Vec<Partition>) -> T) -> T {
-    change(&mut mock.state().topics.get_mut("orders").unwrap().partitions)
+/// Reads or changes the partitions of `orders`.
+fn with_orders<T>(mock: &Mock, action: impl FnOnce(&mut Vec<Partition>) -> T) -> T {
+    action(&mut mock.state().topics.get_mut("orders").unwrap().partitions)
 }
 
 /// The records of a read, as `a=1 b=2`.
@@ -93,16 +113,18 @@ fn a_second_read_of_a_mirror_scans_only_the_tail() {
         let line = format!("read copy orders-0 --latest --summary --isolation {isolation} --format json");
         session.run(&line).expect(0).json()["summary"]["scannedBytes"].as_u64().unwrap() as usize
     };
-    let bytes_from = |offset| change(&mock, |partitions| partitions[0].bytes_from(offset).len());
+    let bytes_from = |offset| with_orders(&mock, |partitions| partitions[0].bytes_from(offset).len());
+
     session.run(MIRROR).expect(0);
     for isolation in ["read-committed", "read-uncommitted"] {
         assert_eq!(scanned(isolation), bytes_from(0));
         assert_eq!(scanned(isolation), 0);
     }
-    change(&mock, |partitions| {
-        partitions[0].write(None, "a=2 b");
-        partitions[0].write(Some(7), "c=aborted");
-        partitions[0].end_transaction(7, false);
+
+    with_orders(&mock, |partitions| {
+        partitions[0].write("a=2 b");
+        partitions[0].write_in_transaction(7, "c=aborted");
+        partitions[0].abort(7);
     });
     session.run(MIRROR).expect(0);
     for isolation in ["read-committed", "read-uncommitted"] {
@@ -132,6 +154,7 @@ fn a_checkpoint_is_not_used_for_a_partition_that_was_copied_again() {
     let (mock, session) = start(&["a=1", "b=1", "c=1"]);
     session.run(MIRROR).expect(0);
     assert_eq!(latest(&session), "a=1 b=1 c=1");
+
     // The new copy has the same size and the same last batch.
     mock.state().topics.insert("orders".to_owned(), topic(1, &["a=1", "a=2", "c=1"]));
     fs::write(session.path("copy/orders-0/00000000000000000000.log"), "").unwrap();
@@ -142,7 +165,7 @@ fn a_checkpoint_is_not_used_for_a_partition_that_was_copied_again() {
 #[test]
 fn a_mirror_states_the_number_of_partitions() {
     let (mock, session) = start(&["a=1"]);
-    change(&mock, |partitions| partitions.push(Partition::default()));
+    with_orders(&mock, |partitions| partitions.push(Partition::default()));
     session.run(MIRROR).expect(0);
     assert_eq!(session.run("read copy --topic orders --latest").expect(0).stderr, "");
     fs::remove_dir_all(session.path("copy/orders-1")).unwrap();
@@ -152,20 +175,20 @@ fn a_mirror_states_the_number_of_partitions() {
 #[test]
 fn aborted_and_open_transactions_stay_hidden_across_runs() {
     let (mock, session) = start(&["a=1 b=1"]);
-    change(&mock, |partitions| {
-        partitions[0].write(Some(7), "a=aborted");
-        partitions[0].end_transaction(7, false);
-        partitions[0].write(Some(8), "b=open");
-        partitions[0].write(Some(9), "c=1");
+    with_orders(&mock, |partitions| {
+        partitions[0].write_in_transaction(7, "a=aborted");
+        partitions[0].abort(7);
+        partitions[0].write_in_transaction(8, "b=open");
+        partitions[0].write_in_transaction(9, "c=1");
     });
     assert_eq!(session.run(MIRROR).expect(0).stderr, "");
     assert_eq!(committed(&session), "a=1 b=1");
     assert_eq!(read(&session, "orders-0"), "a=1 b=1 a=aborted b=open c=1");
     assert!(!session.path("copy/__transaction_state-0").exists());
 
-    let tail = change(&mock, |partitions| {
-        partitions[0].end_transaction(8, false);
-        partitions[0].end_transaction(9, true);
+    let tail = with_orders(&mock, |partitions| {
+        partitions[0].abort(8);
+        partitions[0].commit(9);
         partitions[0].bytes_from(6).len()
     });
     // The topic need not be named again.
@@ -180,17 +203,20 @@ fn aborted_and_open_transactions_stay_hidden_across_runs() {
 #[test]
 fn a_tombstone_or_marker_that_expired_between_runs_leaves_no_stale_key() {
     let (mock, session) = start(&["gone=1", "kept=1"]);
-    change(&mock, |partitions| partitions[0].write(Some(7), "kept=aborted"));
+    with_orders(&mock, |partitions| partitions[0].write_in_transaction(7, "kept=aborted"));
     session.run(MIRROR).expect(0);
+
     // A manifest in version 1, from long ago.
     let fixture = redrive_tests::corpus::fixtures().join("redrive-mirror-topics-v1.json");
     fs::copy(fixture, session.path(MANIFEST)).unwrap();
     assert_eq!(latest(&session), "gone=1 kept=1");
-    change(&mock, |partitions| {
-        partitions[0].write(None, "gone");
-        partitions[0].end_transaction(7, false);
-        partitions[0].write(Some(7), "new=1");
-        partitions[0].end_transaction(7, true);
+
+    // The cleaner removes `gone` with its tombstone, and the aborted record with its marker.
+    with_orders(&mock, |partitions| {
+        partitions[0].write("gone");
+        partitions[0].abort(7);
+        partitions[0].write_in_transaction(7, "new=1");
+        partitions[0].commit(7);
         partitions[0].compact(&[0, 2, 3, 4]);
     });
     session.says(MIRROR, 0, "orders-0 again: the cleaner may have removed tombstones");
@@ -203,12 +229,14 @@ fn with_an_unknown_tombstone_retention_a_gap_between_runs_is_never_trusted() {
     let (mock, session) = start(&["gone=1", "kept=1"]);
     mock.state().delete_retention_ms = None;
     session.says(MIRROR, 0, "cannot read delete.retention.ms of orders");
-    change(&mock, |partitions| partitions[0].write(None, "new=1"));
+
+    with_orders(&mock, |partitions| partitions[0].write("new=1"));
     assert!(!session.run(MIRROR).expect(0).stderr.contains("orders-0 again"));
     assert_eq!(latest(&session), "gone=1 kept=1 new=1");
-    change(&mock, |partitions| {
-        partitions[0].write(None, "gone");
-        partitions[0].write(None, "new=2");
+
+    with_orders(&mock, |partitions| {
+        partitions[0].write("gone");
+        partitions[0].write("new=2");
         partitions[0].compact(&[0, 3]);
     });
     session.says(MIRROR, 0, "orders-0 again: the cleaner may have removed tombstones");
@@ -219,11 +247,13 @@ fn with_an_unknown_tombstone_retention_a_gap_between_runs_is_never_trusted() {
 fn compaction_soon_after_a_run_costs_only_the_tail_and_is_recorded() {
     let (mock, session) = start(&["a=1", "b=1"]);
     session.run(MIRROR).expect(0);
-    let tail = change(&mock, |partitions| {
-        ["a=2", "a=3", "b"].into_iter().for_each(|record| partitions[0].write(None, record));
+
+    let tail = with_orders(&mock, |partitions| {
+        ["a=2", "a=3", "b"].into_iter().for_each(|record| partitions[0].write(record));
         partitions[0].compact(&[0, 1, 2]);
         partitions[0].bytes_from(2).len()
     });
+
     let run = session.run(MIRROR).expect(0);
     assert!(
         run.stderr.contains("orders-0: offsets 2 to 2 were compacted between two runs"),
@@ -242,10 +272,13 @@ fn compaction_soon_after_a_run_costs_only_the_tail_and_is_recorded() {
 fn missed_offsets_are_remembered_until_they_are_deleted() {
     let (mock, session) = start(&["a=1", "b=1", "c=1"]);
     session.run(MIRROR).expect(0);
+
+    // This manifest says that the mirror has missed offset 1.
     let fixture = redrive_tests::corpus::fixtures().join("redrive-mirror-topics-v1-missed.json");
     fs::copy(fixture, session.path(MANIFEST)).unwrap();
     session.says(MIRROR, 0, "offsets 1 to 1 were compacted between two runs");
-    change(&mock, |partitions| partitions[0].start = 2);
+
+    with_orders(&mock, |partitions| partitions[0].start = 2);
     assert_eq!(session.run(MIRROR).expect(0).stderr, "");
 }
 
@@ -267,12 +300,14 @@ fn a_retention_that_was_raised_between_runs_leaves_no_stale_key() {
     let (mock, session) = start(&["gone=1", "kept=1"]);
     mock.state().delete_retention_ms = Some("1");
     session.run(MIRROR).expect(0);
+
     mock.state().delete_retention_ms = Some("86400000");
-    change(&mock, |partitions| {
-        partitions[0].write(None, "gone");
-        partitions[0].write(None, "new=1");
+    with_orders(&mock, |partitions| {
+        partitions[0].write("gone");
+        partitions[0].write("new=1");
         partitions[0].compact(&[0, 2]);
     });
+
     let json = session.run(MIRROR).expect(0).json();
     assert_eq!(latest(&session), "kept=1 new=1");
     assert_eq!(json["partitions"][0]["deleteRetentionMs"], 86_400_000);
@@ -282,7 +317,7 @@ fn a_retention_that_was_raised_between_runs_leaves_no_stale_key() {
 fn start_without_retention() -> (Mock, Session) {
     let (mock, session) = start(&[&["gone=1"][..], &["a=1"; 30], &["gone", "a=2"]].concat());
     mock.state().delete_retention_ms = Some("0");
-    change(&mock, |partitions| partitions[0].compact(&[30]));
+    with_orders(&mock, |partitions| partitions[0].compact(&[30]));
     (mock, session)
 }
 
@@ -317,13 +352,13 @@ fn a_topic_that_is_compacted_during_every_copy_fails_and_keeps_its_missed_offset
 /// Removes the next of these sets of offsets in the middle of each copy.
 fn copy_while_compacting(mock: &Mock, session: &Session, passes: &[&[i64]]) -> Run {
     // Each stop is before the last one, so that only the next copy reaches it.
-    change(mock, |partitions| partitions[0].stops_at = Some(20));
+    with_orders(mock, |partitions| partitions[0].stops_at = Some(20));
     let running = session.spawn(MIRROR);
     for (index, offsets) in passes.iter().enumerate() {
-        let prefix = change(mock, |partitions| partitions[0].bytes_from(0));
+        let prefix = with_orders(mock, |partitions| partitions[0].bytes_from(0));
         let segment = session.path("copy/orders-0/00000000000000000000.log");
         wait_for("the stop", || fs::read(&segment).is_ok_and(|bytes| bytes == prefix));
-        change(mock, |partitions| {
+        with_orders(mock, |partitions| {
             partitions[0].compact(offsets);
             partitions[0].stops_at = (index + 1 < passes.len()).then_some(19 - index as i64);
         });
@@ -337,15 +372,16 @@ fn an_empty_read_from_remote_storage_is_not_taken_for_a_compacted_tail() {
     for version in [7, 8] {
         let (mock, session) = start(&["a=1", "b=1", "c=1"]);
         mock.state().newest_version = Some((ApiKey::ListOffsets, version));
-        change(&mock, |partitions| {
+        with_orders(&mock, |partitions| {
             partitions[0].local_start = 3;
             partitions[0].withholds_from = Some(1);
         });
         session.says(MIRROR, 3, "remote.fetch.max.wait.ms");
         session.says("read copy --topic orders --latest", 3, "incomplete mirror");
+
         let running = session.spawn(MIRROR);
-        mock.wait_for(0, ApiKey::Fetch);
-        change(&mock, |partitions| partitions[0].withholds_from = None);
+        mock.wait_for_requests(0, ApiKey::Fetch);
+        with_orders(&mock, |partitions| partitions[0].withholds_from = None);
         running.finish().expect(0);
         assert_eq!(latest(&session), "a=1 b=1 c=1");
     }
@@ -356,7 +392,7 @@ fn an_older_broker_shows_a_compacted_tail_by_the_cleanup_policy() {
     let (mock, session) = start(&["a=1", "b"]);
     mock.state().newest_version = Some((ApiKey::ListOffsets, 7));
     mock.state().settings.push(("cleanup.policy", "compact"));
-    change(&mock, |partitions| partitions[0].compact(&[1]));
+    with_orders(&mock, |partitions| partitions[0].compact(&[1]));
     assert_eq!(session.run(MIRROR).expect(0).json()["partitions"][0]["emptyUntil"], 2);
 }
 
@@ -376,13 +412,14 @@ fn the_topics_of_one_leader_share_a_connection() {
 fn deleted_records_are_hidden_also_inside_a_batch() {
     let (mock, session) = start(&["a=1 b=1 c=1", "d=1 e=1"]);
     for (start, expected) in [(1, "b=1 c=1 d=1 e=1"), (4, "e=1"), (5, "")] {
-        change(&mock, |partitions| partitions[0].start = start);
+        with_orders(&mock, |partitions| partitions[0].start = start);
         assert_eq!(session.run(MIRROR).expect(0).stderr, "");
         assert_eq!(committed(&session), expected);
         assert_eq!(latest(&session), expected);
     }
-    change(&mock, |partitions| {
-        partitions[0].write(None, "f=1 g=1");
+
+    with_orders(&mock, |partitions| {
+        partitions[0].write("f=1 g=1");
         partitions[0].start = 6;
     });
     session.says(MIRROR, 0, "starts outside the copy");
@@ -394,12 +431,14 @@ fn segments_below_the_log_start_offset_are_deleted_and_old_ones_are_not() {
     let (mock, session) = start(&["a=1", "b=1"]);
     session.run(MIRROR).expect(0);
     let segment = |offset: i64| session.path(&format!("copy/orders-0/{offset:020}.log"));
+
     // Rolls the copy's log.
     fs::write(segment(2), "").unwrap();
-    change(&mock, |partitions| partitions[0].write(None, "c=1"));
+    with_orders(&mock, |partitions| partitions[0].write("c=1"));
     session.run(MIRROR).expect(0);
     assert_eq!(committed(&session), "a=1 b=1 c=1");
-    change(&mock, |partitions| partitions[0].start = 2);
+
+    with_orders(&mock, |partitions| partitions[0].start = 2);
     assert_eq!(session.run(MIRROR).expect(0).stderr, "");
     assert_eq!(committed(&session), "c=1");
     assert!(!segment(0).exists());
@@ -409,12 +448,13 @@ fn segments_below_the_log_start_offset_are_deleted_and_old_ones_are_not() {
 fn added_partitions_and_topics_are_copied() {
     let (mock, session) = start(&["a=1"]);
     let add_partition = |record: &str| {
-        change(&mock, |partitions| {
+        with_orders(&mock, |partitions| {
             let mut partition = Partition { leader: 1, ..Partition::default() };
-            partition.write(None, record);
+            partition.write(record);
             partitions.push(partition);
         });
     };
+
     session.run(MIRROR).expect(0);
     add_partition("b=1");
     let longest = "t".repeat(249);
@@ -427,7 +467,7 @@ fn added_partitions_and_topics_are_copied() {
     running.wait_for("caught up");
     add_partition("c=1");
     // An election makes the mirror ask for metadata before that is due.
-    change(&mock, |partitions| partitions[0].elect(1));
+    with_orders(&mock, |partitions| partitions[0].elect(1));
     wait_for("the new partition", || session.run("read copy orders-2").text().contains("\"c\": \"1\""));
     assert!(running.stop(Signal::SIGTERM).expect(0).text().starts_with("mirrored 4 partitions"));
     assert_eq!(read(&session, &format!("{longest}-0")), "t=1");
@@ -438,6 +478,7 @@ fn a_topic_that_was_deleted_or_created_again_leaves_the_copy_unchanged() {
     let (mock, session) = start(&["a=1"]);
     session.run(MIRROR).expect(0);
     let before = files(&session.path("copy"));
+
     mock.state().topics.clear();
     session.says(MIRROR, 3, "the cluster has no topic orders");
     mock.state().topics.insert("orders".to_owned(), topic(2, &["x=1", "y=1"]));
@@ -449,10 +490,12 @@ fn a_topic_that_was_deleted_or_created_again_leaves_the_copy_unchanged() {
 fn a_topic_that_is_created_again_during_a_run_is_never_mixed_with_the_old_one() {
     for fetches_by_name in [false, true] {
         let (mock, session) = start(&["a=1"]);
+        // After a redirect, the mirror uses an old version of Fetch, which has no topic ids.
         mock.state().redirects = fetches_by_name;
         let mut running = session.spawn("mirror @ --topic orders --out copy --follow");
         running.wait_for("caught up");
-        mock.wait_for(0, ApiKey::Fetch);
+        mock.wait_for_requests(0, ApiKey::Fetch);
+
         mock.state().topics.insert("orders".to_owned(), topic(2, &["x=1", "y=1"]));
         assert!(running.finish().expect(3).stderr.contains("deleted and created again"));
         let run = session.run("read copy orders-0 --format ndjson");
@@ -466,7 +509,7 @@ fn a_topic_that_is_created_again_during_a_run_is_never_mixed_with_the_old_one() 
 #[test]
 fn an_unfinished_copy_of_a_topic_is_refused() {
     let (mock, session) = start(&["a=1", "a=2"]);
-    change(&mock, |partitions| partitions[0].stops_at = Some(1));
+    with_orders(&mock, |partitions| partitions[0].stops_at = Some(1));
     session.says(&format!("{MIRROR} --timeout 0s"), 3, "cannot copy orders-0");
     for line in ["read copy orders-0", "read copy/orders-0"] {
         session.says(line, 3, "partition 0 of orders is not fully copied");
@@ -484,6 +527,7 @@ fn invalid_names_and_manifests_are_refused_without_a_change() {
             run.stderr
         );
     }
+
     session.says("mirror @ --out copy --topic order", 3, "the cluster has no topic order; check the name");
     for options in ["--topic orders --coordinator both", "--topic orders,__transaction_state"] {
         session.says(&format!("mirror @ --out copy {options}"), 2, "one mirror cannot have both");

@@ -1,4 +1,7 @@
 //! Two mock brokers, with node ids 0 and 1, whose state a test can change at any time.
+//!
+//! Both brokers answer from one [`State`], and each has a replica of every partition. They panic on a request that
+//! could change a real cluster.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -38,11 +41,23 @@ use redrive::transaction_log::partition_for;
 use redrive_tests::logs::{BatchSpec, encode_key};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
+use super::protocol::{
+    CLUSTER_AUTHORIZATION_FAILED, COMPLETE_COMMIT, CONSUMER_REPLICA_ID, COORDINATOR_LOAD_IN_PROGRESS,
+    COORDINATOR_NOT_AVAILABLE, DEBUGGING_REPLICA_ID, EARLIEST, EARLIEST_LOCAL, FENCED_LEADER_EPOCH,
+    GROUP_AUTHORIZATION_FAILED, LARGEST_TIMESTAMP, NO_ERROR, NO_LEADER, NOT_COORDINATOR,
+    NOT_LEADER_OR_FOLLOWER, OFFSET_OUT_OF_RANGE, SASL_AUTHENTICATION_FAILED, TOPIC_AUTHORIZATION_FAILED,
+    TRANSACTIONAL_ID_AUTHORIZATION_FAILED, TRANSACTIONAL_ID_NOT_FOUND, UNKNOWN_TOPIC_ID,
+    UNKNOWN_TOPIC_OR_PARTITION, UNSUPPORTED_SASL_MECHANISM,
+};
 use super::session::Session;
 use crate::common::{value, wait_for};
 
 /// A request with this leader epoch is not checked against the partition's.
 const NO_EPOCH: i32 = -1;
+const FIRST_FETCH_WITH_READ_REPLICAS: i16 = 11;
+const FIRST_FETCH_WITH_TOPIC_IDS: i16 = 13;
+/// The key type of a group in FindCoordinator.
+const GROUP_KEY: i8 = 0;
 
 pub(super) struct Mock(Arc<Mutex<State>>);
 
@@ -50,24 +65,28 @@ pub(super) struct Mock(Arc<Mutex<State>>);
 pub(super) struct State {
     pub(super) cluster_id: &'static str,
     pub(super) ports: [u16; 2],
-    /// Of `__transaction_state`, which is absent if there are none.
-    pub(super) partitions: Vec<Partition>,
+
+    /// The partitions of `__transaction_state`, which is absent if there are none.
+    pub(super) transaction_log: Vec<Partition>,
     /// Whether a topic without partitions is reported as present instead.
     pub(super) lists_empty_topics: bool,
-    /// Of `__consumer_offsets`, which is absent if there are none.
-    pub(super) offsets: Vec<Partition>,
+    /// The partitions of `__consumer_offsets`, which is absent if there are none.
+    pub(super) offsets_log: Vec<Partition>,
     /// The other topics, by name.
     pub(super) topics: BTreeMap<String, Topic>,
+    /// The error code of every existing topic in Metadata.
     pub(super) topic_error: i16,
+
     pub(super) delete_retention_ms: Option<&'static str>,
     /// Further settings of every topic and broker. Without any, DescribeConfigs is denied.
     pub(super) settings: Vec<(&'static str, &'static str)>,
-    /// The settings that one broker has instead.
+    /// The settings that one broker has instead: its node id, the name and the value.
     pub(super) own_settings: Vec<(i32, &'static str, &'static str)>,
-    /// Each broker's error code for a ListOffsets without a leader epoch, which a mirror always has.
-    pub(super) log_start_errors: [i16; 2],
-    /// The error code instead of that denial.
+    /// The error code of DescribeConfigs without any settings, in place of the denial.
     pub(super) configs_error: Option<i16>,
+
+    /// Each broker's error code for a ListOffsets without a leader epoch. A mirror always sends one, and is not affected.
+    pub(super) log_start_errors: [i16; 2],
     /// The newest version of this API.
     pub(super) newest_version: Option<(ApiKey, i16)>,
     /// Whether FindCoordinator is expected although the topics are visible.
@@ -79,27 +98,30 @@ pub(super) struct State {
     /// The transactional ids and groups in the coordinators' memory. Each group has an offset in `orders-0`. Without a list,
     /// only names that start with `redrive-` may be described. A name that ends in `open` has an open transaction, and
     /// one that ends in `streams` is a streams group.
-    pub(super) held: Option<Vec<&'static str>>,
+    pub(super) in_memory: Option<Vec<&'static str>>,
+
     /// The number of fetches to answer with only a throttle time.
-    pub(super) throttled: u32,
+    pub(super) throttled_fetches: u32,
     /// A fetch of more bytes is answered with only a throttle time.
     pub(super) quota_bytes: Option<i32>,
     /// The throttle time of this API's responses, for which the connection is then muted.
-    pub(super) quota: Option<(ApiKey, u16)>,
+    pub(super) throttle_ms: Option<(ApiKey, u16)>,
     /// The time in ms that this API takes.
-    pub(super) slow: Option<(ApiKey, u16)>,
+    pub(super) delay_ms: Option<(ApiKey, u16)>,
     /// The connection is closed after each response of this API.
     pub(super) closes_after: Option<ApiKey>,
     /// Leaders name the other broker as the preferred read replica.
     pub(super) redirects: bool,
+
     /// This broker is in no ISR.
     pub(super) lagging: Option<i32>,
     /// This broker closes every connection.
     pub(super) down: Option<i32>,
-    /// This broker delays its responses.
+    /// This broker answers nothing until the field is cleared.
     pub(super) frozen: Option<i32>,
     /// Edits each response frame of an API.
     pub(super) tamper: Option<(ApiKey, Tamper)>,
+
     pub(super) tls: Option<Arc<ServerConfig>>,
     /// The expected SASL PLAIN message.
     pub(super) credentials: &'static [u8],
@@ -107,6 +129,8 @@ pub(super) struct State {
     /// Each OAUTHBEARER and AWS_MSK_IAM message. All are accepted, unless they contain `revoked` or the word "rejected".
     pub(super) logins: Vec<String>,
     pub(super) revoked: Option<&'static str>,
+
+    /// The node id and API of each request so far.
     requests: Vec<(i32, ApiKey)>,
 }
 
@@ -131,6 +155,7 @@ pub(super) struct Partition {
     pub(super) local_start: i64,
     pub(super) end: i64,
     pub(super) batches: Vec<BatchSpec>,
+    /// The error code of the leader, both for reads and as a coordinator.
     pub(super) error: i16,
     /// Fetches end before this offset, and fail at it.
     pub(super) stops_at: Option<i64>,
@@ -141,19 +166,24 @@ pub(super) struct Partition {
 }
 
 impl Mock {
-    /// Broker N leads partition N, which has 20 ids.
+    /// Broker N leads partition N of `__transaction_state`, which has one record for each of `id-N-0` to `id-N-19`.
+    /// The session's bootstrap server is broker 0.
     pub(super) fn start() -> (Self, Session) {
         let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let ports = listeners.each_ref().map(|listener| listener.local_addr().unwrap().port());
         let state = Arc::new(Mutex::new(State { cluster_id: "mock", ports, ..State::default() }));
         for (listener, id) in listeners.into_iter().zip(0..) {
             let mut partition = Partition { leader: id, ..Partition::default() };
-            (0..20).for_each(|n| partition.append(&format!("id-{id}-{n}"), Some(4)));
-            state.lock().partitions.push(partition);
+            for n in 0..20 {
+                partition.append(&format!("id-{id}-{n}"), Some(COMPLETE_COMMIT));
+            }
+            state.lock().transaction_log.push(partition);
+
             let state = Arc::clone(&state);
             thread::spawn(move || {
                 for stream in listener.incoming().flatten() {
-                    let (state, tls) = (Arc::clone(&state), state.lock().tls.clone());
+                    let state = Arc::clone(&state);
+                    let tls = state.lock().tls.clone();
                     thread::spawn(move || match tls {
                         Some(tls) => {
                             serve(&state, id, StreamOwned::new(ServerConnection::new(tls).unwrap(), stream))
@@ -169,7 +199,7 @@ impl Mock {
     /// Like [`Self::start`], with two empty partitions of `__consumer_offsets`.
     pub(super) fn with_both_coordinators() -> (Self, Session) {
         let (mock, session) = Self::start();
-        mock.state().offsets = [0, 1].map(|leader| Partition { leader, ..Partition::default() }).into();
+        mock.state().offsets_log = [0, 1].map(|leader| Partition { leader, ..Partition::default() }).into();
         (mock, session)
     }
 
@@ -182,13 +212,14 @@ impl Mock {
     }
 
     /// Waits for two more requests, by which time the client has handled the response to the first.
-    pub(super) fn wait_for(&self, broker: i32, key: ApiKey) {
+    pub(super) fn wait_for_requests(&self, broker: i32, key: ApiKey) {
         let before = self.requests(broker, key);
         wait_for("two requests", || self.requests(broker, key) >= before + 2);
     }
 }
 
 impl Partition {
+    /// Appends a record of the transaction log, which is a tombstone if it has no status.
     pub(super) fn append(&mut self, id: &str, status: Option<i8>) {
         let batch = BatchSpec::single(
             self.end,
@@ -200,22 +231,21 @@ impl Partition {
     }
 
     pub(super) fn elect(&mut self, leader: i32) {
-        (self.leader, self.epoch, self.stops_at) = (leader, self.epoch + 1, None);
+        self.leader = leader;
+        self.epoch += 1;
+        self.stops_at = None;
     }
 
+    /// The batches that fetches from this offset on can return.
     pub(super) fn bytes_from(&self, offset: i64) -> Vec<u8> {
         self.first_bytes_from(offset, usize::MAX)
     }
 
     /// The same, truncated to `len_max`. The later batches are not encoded.
     fn first_bytes_from(&self, offset: i64, len_max: usize) -> Vec<u8> {
-        let range = offset
-            ..self
-                .stops_at
-                .filter(|stop| *stop >= offset)
-                .or(self.withholds_from)
-                .or(self.high_watermark)
-                .unwrap_or(self.end);
+        let stop = self.stops_at.filter(|stop| *stop >= offset);
+        let end = stop.or(self.withholds_from).or(self.high_watermark).unwrap_or(self.end);
+        let range = offset..end;
         let last_delta = |batch: &BatchSpec| batch.records.last().map_or(0, |record| record.offset_delta);
         self.batches
             .iter()
@@ -231,13 +261,31 @@ impl Partition {
         newer.filter(|_| epoch >= 0).map_or(self.end, |batch| batch.base_offset)
     }
 
+    /// The answer of a broker to ListOffsets.
+    fn offset_for(&self, broker: i32, timestamp: i64) -> i64 {
+        match timestamp {
+            EARLIEST_LOCAL => self.local_start.max(self.start),
+            LARGEST_TIMESTAMP => {
+                let last = self.batches.last().map(|batch| batch.base_offset);
+                last.filter(|offset| *offset >= self.local_start).unwrap_or(-1)
+            }
+            EARLIEST if broker != self.leader => self.follower_start.max(self.start),
+            EARLIEST => self.start,
+            _ => self.end,
+        }
+    }
+
+    /// The error code of a read that is sent to this broker with this leader epoch.
     fn error_for(&self, broker: i32, epoch: i32) -> i16 {
-        match (broker == self.leader, epoch == self.epoch || epoch == NO_EPOCH) {
-            (false, _) => 6,
-            (_, false) => 74,
+        if broker != self.leader {
+            NOT_LEADER_OR_FOLLOWER
+        } else if epoch != self.epoch && epoch != NO_EPOCH {
+            FENCED_LEADER_EPOCH
+        } else if self.error == COORDINATOR_LOAD_IN_PROGRESS {
             // The log can be read while its coordinator loads.
-            _ if self.error == 14 => 0,
-            _ => self.error,
+            NO_ERROR
+        } else {
+            self.error
         }
     }
 }
@@ -248,15 +296,18 @@ fn serve(state: &Mutex<State>, id: i32, mut stream: impl Read + Write) -> io::Re
         stream.read_exact(&mut prefix)?;
         let mut frame = vec![0; redrive_wire::frame_size(prefix, 1 << 20).map_err(io::Error::other)?];
         stream.read_exact(&mut frame)?;
+
         while state.lock().frozen == Some(id) {
             thread::sleep(Duration::from_millis(10));
         }
         let key = ApiKey::try_from(i16::from_be_bytes([frame[0], frame[1]])).unwrap();
         let mut state = state.lock();
         let response = state.respond(id, frame.into()).ok_or(io::ErrorKind::ConnectionAborted)?;
-        let [delay, mute] = [state.slow, state.quota].map(|of| Duration::from_millis(ms_for(of, key).into()));
+        let [delay, mute] =
+            [state.delay_ms, state.throttle_ms].map(|of| Duration::from_millis(ms_for(of, key).into()));
         let closes = state.closes_after == Some(key);
         drop(state);
+
         thread::sleep(delay);
         stream.write_all(&response)?;
         thread::sleep(mute);
@@ -270,7 +321,8 @@ fn ms_for(setting: Option<(ApiKey, u16)>, key: ApiKey) -> u16 {
     setting.filter(|(of, _)| *of == key).map_or(0, |(_, ms)| ms)
 }
 
-fn answer<R: Request>(
+/// Decodes a request, and returns the frame of the response that `handle` gives.
+pub(super) fn answer<R: Request>(
     header: &RequestHeader,
     mut body: Bytes,
     handle: impl FnOnce(R) -> R::Response,
@@ -284,12 +336,13 @@ fn answer<R: Request>(
 impl State {
     fn topic(&self, name: &TopicName) -> &[Partition] {
         match name.as_str() {
-            "__transaction_state" => &self.partitions,
-            "__consumer_offsets" => &self.offsets,
+            "__transaction_state" => &self.transaction_log,
+            "__consumer_offsets" => &self.offsets_log,
             name => self.topics.get(name).map_or(&[], |topic| &topic.partitions),
         }
     }
 
+    /// Returns the response frame of broker `id`, or `None` if it is down.
     fn respond(&mut self, id: i32, mut body: Bytes) -> Option<Vec<u8>> {
         let header = &decode_request_header_from_buffer(&mut body).unwrap();
         let key = ApiKey::try_from(header.request_api_key).unwrap();
@@ -305,7 +358,8 @@ impl State {
                 ApiVersionsResponse::default().with_api_keys(keys.collect())
             }),
             ApiKey::SaslHandshake => answer(header, body, |request: SaslHandshakeRequest| {
-                let error = if request.mechanism.ends_with("512") { 33 } else { 0 };
+                let error =
+                    if request.mechanism.ends_with("512") { UNSUPPORTED_SASL_MECHANISM } else { NO_ERROR };
                 SaslHandshakeResponse::default().with_error_code(error).with_mechanisms(vec!["PLAIN".into()])
             }),
             ApiKey::SaslAuthenticate => answer(header, body, |request| self.authenticate(&request)),
@@ -319,52 +373,64 @@ impl State {
             ApiKey::DescribeTransactions => answer(header, body, |request| self.describe(id, request)),
             ApiKey::OffsetFetch => answer(header, body, |request| self.fetch_offsets(id, request)),
             ApiKey::DescribeLogDirs => answer(header, body, |request| self.log_dirs(id, request)),
-            ApiKey::ListGroups => answer(header, body, |_: ListGroupsRequest| {
-                let group = |id: &&'static str| {
-                    ListedGroup::default().with_group_id(GroupId((*id).into())).with_protocol_type(
-                        if id.ends_with("streams") { "streams" } else { "consumer" }.into(),
-                    )
-                };
-                ListGroupsResponse::default().with_groups(self.held.iter().flatten().map(group).collect())
-            }),
-            ApiKey::ListTransactions => answer(header, body, |_: ListTransactionsRequest| {
-                let state = |id: &&'static str| {
-                    list_transactions_response::TransactionState::default()
-                        .with_transactional_id(TransactionalId((*id).into()))
-                        .with_transaction_state(
-                            if id.ends_with("open") { "Ongoing" } else { "CompleteCommit" }.into(),
-                        )
-                };
-                ListTransactionsResponse::default()
-                    .with_transaction_states(self.held.iter().flatten().map(state).collect())
-            }),
+            ApiKey::ListGroups => answer(header, body, |_: ListGroupsRequest| self.list_groups()),
+            ApiKey::ListTransactions => {
+                answer(header, body, |_: ListTransactionsRequest| self.list_transactions())
+            }
             // Kafka would create the topic, so only a cluster that hides it should get this.
-            ApiKey::FindCoordinator if self.topic_error != 0 || self.has_named_ids => {
+            ApiKey::FindCoordinator if self.topic_error != NO_ERROR || self.has_named_ids => {
                 answer(header, body, |request| self.find_coordinators(request))
             }
             _ => panic!("{key:?} is not known to be read-only"),
         };
+
         if let Some((_, tamper)) = self.tamper.filter(|(tampered, _)| *tampered == key) {
             tamper(&mut response);
         }
         Some(response)
     }
 
+    fn list_groups(&self) -> ListGroupsResponse {
+        let groups = self.in_memory.iter().flatten().map(|&id| {
+            let protocol = if id.ends_with("streams") { "streams" } else { "consumer" };
+            ListedGroup::default().with_group_id(GroupId(id.into())).with_protocol_type(protocol.into())
+        });
+        ListGroupsResponse::default().with_groups(groups.collect())
+    }
+
+    fn list_transactions(&self) -> ListTransactionsResponse {
+        let states = self.in_memory.iter().flatten().map(|&id| {
+            let state = if id.ends_with("open") { "Ongoing" } else { "CompleteCommit" };
+            list_transactions_response::TransactionState::default()
+                .with_transactional_id(TransactionalId(id.into()))
+                .with_transaction_state(state.into())
+        });
+        ListTransactionsResponse::default().with_transaction_states(states.collect())
+    }
+
+    /// Tells the mechanism by the form of its message. SCRAM-SHA-512 has already failed in the handshake.
     fn authenticate(&mut self, request: &SaslAuthenticateRequest) -> SaslAuthenticateResponse {
         let text = String::from_utf8_lossy(&request.auth_bytes).into_owned();
         let response = SaslAuthenticateResponse::default().with_session_lifetime_ms(self.session_lifetime_ms);
+
+        // OAUTHBEARER or AWS_MSK_IAM.
         if text.starts_with("n,,\x01") || text.starts_with('{') {
             let is_rejected = text.contains(self.revoked.unwrap_or("rejected"));
             self.logins.push(text);
             return response
                 .with_auth_bytes(if is_rejected { r#"{"status":"invalid_token"}"# } else { "" }.into());
         }
+
         match text.split_once(",r=") {
+            // SCRAM gets an iteration count that the client must refuse.
             Some((_, nonce)) => {
                 response.with_auth_bytes(format!("r={nonce}x,s=c2FsdA==,i=4000000000").into())
             }
+            // PLAIN. The error quotes the password, which the client must not print.
             None if request.auth_bytes == self.credentials => response,
-            None => response.with_error_code(58).with_error_message(Some(text.into())),
+            None => {
+                response.with_error_code(SASL_AUTHENTICATION_FAILED).with_error_message(Some(text.into()))
+            }
         }
     }
 
@@ -376,6 +442,7 @@ impl State {
                 .with_host("127.0.0.1".into())
                 .with_port(port.into())
         });
+
         let partition = |(partition, index): (&Partition, i32)| {
             let replicas = vec![BrokerId(index % 2), BrokerId(1 - index % 2)];
             let found = MetadataResponsePartition::default()
@@ -384,19 +451,21 @@ impl State {
                 .with_replica_nodes(replicas);
             found.with_leader_id(partition.leader.into()).with_leader_epoch(partition.epoch)
         };
+
         let topics = request.topics.iter().flatten().flat_map(|topic| &topic.name).map(|name| {
             MetadataResponseTopic::default()
                 .with_name(Some(name.clone()))
                 .with_topic_id(self.topics.get(name.as_str()).map(|topic| topic.id).unwrap_or_default())
                 .with_error_code(if self.topic(name).is_empty() && !self.lists_empty_topics {
-                    3
+                    UNKNOWN_TOPIC_OR_PARTITION
                 } else {
                     self.topic_error
                 })
                 .with_partitions(self.topic(name).iter().zip(0..).map(partition).collect())
         });
+
         MetadataResponse::default()
-            .with_throttle_time_ms(ms_for(self.quota, ApiKey::Metadata).into())
+            .with_throttle_time_ms(ms_for(self.throttle_ms, ApiKey::Metadata).into())
             .with_cluster_id(Some(self.cluster_id.into()))
             .with_brokers(brokers.collect())
             .with_topics(topics.collect())
@@ -411,14 +480,14 @@ impl State {
         });
         let mut result = DescribeConfigsResult::default().with_configs(configs.collect());
         if result.configs.is_empty() {
-            result.error_code = self.configs_error.unwrap_or(29);
+            result.error_code = self.configs_error.unwrap_or(TOPIC_AUTHORIZATION_FAILED);
         }
         DescribeConfigsResponse::default().with_results(vec![result])
     }
 
     fn log_dirs(&self, broker: i32, request: DescribeLogDirsRequest) -> DescribeLogDirsResponse {
         let Some(bytes) = self.partition_bytes else {
-            return DescribeLogDirsResponse::default().with_error_code(31);
+            return DescribeLogDirsResponse::default().with_error_code(CLUSTER_AUTHORIZATION_FAILED);
         };
         let partition = |index| {
             let bytes = self.replica_bytes.get(&(broker, index)).copied().unwrap_or(bytes);
@@ -433,14 +502,15 @@ impl State {
     }
 
     fn find_coordinators(&self, request: FindCoordinatorRequest) -> FindCoordinatorResponse {
-        let partitions = if request.key_type == 0 { &self.offsets } else { &self.partitions };
+        let partitions =
+            if request.key_type == GROUP_KEY { &self.offsets_log } else { &self.transaction_log };
         let count = NonZero::new(partitions.len() as u32).unwrap();
         let coordinators = request.coordinator_keys.into_iter().map(|key| {
             let leader = partitions[partition_for(key.as_bytes(), count) as usize].leader;
             let error = match leader {
-                _ if !key.starts_with("redrive-") => 30,
-                -1 => 15,
-                _ => 0,
+                _ if !key.starts_with("redrive-") => GROUP_AUTHORIZATION_FAILED,
+                NO_LEADER => COORDINATOR_NOT_AVAILABLE,
+                _ => NO_ERROR,
             };
             let found = find_coordinator_response::Coordinator::default();
             found.with_key(key).with_node_id(leader.into()).with_error_code(error)
@@ -452,27 +522,16 @@ impl State {
         let partitions = request.topics[0].partitions.iter().map(|asked| {
             let partition = &self.topic(&request.topics[0].name)[asked.partition_index as usize];
             let error = match request.replica_id.0 {
-                _ if self.log_start_errors[id as usize] != 0 && asked.current_leader_epoch < 0 => {
+                _ if self.log_start_errors[id as usize] != NO_ERROR && asked.current_leader_epoch < 0 => {
                     self.log_start_errors[id as usize]
                 }
-                -2 => 0,
+                DEBUGGING_REPLICA_ID => NO_ERROR,
                 _ => partition.error_for(id, asked.current_leader_epoch),
             };
             ListOffsetsPartitionResponse::default()
                 .with_partition_index(asked.partition_index)
                 .with_error_code(error)
-                .with_offset(match asked.timestamp {
-                    -4 => partition.local_start.max(partition.start),
-                    -3 => partition
-                        .batches
-                        .last()
-                        .map(|batch| batch.base_offset)
-                        .filter(|offset| *offset >= partition.local_start)
-                        .unwrap_or(-1),
-                    -2 if id != partition.leader => partition.follower_start.max(partition.start),
-                    -2 => partition.start,
-                    _ => partition.end,
-                })
+                .with_offset(partition.offset_for(id, asked.timestamp))
         });
         ListOffsetsResponse::default().with_topics(vec![
             ListOffsetsTopicResponse::default()
@@ -496,31 +555,49 @@ impl State {
 
     /// Returns at most 1,000 bytes, and like Kafka truncates the last batch.
     fn fetch(&mut self, id: i32, request: &FetchRequest, version: i16) -> FetchResponse {
-        assert_eq!(request.replica_id.0, -1, "a follower's fetch would move the high watermark");
-        if self.throttled > 0 || self.quota_bytes.is_some_and(|bytes| request.max_bytes > bytes) {
-            self.throttled = self.throttled.saturating_sub(1);
+        assert_eq!(
+            request.replica_id.0, CONSUMER_REPLICA_ID,
+            "a follower's fetch would move the high watermark"
+        );
+        if self.throttled_fetches > 0 || self.quota_bytes.is_some_and(|bytes| request.max_bytes > bytes) {
+            self.throttled_fetches = self.throttled_fetches.saturating_sub(1);
             return FetchResponse::default().with_throttle_time_ms(10);
         }
+
         let mut space = request.max_bytes.clamp(200, 1000) as usize;
+        let has_topic_ids = version >= FIRST_FETCH_WITH_TOPIC_IDS;
         let topic_id = request.topics[0].topic_id;
         let by_id =
             self.topics.values().find(|topic| topic.id == topic_id).map(|topic| &topic.partitions[..]);
         let topic =
-            if version >= 13 { by_id.unwrap_or_default() } else { self.topic(&request.topics[0].topic) };
+            if has_topic_ids { by_id.unwrap_or_default() } else { self.topic(&request.topics[0].topic) };
+
         let partitions = request.topics[0].partitions.iter().map(|asked| {
             let mut data = PartitionData::default().with_partition_index(asked.partition);
             let Some(partition) = topic.get(asked.partition as usize) else {
-                return data.with_error_code(if version >= 13 { 100 } else { 3 });
+                return data.with_error_code(if has_topic_ids {
+                    UNKNOWN_TOPIC_ID
+                } else {
+                    UNKNOWN_TOPIC_OR_PARTITION
+                });
             };
             let epoch_end = partition.epoch_end(asked.last_fetched_epoch);
             match partition.error_for(id, asked.current_leader_epoch) {
                 // Kafka checks the ACLs before the leadership.
-                _ if partition.error == 29 => data.error_code = 29,
-                0 if self.redirects && version >= 11 => data.preferred_read_replica = BrokerId(1 - id),
-                0 if !(partition.start..=partition.end).contains(&asked.fetch_offset) => data.error_code = 1,
-                0 if partition.stops_at == Some(asked.fetch_offset) => data.error_code = 6,
-                0 if epoch_end < asked.fetch_offset => data.diverging_epoch.end_offset = epoch_end,
-                0 => {
+                _ if partition.error == TOPIC_AUTHORIZATION_FAILED => {
+                    data.error_code = TOPIC_AUTHORIZATION_FAILED
+                }
+                NO_ERROR if self.redirects && version >= FIRST_FETCH_WITH_READ_REPLICAS => {
+                    data.preferred_read_replica = BrokerId(1 - id)
+                }
+                NO_ERROR if !(partition.start..=partition.end).contains(&asked.fetch_offset) => {
+                    data.error_code = OFFSET_OUT_OF_RANGE
+                }
+                NO_ERROR if partition.stops_at == Some(asked.fetch_offset) => {
+                    data.error_code = NOT_LEADER_OR_FOLLOWER
+                }
+                NO_ERROR if epoch_end < asked.fetch_offset => data.diverging_epoch.end_offset = epoch_end,
+                NO_ERROR => {
                     let records = partition.first_bytes_from(asked.fetch_offset, space);
                     space -= records.len();
                     data.records = Some(records.into());
@@ -530,21 +607,25 @@ impl State {
             data.with_high_watermark(partition.high_watermark.unwrap_or(partition.end))
                 .with_log_start_offset(partition.start)
         });
+
         let topic = FetchableTopicResponse::default().with_topic_id(topic_id);
         FetchResponse::default().with_responses(vec![topic.with_partitions(partitions.collect())])
     }
 
     fn fetch_offsets(&self, broker: i32, request: OffsetFetchRequest) -> OffsetFetchResponse {
         let groups = request.groups.into_iter().map(|group| {
-            assert!(self.held.is_some() || group.topics == Some(Vec::new()));
-            let count = NonZero::new(self.offsets.len() as u32).unwrap();
-            let partition = &self.offsets[partition_for(group.group_id.as_bytes(), count) as usize];
+            assert!(self.in_memory.is_some() || group.topics == Some(Vec::new()));
+            let count = NonZero::new(self.offsets_log.len() as u32).unwrap();
+            let partition = &self.offsets_log[partition_for(group.group_id.as_bytes(), count) as usize];
             let error = match partition.error {
-                _ if !group.group_id.starts_with("redrive-") && self.held.is_none() => 30,
-                _ if partition.leader != broker => 16,
+                _ if !group.group_id.starts_with("redrive-") && self.in_memory.is_none() => {
+                    GROUP_AUTHORIZATION_FAILED
+                }
+                _ if partition.leader != broker => NOT_COORDINATOR,
                 error => error,
             };
-            let is_held = self.held.iter().flatten().any(|id| *id == group.group_id.as_str());
+
+            let is_held = self.in_memory.iter().flatten().any(|id| *id == group.group_id.as_str());
             let orders = OffsetFetchResponseTopics::default()
                 .with_name(TopicName("orders".into()))
                 .with_partitions(vec![OffsetFetchResponsePartitions::default().with_committed_offset(30)]);
@@ -558,17 +639,20 @@ impl State {
 
     fn describe(&self, broker: i32, request: DescribeTransactionsRequest) -> DescribeTransactionsResponse {
         let states = request.transactional_ids.into_iter().map(|id| {
-            let partition = &self.partitions[partition_for(id.as_bytes(), NonZero::new(2).unwrap()) as usize];
+            let partition =
+                &self.transaction_log[partition_for(id.as_bytes(), NonZero::new(2).unwrap()) as usize];
             let error = match partition.error {
-                _ if !id.starts_with("redrive-") && self.held.is_none() => 53,
-                _ if partition.leader != broker => 16,
-                0 => 105,
+                _ if !id.starts_with("redrive-") && self.in_memory.is_none() => {
+                    TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+                }
+                _ if partition.leader != broker => NOT_COORDINATOR,
+                NO_ERROR => TRANSACTIONAL_ID_NOT_FOUND,
                 error => error,
             };
             TransactionState::default().with_transactional_id(id).with_error_code(error)
         });
         DescribeTransactionsResponse::default()
-            .with_throttle_time_ms(ms_for(self.quota, ApiKey::DescribeTransactions).into())
+            .with_throttle_time_ms(ms_for(self.throttle_ms, ApiKey::DescribeTransactions).into())
             .with_transaction_states(states.collect())
     }
 }

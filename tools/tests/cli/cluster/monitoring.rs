@@ -11,6 +11,7 @@ use redrive_tests::logs::TransactionValue;
 use serde_json::{Value, json};
 
 use super::mock::Mock;
+use super::protocol::{COMPLETE_COMMIT, COORDINATOR_LOAD_IN_PROGRESS, NO_ERROR, ONGOING};
 use super::session::Session;
 use crate::common::{batches, value, wait_for, write_log};
 
@@ -24,14 +25,15 @@ fn sample(session: &Session, name: &str) -> Option<f64> {
 
 #[test]
 fn a_profile_replaces_its_metrics_file_unless_it_fails() {
-    let session = Session::new(String::new());
-    let open = |start_timestamp_ms| Some(TransactionValue { start_timestamp_ms, ..value(1) });
+    let session = Session::without_cluster();
+    let open = |start_timestamp_ms| Some(TransactionValue { start_timestamp_ms, ..value(ONGOING) });
     let records = [
         (&b"old"[..], open(1_700_000_000_000)),
         (b"new", open(1_700_000_060_000)),
-        (b"idle", Some(value(4))),
+        (b"idle", Some(value(COMPLETE_COMMIT))),
     ];
     let segment = write_log(&session.path("logs"), 0, &batches(&records));
+
     let profile = "profile logs --metrics-file kafka.prom --now 1700000090500 --runs 0 --format json";
     let json = session.run(&format!("{profile} --max-window 0s")).expect(1).json();
     let is_close =
@@ -137,6 +139,8 @@ fn prometheus_scrapes_both_commands_raises_alerts_and_answers_the_dashboard() {
     let [probe_port, exporter_port, port] = [(); 3].map(|()| free_port().unwrap());
     let _probe = session.spawn(&format!("probe @ --metrics-listen {probe_port} --out report"));
     session.run("profile @ --metrics-file kafka.prom --max-window 1h").expect(0);
+
+    // Prometheus scrapes the probe directly, and the profile's file through node_exporter.
     let targets = [probe_port, exporter_port].map(|port| format!("127.0.0.1:{port}"));
     // The test cannot wait for the minute that an outage must last.
     let rules = fs::read_to_string(format!("{DIR}/alerts.yml")).unwrap();
@@ -148,6 +152,7 @@ fn prometheus_scrapes_both_commands_raises_alerts_and_answers_the_dashboard() {
         "scrape_configs": [{"job_name": "redrive", "static_configs": [{"targets": targets}]}],
     });
     fs::write(session.path("prometheus.yml"), config.to_string()).unwrap();
+
     let _exporter = spawn(
         &session,
         &format!(
@@ -161,6 +166,7 @@ fn prometheus_scrapes_both_commands_raises_alerts_and_answers_the_dashboard() {
     );
     let prometheus = Prometheus { port, _process: spawn(&session, &server) };
 
+    // On a healthy cluster, every panel has data and no alert is raised.
     let dashboard: Value =
         serde_json::from_slice(&fs::read(format!("{DIR}/dashboard.json")).unwrap()).unwrap();
     let targets =
@@ -172,20 +178,22 @@ fn prometheus_scrapes_both_commands_raises_alerts_and_answers_the_dashboard() {
             query.replace("$probe", ".+").replace("$cluster", "mock").replace("$__rate_interval", "1m");
         wait_for(&query, || prometheus.has_result(&query));
     }
-    assert!(prometheus.has_result("node_textfile_scrape_error == 0"));
+
+    assert!(prometheus.has_result("node_textfile_scrape_error == NO_ERROR"));
     let is_healthy =
         |group: &Value| group["rules"].as_array().unwrap().iter().all(|rule| rule["health"] == "ok");
     wait_for("all rules", || prometheus.get("rules")["groups"].as_array().unwrap().iter().all(is_healthy));
     assert_eq!(prometheus.alerts(), BTreeSet::new());
 
     // The mock's records are years old.
-    mock.state().partitions[0].append("open", Some(1));
+    mock.state().transaction_log[0].append("open", Some(ONGOING));
     session.run("profile @ --metrics-file kafka.prom --max-window 0s").expect(1);
-    mock.state().partitions[1].error = 14;
+    mock.state().transaction_log[1].error = COORDINATOR_LOAD_IN_PROGRESS;
     let expected =
         ["RedriveCoordinatorUnavailable", "RedriveLoadWindowTooLong", "RedriveTransactionOpenTooLong"];
     wait_for("three alerts", || prometheus.alerts() == expected.map(str::to_owned).into());
-    mock.state().partitions[1].error = 0;
+
+    mock.state().transaction_log[1].error = NO_ERROR;
     wait_for("the end of the outage", || !prometheus.alerts().contains(expected[0]));
 
     wait_for("the probe's file", || session.path("report/probe.prom").exists());

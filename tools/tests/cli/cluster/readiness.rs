@@ -8,6 +8,7 @@ use kafka_protocol::messages::ApiKey;
 use nix::sys::signal::Signal;
 
 use super::mock::{Mock, Partition, State};
+use super::protocol::{NO_LEADER, UNKNOWN_SERVER_ERROR};
 use super::session::{Background, Session};
 use crate::common::wait_for;
 
@@ -16,8 +17,8 @@ const GATE: &str = "probe @ --interval 10ms --stable-for 20ms --wait-for serving
 /// Broker 0 leads every partition.
 fn start(min_isr: Option<&'static str>) -> (Mock, Session) {
     let (mock, session) = Mock::with_both_coordinators();
-    mock.state().partitions[1].elect(0);
-    mock.state().offsets[1].elect(0);
+    mock.state().transaction_log[1].elect(0);
+    mock.state().offsets_log[1].elect(0);
     mock.state().settings.extend(min_isr.map(|value| ("min.insync.replicas", value)));
     (mock, session)
 }
@@ -29,6 +30,7 @@ fn samples(metrics: &str, name: &str) -> Vec<u32> {
 
 #[test]
 fn the_gate_stays_closed_while_writes_fail_or_may_fail() {
+    // All gates start before the first is checked, so that their waits overlap.
     let gates = [
         (Some("2"), "", "writes fail for 4 partitions"),
         (Some("2"), "--coordinator group", "writes fail for 2 partitions"),
@@ -43,6 +45,7 @@ fn the_gate_stays_closed_while_writes_fail_or_may_fail() {
         mock.state().has_named_ids = true;
         (session.spawn(&format!("{GATE} {options}")), message, mock, session)
     });
+
     for (mut gate, message, mock, _session) in gates {
         gate.wait_for(message);
         mock.state().lagging = None;
@@ -72,6 +75,7 @@ fn a_small_isr_is_an_outage_only_below_a_known_minimum() {
 
 #[test]
 fn before_kafka_3_7_a_minimum_above_the_replication_factor_is_an_outage() {
+    // Kafka 3.7 is the first release with version 16 of Fetch.
     for (fetch_version, available) in [(15, 0), (16, 1)] {
         let (mock, session) = start(Some("3"));
         mock.state().settings.push(("message.format.version", "3.0-IV1"));
@@ -84,7 +88,7 @@ fn before_kafka_3_7_a_minimum_above_the_replication_factor_is_an_outage() {
 #[test]
 fn a_failed_check_of_the_replication_factor_keeps_the_gate_closed() {
     let (mock, session) = Mock::start();
-    mock.state().configs_error = Some(-1);
+    mock.state().configs_error = Some(UNKNOWN_SERVER_ERROR);
     session.spawn(GATE).wait_for("waiting: cannot check that the absent topic can be created");
 }
 
@@ -93,14 +97,14 @@ fn an_absent_topic_names_its_replication_factor() {
     let (mock, session) = Mock::start();
     let cause = "replication.factor (3 by default) exceeds the number of brokers (2 running)";
     session.says("offsets @", 3, &format!("offsets.topic.{cause}"));
-    mock.state().partitions.clear();
+    mock.state().transaction_log.clear();
     session.says("list @", 3, &format!("transaction.state.log.{cause}"));
 }
 
 #[test]
 fn a_new_cluster_with_enough_brokers_is_told_how_to_get_its_topics() {
     let (mock, session) = Mock::start();
-    mock.state().partitions.clear();
+    mock.state().transaction_log.clear();
     mock.state().settings =
         vec![("offsets.topic.replication.factor", "2"), ("transaction.state.log.replication.factor", "1")];
 
@@ -115,6 +119,7 @@ fn the_gate_stays_closed_if_a_topic_cannot_be_created() {
     let (mock, session) = Mock::start();
     mock.state().settings = vec![("offsets.topic.replication.factor", "2")];
     session.run(GATE).expect(0);
+
     mock.state().settings = vec![("offsets.topic.replication.factor", "3")];
     session.run(&format!("{GATE} --coordinator transaction")).expect(0);
     session.spawn(GATE).wait_for("waiting: Kafka cannot create __consumer_offsets");
@@ -140,26 +145,30 @@ fn exporter(session: &Session) -> (Background, impl Fn(&str, &[u32])) {
 fn an_exporter_outlasts_a_cluster_that_is_down_then_empty_then_leaderless() {
     let (mock, session) = Mock::start();
     mock.state().down = Some(0);
-    let mut partitions = mem::take(&mut mock.state().partitions);
+    let mut partitions = mem::take(&mut mock.state().transaction_log);
     let (mut probe, shows) = exporter(&session);
     shows("waiting", &[1]);
+
     mock.state().down = None;
     probe.wait_for("the cluster has no __transaction_state");
-    partitions.iter_mut().for_each(|partition| partition.elect(-1));
-    mock.state().partitions = partitions;
+
+    partitions.iter_mut().for_each(|partition| partition.elect(NO_LEADER));
+    mock.state().transaction_log = partitions;
     shows("available", &[0, 0]);
     shows("waiting", &[0]);
-    mock.state().partitions[0].elect(0);
+    mock.state().transaction_log[0].elect(0);
     shows("available", &[1, 0]);
     probe.stop(Signal::SIGTERM).expect(0);
 }
 
+/// Checks that a running exporter adds the two partitions of a coordinator's topic that is created after its start.
 fn assert_found_later(topic: fn(&mut State) -> &mut Vec<Partition>) {
     let (mock, session) = Mock::with_both_coordinators();
     let mut later = mem::take(topic(&mut mock.state()));
     let (_probe, shows) = exporter(&session);
     shows("available", &[1, 1]);
-    later[1].elect(-1);
+
+    later[1].elect(NO_LEADER);
     *topic(&mut mock.state()) = later;
     shows("available", &[1, 1, 1, 0]);
     topic(&mut mock.state())[1].elect(0);
@@ -168,10 +177,10 @@ fn assert_found_later(topic: fn(&mut State) -> &mut Vec<Partition>) {
 
 #[test]
 fn an_exporter_finds_a_later_transaction_coordinator() {
-    assert_found_later(|state| &mut state.partitions);
+    assert_found_later(|state| &mut state.transaction_log);
 }
 
 #[test]
 fn an_exporter_finds_a_later_group_coordinator() {
-    assert_found_later(|state| &mut state.offsets);
+    assert_found_later(|state| &mut state.offsets_log);
 }

@@ -6,8 +6,9 @@ use kafka_protocol::messages::ApiKey;
 
 use super::issuer::{Issuer, response, token_response};
 use super::mock::Mock;
+use super::protocol::{NO_ERROR, UNKNOWN_SERVER_ERROR};
 
-/// With their exit status. The mock has no data partition for `find-hanging`, which says so once it has connected.
+/// The live commands, with their exit status. The mock has no data partition for `find-hanging`, which says so once it has connected.
 const COMMANDS: [(&str, i32); 7] = [
     ("list @", 0),
     ("describe @ id-0-0", 0),
@@ -60,23 +61,23 @@ fn every_command_survives_a_failure_of_the_token_endpoint() {
 #[test]
 fn an_unknown_server_error_is_retried() {
     let (mock, session) = Mock::start();
-    mock.state().partitions[0].error = -1;
+    mock.state().transaction_log[0].error = UNKNOWN_SERVER_ERROR;
     let metrics = session.run("probe @ --duration 0s").expect(0);
     assert!(metrics.text().contains("COORDINATOR_NOT_AVAILABLE"), "{}", metrics.text());
     let list = session.spawn("list @");
-    mock.wait_for(0, ApiKey::ListOffsets);
-    mock.state().partitions[0].error = 0;
+    mock.wait_for_requests(0, ApiKey::ListOffsets);
+    mock.state().transaction_log[0].error = NO_ERROR;
     assert!(list.finish().expect(0).text().ends_with("40 of 40 ids\n"));
 }
 
 #[test]
 fn an_absent_topic_is_awaited_only_with_a_timeout() {
     let (mock, session) = Mock::start();
-    let partitions = std::mem::take(&mut mock.state().partitions);
+    let partitions = std::mem::take(&mut mock.state().transaction_log);
     assert!(!session.run("list @").expect(3).stderr.contains("retrying"));
     let mut list = session.spawn("list @ --timeout 1m");
     list.wait_for("still retrying");
-    mock.state().partitions = partitions;
+    mock.state().transaction_log = partitions;
     list.finish().expect(0);
 }
 

@@ -1,6 +1,7 @@
 //! Runs commands against a cluster, in a temporary directory.
 
 use std::fs::{self, File};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -13,6 +14,7 @@ use crate::common::{Run, command, finish, wait_for};
 /// Part of every password in these tests.
 pub(super) const SECRET: &str = "hunter2";
 
+/// A user's working directory, client properties and environment.
 pub(super) struct Session {
     dir: tempfile::TempDir,
     pub(super) bootstrap: String,
@@ -20,6 +22,7 @@ pub(super) struct Session {
     pub(super) env: Vec<(&'static str, String)>,
 }
 
+/// A running command, which is killed when this is dropped.
 pub(super) struct Background {
     process: Process,
     stdout: PathBuf,
@@ -29,6 +32,11 @@ pub(super) struct Background {
 impl Session {
     pub(super) fn new(bootstrap: String) -> Self {
         Self { dir: redrive_tests::scale::scratch_dir().unwrap(), bootstrap, env: Vec::new() }
+    }
+
+    /// For a cluster that starts later, in this directory. The test then sets [`Self::bootstrap`].
+    pub(super) fn without_cluster() -> Self {
+        Self::new(String::new())
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -65,6 +73,8 @@ impl Session {
         );
     }
 
+    /// Starts a command line. Its output goes to files named after its first five characters, such as `probe.out` and
+    /// `probe.err`.
     pub(super) fn spawn(&self, line: &str) -> Background {
         let [stdout, stderr] = ["out", "err"].map(|stream| self.path(&format!("{}.{stream}", &line[..5])));
         let mut command = self.command(line);
@@ -126,6 +136,12 @@ impl Background {
     }
 }
 
+/// Parses a list of bootstrap servers.
+pub(super) fn addresses(bootstrap: &str) -> Vec<SocketAddr> {
+    bootstrap.split(',').map(|address| address.parse().unwrap()).collect()
+}
+
+/// The client properties of a login with a password.
 pub(super) fn jaas(mechanism: &str, user: &str, password: &str) -> String {
     format!(
         "sasl.mechanism={mechanism}\nsasl.jaas.config=a.LoginModule required \\\n  username='{user}' password=\"{password}\";"

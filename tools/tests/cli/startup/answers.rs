@@ -18,16 +18,19 @@ use redrive_wire::{ClientError, Connection};
 
 use super::node::GROUPS;
 use super::workload::{BATCH_BYTES_MAX, PARTITIONS, RECORDS_MAX, TRANSACTIONAL_IDS};
+use crate::cluster::protocol::{
+    CONSUMER_REPLICA_ID, COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, DESCRIBE_PRODUCERS_VERSION,
+    DESCRIBE_TRANSACTIONS_VERSION, EARLIEST, FETCH_VERSION, LATEST, LIST_OFFSETS_VERSION, METADATA_VERSION,
+    NO_ERROR, NOT_COORDINATOR, OFFSET_FETCH_VERSION, OFFSET_FOR_LEADER_EPOCH_VERSION, READ_COMMITTED,
+    READ_UNCOMMITTED,
+};
 
-/// Positions in a batch.
+/// The positions of fields in a batch's header.
 const LENGTH: usize = 8;
 const MAX_TIMESTAMP: usize = 35;
 const PRODUCER_ID: usize = 43;
-/// The timestamps with which ListOffsets asks for the ends of a log.
-const EARLIEST: i64 = -2;
-const LATEST: i64 = -1;
 /// The errors of a coordinator that is loading, unavailable or elsewhere.
-const NO_COORDINATOR: [i16; 3] = [14, 15, 16];
+const NO_COORDINATOR: [i16; 3] = [COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR];
 
 /// A broker's answers as lines of text, which can be compared with another's.
 #[derive(Debug, PartialEq, Eq)]
@@ -67,6 +70,7 @@ impl Answers {
             let count = |text| lines.iter().filter(|line| line.contains(text)).count();
             assert!(count("aborted: true") >= 8 && count("aborted: false") >= 8, "{lines:#?}");
             assert!(count("time: error 0") > 16 && count("epoch: error 0") == 3, "{lines:#?}");
+            // Error 1 is OFFSET_OUT_OF_RANGE, so the fetches have passed the end of the log.
             assert!(count("fetch: error 1,") > 0 && count("open transaction") == 1, "{lines:#?}");
         }
     }
@@ -76,16 +80,19 @@ impl Answers {
     }
 
     fn ask_node(&mut self, broker: &mut Connection) -> Result<(), ClientError> {
-        for topic in broker.call_at(&MetadataRequest::default().with_topics(None), 12)?.topics {
+        for topic in broker.call_at(&MetadataRequest::default().with_topics(None), METADATA_VERSION)?.topics {
             let name = topic.name.unwrap_or_default();
             self.node.push(format!("topic {} with {} partitions", name.as_str(), topic.partitions.len()));
         }
-        for group in broker.call_at(&offset_fetch(), 8)?.groups {
+
+        for group in broker.call_at(&offset_fetch(), OFFSET_FETCH_VERSION)?.groups {
             let partitions = group.topics.iter().flat_map(|topic| &topic.partitions);
             let offsets: Vec<_> = partitions.map(|partition| partition.committed_offset).collect();
             self.node.push(format!("{}: error {}, {offsets:?}", group.group_id.as_str(), group.error_code));
         }
-        for id in broker.call_at(&describe_transactions(), 0)?.transaction_states {
+
+        for id in broker.call_at(&describe_transactions(), DESCRIBE_TRANSACTIONS_VERSION)?.transaction_states
+        {
             self.node.push(format!(
                 "{}: error {}, {}, producer {} epoch {}",
                 id.transactional_id.as_str(),
@@ -95,12 +102,14 @@ impl Answers {
                 id.producer_epoch
             ));
         }
+
         // The mutations replace these logs, which a client can also read.
         for (topic, partition) in [("__consumer_offsets", 1), ("__transaction_state", 0)] {
             let partition = FetchPartition::default().with_partition(partition).with_partition_max_bytes(1);
             let topic =
                 FetchTopic::default().with_topic(TopicName(topic.into())).with_partitions(vec![partition]);
-            let response = broker.call_at(&FetchRequest::default().with_topics(vec![topic]), 12)?;
+            let response =
+                broker.call_at(&FetchRequest::default().with_topics(vec![topic]), FETCH_VERSION)?;
             let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
             self.node.extend(partitions.map(|data| format!("first batch: {:?}", first_batch(data))));
         }
@@ -111,14 +120,15 @@ impl Answers {
     /// Reads one offset of each partition through the offset and transaction indexes, and looks up its timestamp.
     fn ask_record(&mut self, broker: &mut Connection, offset: i64) -> Result<(), ClientError> {
         let mut timestamps = [LATEST; PARTITIONS as usize];
-        for data in fetch(broker, offset, false)? {
+        for data in fetch(broker, offset, READ_UNCOMMITTED)? {
             let batch = first_batch(&data);
             if let Some(timestamp) = int64(batch, MAX_TIMESTAMP) {
                 timestamps[data.partition_index as usize] = timestamp.max(0);
             }
             self.add(data.partition_index, format!("fetch: error {}, {batch:?}", data.error_code));
         }
-        for data in fetch(broker, offset, true)? {
+
+        for data in fetch(broker, offset, READ_COMMITTED)? {
             // A broker may list more transactions than the batch needs.
             let mut aborted = data.aborted_transactions.iter().flatten();
             let line = match int64(first_batch(&data), PRODUCER_ID) {
@@ -130,6 +140,7 @@ impl Answers {
             };
             self.add(data.partition_index, line);
         }
+
         self.ask_times(broker, &timestamps)
     }
 
@@ -151,9 +162,15 @@ impl Answers {
             let topic = OffsetForLeaderTopic::default()
                 .with_topic(orders())
                 .with_partitions((0..PARTITIONS).map(partition).collect());
-            let request =
-                OffsetForLeaderEpochRequest::default().with_replica_id(BrokerId(-1)).with_topics(vec![topic]);
-            for end in broker.call_at(&request, 4)?.topics.into_iter().flat_map(|topic| topic.partitions) {
+            let request = OffsetForLeaderEpochRequest::default()
+                .with_replica_id(BrokerId(CONSUMER_REPLICA_ID))
+                .with_topics(vec![topic]);
+            for end in broker
+                .call_at(&request, OFFSET_FOR_LEADER_EPOCH_VERSION)?
+                .topics
+                .into_iter()
+                .flat_map(|topic| topic.partitions)
+            {
                 let line = format!(
                     "epoch: error {}, {} ends at {}",
                     end.error_code, end.leader_epoch, end.end_offset
@@ -167,9 +184,12 @@ impl Answers {
     fn ask_producers(&mut self, broker: &mut Connection) -> Result<(), ClientError> {
         let topic =
             TopicRequest::default().with_name(orders()).with_partition_indexes((0..PARTITIONS).collect());
-        let response = broker.call_at(&DescribeProducersRequest::default().with_topics(vec![topic]), 0)?;
+        let response = broker.call_at(
+            &DescribeProducersRequest::default().with_topics(vec![topic]),
+            DESCRIBE_PRODUCERS_VERSION,
+        )?;
         for partition in response.topics.into_iter().flat_map(|topic| topic.partitions) {
-            // The others expire as the fixture ages.
+            // Producers without an open transaction expire as the fixture ages.
             for open in partition.active_producers.iter().filter(|one| one.current_txn_start_offset >= 0) {
                 self.add(partition.partition_index, format!("open transaction: {open:?}"));
             }
@@ -181,10 +201,10 @@ impl Answers {
 /// Whether every partition has a leader, and both coordinators answer.
 pub(super) fn is_serving(broker: &mut Connection) -> Result<bool, ClientError> {
     let ends = list_offsets(broker, &[LATEST; PARTITIONS as usize])?;
-    let groups = broker.call_at(&offset_fetch(), 8)?.groups;
-    let ids = broker.call_at(&describe_transactions(), 0)?.transaction_states;
+    let groups = broker.call_at(&offset_fetch(), OFFSET_FETCH_VERSION)?.groups;
+    let ids = broker.call_at(&describe_transactions(), DESCRIBE_TRANSACTIONS_VERSION)?.transaction_states;
     let mut codes = groups.iter().map(|group| group.error_code).chain(ids.iter().map(|id| id.error_code));
-    Ok(ends.iter().all(|end| end.error_code == 0) && !codes.any(|code| NO_COORDINATOR.contains(&code)))
+    Ok(ends.iter().all(|end| end.error_code == NO_ERROR) && !codes.any(|code| NO_COORDINATOR.contains(&code)))
 }
 
 fn orders() -> TopicName {
@@ -206,7 +226,7 @@ fn describe_transactions() -> DescribeTransactionsRequest {
 fn fetch(
     broker: &mut Connection,
     offset: i64,
-    is_committed: bool,
+    isolation_level: i8,
 ) -> Result<Vec<PartitionData>, ClientError> {
     let partition = |index| {
         FetchPartition::default()
@@ -216,8 +236,13 @@ fn fetch(
     };
     let topic =
         FetchTopic::default().with_topic(orders()).with_partitions((0..PARTITIONS).map(partition).collect());
-    let request = FetchRequest::default().with_isolation_level(is_committed.into()).with_topics(vec![topic]);
-    Ok(broker.call_at(&request, 12)?.responses.into_iter().flat_map(|topic| topic.partitions).collect())
+    let request = FetchRequest::default().with_isolation_level(isolation_level).with_topics(vec![topic]);
+    Ok(broker
+        .call_at(&request, FETCH_VERSION)?
+        .responses
+        .into_iter()
+        .flat_map(|topic| topic.partitions)
+        .collect())
 }
 
 /// Looks up one timestamp in each partition.
@@ -231,8 +256,14 @@ fn list_offsets(
     let topic = ListOffsetsTopic::default()
         .with_name(orders())
         .with_partitions(timestamps.iter().zip(0..).map(partition).collect());
-    let request = ListOffsetsRequest::default().with_replica_id(BrokerId(-1)).with_topics(vec![topic]);
-    Ok(broker.call_at(&request, 7)?.topics.into_iter().flat_map(|topic| topic.partitions).collect())
+    let request =
+        ListOffsetsRequest::default().with_replica_id(BrokerId(CONSUMER_REPLICA_ID)).with_topics(vec![topic]);
+    Ok(broker
+        .call_at(&request, LIST_OFFSETS_VERSION)?
+        .topics
+        .into_iter()
+        .flat_map(|topic| topic.partitions)
+        .collect())
 }
 
 /// The bytes after the first batch depend on where the segment ends.

@@ -9,6 +9,7 @@ use redrive_wire::Connection;
 
 use super::answers::{self, Answers};
 use super::node::Node;
+use crate::cluster::protocol::{DESCRIBE_TRANSACTIONS_VERSION, NO_ERROR};
 
 /// A broker that has started needs under a second for these small logs.
 const SERVING_LIMIT: Duration = Duration::from_secs(5);
@@ -87,7 +88,10 @@ pub(super) fn observe_transaction_loads(kafka: &Kafka, node: &Node, ids: &[Strin
 fn has_loaded(address: &str, ids: &[String]) -> Option<()> {
     let ids = ids.iter().map(|id| TransactionalId(id.clone().into())).collect();
     let request = DescribeTransactionsRequest::default().with_transactional_ids(ids);
-    let response = Connection::connect(address, SERVING_LIMIT).ok()?.call_at(&request, 0).ok()?;
-    let answers = [0, ResponseError::TransactionalIdNotFound.code()];
+    let response = Connection::connect(address, SERVING_LIMIT)
+        .ok()?
+        .call_at(&request, DESCRIBE_TRANSACTIONS_VERSION)
+        .ok()?;
+    let answers = [NO_ERROR, ResponseError::TransactionalIdNotFound.code()];
     response.transaction_states.iter().all(|state| answers.contains(&state.error_code)).then_some(())
 }

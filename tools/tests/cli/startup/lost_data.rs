@@ -23,7 +23,7 @@ fn node() -> Node {
     let node = Node::healthy();
     for base in [0, 10, 20] {
         let log = segment(base, &[commit("billing", base as i32, 1), commit("billing", base as i32 + 1, 1)]);
-        // The first batch has the time of all. The offset index has the second.
+        // The time index points to the first batch, since both have the same time. The offset index points to the second.
         let max_timestamp = &log[35..43];
         node.write(&file(base, "timeindex"), [max_timestamp, &[0; 4]].concat());
         node.write(&file(base, "index"), [1, log.len() as i32 / 2].map(i32::to_be_bytes).concat());
@@ -33,6 +33,7 @@ fn node() -> Node {
     node
 }
 
+/// Keeps this many of a segment's two batches.
 fn shorten(node: &Node, base: i64, batches: usize) {
     let log = node.read(&file(base, "log"));
     node.write(&file(base, "log"), &log[..log.len() / 2 * batches]);
@@ -43,7 +44,7 @@ fn remove(node: &Node, base: i64, suffixes: &[&str]) {
 }
 
 /// Makes a node look as under a running broker, until the result is dropped.
-fn start(node: &Node) -> File {
+fn mark_running(node: &Node) -> File {
     fs::remove_file(node.path("disk2/.kafka_cleanshutdown")).unwrap();
     hold(&node.path("disk2"))
 }
@@ -107,7 +108,7 @@ fn short_segments_of_a_healthy_broker_and_malformed_indexes_are_no_loss() {
         }),
         ("a follower crashed after a truncation, which leaves entries in the indexes", |node| {
             shorten(node, 20, 1);
-            drop(start(node));
+            drop(mark_running(node));
         }),
     ];
     for (condition, change) in cases {
@@ -123,7 +124,7 @@ fn files_that_were_deleted_under_a_running_broker_are_saved_from_the_cluster_and
     for suffixes in [&["log"][..], &["log", "index", "timeindex"]] {
         let node = node();
         remove(&node, 0, suffixes);
-        let _lock = start(&node);
+        let _lock = mark_running(&node);
         for command in ["profile --runs 0 --details", "verify"] {
             let run = node.run(command).expect(1);
             assert_says(&run, &[LIVE_EXPORT, "--reset-offsets --from-file offsets.csv --execute"]);
@@ -135,10 +136,11 @@ fn files_that_were_deleted_under_a_running_broker_are_saved_from_the_cluster_and
         }
     }
 
+    // Retention also moves the start of the first leader epoch, which a deletion by hand does not.
     let node = node();
     remove(&node, 0, &["log", "index", "timeindex"]);
     node.write(&format!("{PARTITION}/leader-epoch-checkpoint"), "0\n1\n1 10\n");
-    let _lock = start(&node);
+    let _lock = mark_running(&node);
     assert_says(&node.run("profile --runs 0").expect(1), &["Retention has deleted the start"]);
 }
 
@@ -147,7 +149,7 @@ fn one_loss_does_not_hide_another_from_the_steps() {
     let node = node();
     remove(&node, 0, &["log", "index", "timeindex"]);
     remove(&node, 20, &["log"]);
-    let lock = start(&node);
+    let lock = mark_running(&node);
     let run = node.run("profile --runs 0 --details").expect(1);
     assert_says(&run, &[LIVE_EXPORT]);
     assert!(!run.text().contains("Retention") && !run.text().contains(COMMIT_AGAIN), "{}", run.text());
@@ -163,10 +165,11 @@ fn one_loss_does_not_hide_another_from_the_steps() {
 
 #[test]
 fn offsets_in_a_file_that_was_shortened_under_a_running_broker_are_committed_again_from_memory() {
+    // The file is empty, or ends inside its first batch.
     for bytes in [0, 70] {
         let node = node();
         node.write(&file(0, "log"), &node.read(&file(0, "log"))[..bytes]);
-        let _lock = start(&node);
+        let _lock = mark_running(&node);
         assert_says(&node.run("verify").expect(1), &[COMMIT_AGAIN, "Repair the partition"]);
         let expected = if bytes == 0 { COMMIT_AGAIN } else { "verify" };
         assert_says(&node.run("profile --runs 0 --details").expect(1), &[expected]);
@@ -187,7 +190,9 @@ fn a_running_brokers_high_watermark_shows_a_lost_active_segment_unless_a_truncat
     let node = node();
     remove(&node, 20, &["log", "index", "timeindex"]);
     node.write("disk2/replication-offset-checkpoint", "0\n1\n__consumer_offsets 1 22\n");
-    let _lock = start(&node);
+    let _lock = mark_running(&node);
+
+    // The last segment has just been written, so it may have been truncated since the checkpoint.
     node.run("offsets").expect(0);
 
     let last = File::options().write(true).open(node.path(&file(10, "log"))).unwrap();
@@ -195,6 +200,7 @@ fn a_running_brokers_high_watermark_shows_a_lost_active_segment_unless_a_truncat
     assert_says(&node.run("offsets").expect(1), &["records from offset 12 up to 22 are missing"]);
     assert_says(&node.run("verify").expect(1), &[LIVE_EXPORT]);
 
+    // A file with this suffix shows that the broker itself has deleted the segment.
     node.write(&file(20, "log.deleted"), []);
     node.run("offsets").expect(0);
 }
@@ -203,7 +209,7 @@ fn a_running_brokers_high_watermark_shows_a_lost_active_segment_unless_a_truncat
 fn a_topic_whose_files_were_deleted_under_a_running_broker_is_mirrored_first() {
     let node = node();
     fs::remove_file(node.path("disk2/orders-1/00000000000000000000.log")).unwrap();
-    let _lock = start(&node);
+    let _lock = mark_running(&node);
     assert_says(
         &node.run("verify").expect(1),
         &["redrive mirror --bootstrap-server HOST:PORT --topic orders"],

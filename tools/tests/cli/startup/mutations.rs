@@ -1,4 +1,6 @@
 //! Changes to one file or directory of a [real](Node::real) node.
+//!
+//! A mutation's name is the key of Kafka's recorded answer, so a change in the random draws needs a new recording.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,10 +12,14 @@ use super::node::{Change, GROUPS, METADATA_LOG, Node, id, metadata_batch, snapsh
 use super::records::{commit, messages};
 use super::workload::PARTITIONS;
 
+/// The two nodes of the fixture: the one that is mutated, and the one from which foreign files come.
+const OWN_NODE: &str = "node";
+const OTHER_NODE: &str = "other";
 const SEED: u64 = 1;
-/// The mutations of files in `orders`.
+/// The number of mutations that are drawn for files in `orders`.
 const PARTITION_MUTATIONS: usize = 264;
 const QUORUM_STATE: &str = "disk1/__cluster_metadata-0/quorum-state";
+/// The directory of a stray or deleted replica, without its suffix.
 const INACTIVE: &str = "disk1/orders-77.5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a";
 
 /// The ends of the names of each kind of file in a partition.
@@ -26,6 +32,8 @@ const PARTITION_FILES: [&str; 7] = [
     "partition.metadata",
     "leader-epoch-checkpoint",
 ];
+/// The first kinds in [`PARTITION_FILES`], of which a partition has several files.
+const SEGMENT_FILE_KINDS: usize = 5;
 
 pub(super) struct Mutation {
     pub(super) name: String,
@@ -40,7 +48,9 @@ enum Damage {
     Empty,
     Truncated,
     Zeroed,
+    /// Copied to the path that [`duplicate_of`] gives.
     Duplicated,
+    /// Replaced by a file of [`OTHER_NODE`].
     Swapped,
 }
 
@@ -48,7 +58,7 @@ const DAMAGE: [Damage; 6] =
     [Damage::Missing, Damage::Empty, Damage::Truncated, Damage::Zeroed, Damage::Duplicated, Damage::Swapped];
 
 /// Valid files whose contents or places Kafka may reject.
-const OTHERS: [(&str, Change); 23] = [
+const NAMED_CHANGES: [(&str, Change); 23] = [
     ("the metadata log is on both disks", |node| node.copy_dir(METADATA_LOG, "disk2/__cluster_metadata-0")),
     ("a partition is on both disks", |node| {
         let partition = directory("orders-0");
@@ -72,7 +82,7 @@ const OTHERS: [(&str, Change); 23] = [
     ("the quorum state has no leader epoch", |node| node.replace(QUORUM_STATE, "leaderEpoch", "other")),
     ("the quorum state has an old epoch", |node| node.replace(QUORUM_STATE, r#"Epoch":2"#, r#"Epoch":1"#)),
     ("all metadata snapshots are missing", |node| {
-        files("node", METADATA_LOG, ".checkpoint")
+        files(OWN_NODE, METADATA_LOG, ".checkpoint")
             .iter()
             .for_each(|file| fs::remove_file(node.path(file)).unwrap());
     }),
@@ -82,6 +92,7 @@ const OTHERS: [(&str, Change); 23] = [
     ("the snapshot has no header", |node| {
         let file = last(METADATA_LOG, ".checkpoint");
         let bytes = node.read(&file);
+        // The header is the first batch. Its length follows its offset, and counts neither field.
         let header = 12 + u32::from_be_bytes(bytes[8..12].try_into().unwrap());
         node.write(&file, &bytes[header as usize..]);
     }),
@@ -127,7 +138,7 @@ fn write_old_commits(node: &Node, (group, offset): (&str, i64), magic: u8, codec
     let commits = [commit(group, 0, 1), commit(group, 0, offset)];
     node.write(&last("__consumer_offsets-0", ".log"), messages(magic, codec, &commits));
     for suffix in ["index", ".snapshot"] {
-        for file in files("node", "__consumer_offsets-0", suffix) {
+        for file in files(OWN_NODE, "__consumer_offsets-0", suffix) {
             fs::remove_file(node.path(&file)).unwrap();
         }
     }
@@ -135,7 +146,7 @@ fn write_old_commits(node: &Node, (group, offset): (&str, i64), magic: u8, codec
 
 /// The path of a partition, on whichever disk the broker put it. Any other path stays as it is.
 pub(super) fn directory(name: &str) -> String {
-    directory_in("node", name)
+    directory_in(OWN_NODE, name)
 }
 
 fn directory_in(node: &str, name: &str) -> String {
@@ -157,7 +168,7 @@ fn files(node: &str, directory: &str, suffix: &str) -> Vec<String> {
 }
 
 fn last(directory: &str, suffix: &str) -> String {
-    files("node", directory, suffix).pop().unwrap_or_else(|| panic!("{directory} has no {suffix}"))
+    files(OWN_NODE, directory, suffix).pop().unwrap_or_else(|| panic!("{directory} has no {suffix}"))
 }
 
 /// The offset with which a file's name begins.
@@ -182,13 +193,14 @@ fn draw(
     damage: Damage,
     partition: Option<i32>,
 ) -> Option<Mutation> {
-    let all = files("node", directory, suffix);
+    let all = files(OWN_NODE, directory, suffix);
     // A broker reads only the latest snapshot. `older_snapshots` changes the others.
-    let is_snapshot = [".snapshot", ".checkpoint"].contains(&suffix)
+    let needs_latest = [".snapshot", ".checkpoint"].contains(&suffix)
         && matches!(damage, Damage::Swapped | Damage::Duplicated);
     let file =
-        if is_snapshot || partition.is_none() { last(directory, suffix) } else { rng.pick(&all).clone() };
-    let mut bytes = fs::read(corpus::nodes().join("node").join(&file)).unwrap();
+        if needs_latest || partition.is_none() { last(directory, suffix) } else { rng.pick(&all).clone() };
+
+    let mut bytes = fs::read(corpus::nodes().join(OWN_NODE).join(&file)).unwrap();
     let position = 1 + rng.below(bytes.len().max(2) as u64 - 1) as usize;
     let mut target = file.clone();
     let change = match damage {
@@ -211,15 +223,17 @@ fn draw(
             format!("is copied to {}", target.strip_prefix(&self::directory(directory)).unwrap_or(&target))
         }
         Damage::Swapped => {
-            let other = files("other", directory, suffix).pop().unwrap();
-            bytes = fs::read(corpus::nodes().join("other").join(other)).unwrap();
+            let other = files(OTHER_NODE, directory, suffix).pop().unwrap();
+            bytes = fs::read(corpus::nodes().join(OTHER_NODE).join(other)).unwrap();
             "is another node's".to_owned()
         }
     };
-    let original = fs::read(corpus::nodes().join("node").join(&target));
+
+    let original = fs::read(corpus::nodes().join(OWN_NODE).join(&target));
     if !matches!(damage, Damage::Missing) && original.is_ok_and(|original| original == bytes) {
         return None;
     }
+
     let apply = move |node: &Node| match damage {
         Damage::Missing => fs::remove_file(node.path(&target)).unwrap(),
         _ => node.write(&target, &bytes),
@@ -231,12 +245,12 @@ fn draw(
 fn older_snapshots() -> impl Iterator<Item = Mutation> {
     (0..PARTITIONS).map(|partition| {
         let directory = format!("orders-{partition}");
-        let file = files("node", &directory, ".snapshot").swap_remove(0);
+        let file = files(OWN_NODE, &directory, ".snapshot").swap_remove(0);
         let (change, source, target) = if partition % 2 == 0 {
-            let other = files("other", &directory, ".snapshot").pop().unwrap();
-            ("is another node's latest", corpus::nodes().join("other").join(other), file.clone())
+            let other = files(OTHER_NODE, &directory, ".snapshot").pop().unwrap();
+            ("is another node's latest", corpus::nodes().join(OTHER_NODE).join(other), file.clone())
         } else {
-            ("is copied to the next offset", corpus::nodes().join("node").join(&file), duplicate_of(&file))
+            ("is copied to the next offset", corpus::nodes().join(OWN_NODE).join(&file), duplicate_of(&file))
         };
         let apply = move |node: &Node| node.write(&target, fs::read(&source).unwrap());
         Mutation { name: format!("{file} {change}"), partition: Some(partition), apply: Box::new(apply) }
@@ -251,7 +265,8 @@ pub(super) fn all() -> Vec<Mutation> {
         partition: None,
         apply: Box::new(change),
     };
-    let mut all = Vec::from(OTHERS.map(named));
+    let mut all = Vec::from(NAMED_CHANGES.map(named));
+
     let node_files = [
         ("disk2", "meta.properties"),
         ("disk2", ".kafka_cleanshutdown"),
@@ -270,20 +285,19 @@ pub(super) fn all() -> Vec<Mutation> {
     for (directory, suffix) in node_files {
         all.extend(DAMAGE.into_iter().filter_map(|damage| draw(&mut rng, directory, suffix, damage, None)));
     }
+
     for number in 0..PARTITION_MUTATIONS {
         let partition = number as i32 % PARTITIONS;
-        // After one round of all kinds, only those of which a partition has several files.
-        let suffix = match PARTITION_FILES.get(number / DAMAGE.len()) {
-            Some(suffix) => suffix,
-            None => rng.pick(&PARTITION_FILES[..5]),
-        };
-        let damage = match number < PARTITION_FILES.len() * DAMAGE.len() {
-            true => DAMAGE[number % DAMAGE.len()],
-            false => *rng.pick(&DAMAGE),
+        // Each kind of file first gets each kind of damage. The remaining mutations are drawn.
+        let (suffix, damage) = match PARTITION_FILES.get(number / DAMAGE.len()) {
+            Some(suffix) => (suffix, DAMAGE[number % DAMAGE.len()]),
+            None => (rng.pick(&PARTITION_FILES[..SEGMENT_FILE_KINDS]), *rng.pick(&DAMAGE)),
         };
         all.extend(draw(&mut rng, &format!("orders-{partition}"), suffix, damage, Some(partition)));
     }
     all.extend(older_snapshots());
+
+    // Two draws can give the same mutation.
     let mut names = BTreeSet::new();
     all.retain(|mutation| names.insert(mutation.name.clone()));
     all

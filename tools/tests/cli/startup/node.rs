@@ -4,6 +4,7 @@
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use redrive::log_dir::files::Uuid;
 use redrive_tests::corpus;
@@ -13,7 +14,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::records::{Record, commit};
-use crate::common::{Run, redrive};
+use crate::common::{Run, finish, redrive};
 
 pub(crate) const METADATA_LOG: &str = "disk1/__cluster_metadata-0";
 /// The metadata log starts where this ends.
@@ -29,6 +30,16 @@ const TIME_MS: i64 = 1_700_000_000_000;
 const COPIED_BYTES_MAX: u64 = 48_000;
 /// `metadata.version` 3.9-IV0.
 const METADATA_VERSION: i16 = 21;
+
+// The types of metadata records.
+const TOPIC_RECORD: u8 = 2;
+const PARTITION_RECORD: u8 = 3;
+const FEATURE_LEVEL_RECORD: u8 = 12;
+const NO_OP_RECORD: u8 = 20;
+
+// The keys of control records: a version and a type.
+const SNAPSHOT_HEADER_KEY: &[u8] = &[0, 0, 0, 3];
+const SNAPSHOT_FOOTER_KEY: &[u8] = &[0, 0, 0, 4];
 
 /// Changes a node's files.
 pub(crate) type Change = fn(&Node);
@@ -125,6 +136,14 @@ impl Node {
         redrive(command.split(' ').map(PathBuf::from).chain(disks))
     }
 
+    /// Runs a printed command in the node's root, where `redrive` is the program under test.
+    pub(super) fn shell(&self, command: &str) {
+        let script = format!("redrive() {{ \"$0\" \"$@\"; }}; {command}");
+        finish(
+            Command::new("sh").args(["-c", &script, env!("CARGO_BIN_EXE_redrive")]).current_dir(self.root()),
+        );
+    }
+
     pub(crate) fn verify(&self) -> Value {
         self.run("verify --format json").json()
     }
@@ -148,10 +167,12 @@ impl Node {
         let name = format!("{disk}/orders-{partition}");
         let log = orders();
         self.write_partition(&name, id("orders"), 0, &log);
+
         // Both indexes have one entry. The ten batches have the same size and time.
         let sixth_batch = [5, log.len() as i32 / 2].map(i32::to_be_bytes).concat();
         self.write(&format!("{name}/{:020}.index", 0), sixth_batch);
         self.write(&format!("{name}/{:020}.timeindex", 0), [&TIME_MS.to_be_bytes()[..], &[0; 4]].concat());
+
         for (file, offset) in [("recovery-point", 10), ("replication", 10), ("log-start", 0), ("cleaner", 0)]
         {
             self.write(
@@ -162,15 +183,21 @@ impl Node {
     }
 
     fn write_metadata(&self, internal_topic: &str, internal_partitions: usize) {
-        let feature = metadata_record(12, &[&compact("metadata.version"), &METADATA_VERSION.to_be_bytes()]);
+        let feature = metadata_record(
+            FEATURE_LEVEL_RECORD,
+            &[&compact("metadata.version"), &METADATA_VERSION.to_be_bytes()],
+        );
         self.write("disk1/bootstrap.checkpoint", snapshot(std::slice::from_ref(&feature)));
+
         let mut state = vec![feature];
         for (topic, partitions) in [(internal_topic, internal_partitions), ("orders", 2)] {
-            state.push(metadata_record(2, &[&compact(topic), &id(topic).0]));
+            state.push(metadata_record(TOPIC_RECORD, &[&compact(topic), &id(topic).0]));
             state.extend((0..partitions as i32).map(|partition| partition_record(topic, partition)));
         }
         self.write(SNAPSHOT, snapshot(&state));
-        let no_op = metadata_batch(100, 0, None, &metadata_record(20, &[]));
+
+        // The log has one record after the snapshot. Kafka reserves the topic id 1 for it.
+        let no_op = metadata_batch(100, 0, None, &metadata_record(NO_OP_RECORD, &[]));
         self.write_partition(METADATA_LOG, Uuid(1_u128.to_be_bytes()), 100, &no_op);
         let election = r#"{"clusterId":"","leaderId":1,"leaderEpoch":1,"votedId":-1,"appliedOffset":0,"currentVoters":[{"voterId":1}],"data_version":0}"#;
         self.write(&format!("{METADATA_LOG}/quorum-state"), election);
@@ -209,6 +236,7 @@ pub(crate) fn id(name: &str) -> Uuid {
     Uuid(format!("{name:.<16.16}").as_bytes().try_into().unwrap())
 }
 
+/// Encodes a compact string of Kafka's protocol.
 pub(crate) fn compact(text: &str) -> Vec<u8> {
     [&unsigned_varint(text.len() as u32 + 1), text.as_bytes()].concat()
 }
@@ -219,12 +247,13 @@ pub(crate) fn metadata_record(record_type: u8, fields: &[&[u8]]) -> Vec<u8> {
 }
 
 fn partition_record(topic: &str, partition: i32) -> Vec<u8> {
+    // A compact array starts with its length plus 1. Node 1 is both the replica list and the ISR.
     let only_node_1: &[u8] = &[2, 0, 0, 0, 1];
     let no_reassignment: &[u8] = &[1, 1];
     let leader_and_epochs = [1, 1, 0].map(i32::to_be_bytes).concat();
     let number = partition.to_be_bytes();
     metadata_record(
-        3,
+        PARTITION_RECORD,
         &[&number, &id(topic).0, only_node_1, only_node_1, no_reassignment, &leader_and_epochs],
     )
 }
@@ -237,11 +266,16 @@ pub(crate) fn metadata_batch(offset: i64, attributes: i16, key: Option<&[u8]>, v
 }
 
 pub(crate) fn snapshot_header() -> Vec<u8> {
-    metadata_batch(0, CONTROL, Some(&[0, 0, 0, 3]), &[&[0, 0][..], &TIME_MS.to_be_bytes(), &[0]].concat())
+    metadata_batch(
+        0,
+        CONTROL,
+        Some(SNAPSHOT_HEADER_KEY),
+        &[&[0, 0][..], &TIME_MS.to_be_bytes(), &[0]].concat(),
+    )
 }
 
 pub(crate) fn snapshot_footer(offset: i64) -> Vec<u8> {
-    metadata_batch(offset, CONTROL, Some(&[0, 0, 0, 4]), &[0; 3])
+    metadata_batch(offset, CONTROL, Some(SNAPSHOT_FOOTER_KEY), &[0; 3])
 }
 
 pub(crate) fn snapshot(records: &[Vec<u8>]) -> Vec<u8> {

@@ -2,6 +2,9 @@
 //!
 //! Kafka's answers are recorded in `fixtures/startup`, one line per mutation. In the ignored tests, a real broker confirms
 //! them. With `REDRIVE_RECORD`, it adds those that the files lack instead.
+//!
+//! A coordinator's partition `loads` or `fails`. On a mutated node, a broker `serves` the same [`Answers`] as on the
+//! healthy one, `differs` from them, or `exits`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -62,6 +65,7 @@ fn group_logs() -> (Vec<String>, Node) {
     while sequences.len() < SEQUENCES {
         sequences.insert(draw_sequence(&mut rng));
     }
+
     let log = |(sequence, partition): (&String, i32)| {
         let group = id_in(partition, SEQUENCES);
         segment(0, &Vec::from_iter(sequence.split(' ').map(|word| encode_word(word, &group))))
@@ -92,6 +96,7 @@ fn assert_loads_predicted(answers: &Recording, topic: &str, names: &[String], no
     let partitions = report["partitions"].as_array().unwrap().iter();
     let partitions: Vec<_> = partitions.filter(|one| one["topic"] == topic).collect();
     assert_eq!(partitions.len(), names.len());
+
     let mut wrong = Vec::new();
     for (name, partition) in names.iter().zip(partitions) {
         let findings = partition["findings"].as_array().unwrap();
@@ -102,6 +107,8 @@ fn assert_loads_predicted(answers: &Recording, topic: &str, names: &[String], no
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+
+    // Both answers must be common, or the comparison would show little.
     let failures = answers.recorded.values().filter(|answer| *answer == "fails").count();
     assert!((names.len() / 5..names.len() * 4 / 5).contains(&failures), "{failures} failures");
 }
@@ -118,7 +125,8 @@ fn a_transaction_log_has_an_error_exactly_if_kafka_failed_to_load_it() {
     assert_loads_predicted(&Recording::read("transaction-logs.tsv"), "__transaction_state", &names, &node);
 }
 
-/// The report of `verify` on a node with one mutation.
+/// The report of `verify` on a node with one mutation. To save a copy, a mutation of one partition is applied to
+/// `healthy` and then undone.
 fn predict(mutation: &Mutation, healthy: &Node) -> Value {
     let verify = |node: &Node| {
         (mutation.apply)(node);
@@ -148,6 +156,7 @@ fn assert_mutations_predicted(step: usize) {
     let answers = Recording::read("nodes.tsv");
     let healthy = Node::real();
     assert_eq!(healthy.verify()["startup"], "ok");
+
     let mutations = mutations::all();
     let mut wrong = Vec::new();
     for mutation in mutations.iter().step_by(step) {
@@ -165,6 +174,7 @@ fn assert_mutations_predicted(step: usize) {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+
     assert!(mutations.len() >= 300);
     for answer in ["serves", "differs", "exits"] {
         let count = mutations.iter().filter(|mutation| answers.get(&mutation.name) == answer).count();
@@ -208,20 +218,12 @@ fn kafka_gives_the_recorded_answers_for_mutated_nodes() {
         mutations.retain(|mutation| !recording.recorded.contains_key(&mutation.name));
     }
 
-    // A mutation shares a start if it is expected to affect only its own partition.
-    let unchanged = Node::real();
-    let (mut shared, alone): (Vec<_>, Vec<_>) = mutations.iter().partition(|mutation| {
-        mutation.partition.is_some() && predict(mutation, &unchanged)["startup"] != "fails"
-    });
-    let mut rounds = Vec::from_iter(alone.into_iter().map(|mutation| vec![mutation]));
-    while !shared.is_empty() {
-        let mut taken = BTreeSet::new();
-        rounds.push(shared.extract_if(.., |mutation| taken.insert(mutation.partition)).collect());
-    }
+    let mut rounds = plan_rounds(&mutations);
     while let Some(mut round) = rounds.pop() {
         let node = Node::real();
         round.iter().for_each(|mutation| (mutation.apply)(&node));
         let found = broker::observe_node(&kafka, &node);
+
         if let [mutation] = round[..] {
             recording.confirm(&mutation.name, found.map_or("exits", |found| outcome(found == healthy)));
         } else if let Some(found) = found.filter(|found| is_contained(&round, found, &healthy)) {
@@ -230,10 +232,27 @@ fn kafka_gives_the_recorded_answers_for_mutated_nodes() {
                 recording.confirm(&mutation.name, outcome(found.of(partition) == healthy.of(partition)));
             }
         } else {
+            // Some mutation had an effect outside its partition, and bisection finds it.
             let half = round.split_off(round.len() / 2);
             rounds.extend([round, half]);
         }
     }
+}
+
+/// Groups the mutations into rounds, each of which starts one broker. Mutations of different partitions share a round
+/// if each is expected to affect only its own partition.
+fn plan_rounds(mutations: &[Mutation]) -> Vec<Vec<&Mutation>> {
+    let unchanged = Node::real();
+    let (mut shared, alone): (Vec<_>, Vec<_>) = mutations.iter().partition(|mutation| {
+        mutation.partition.is_some() && predict(mutation, &unchanged)["startup"] != "fails"
+    });
+
+    let mut rounds = Vec::from_iter(alone.into_iter().map(|mutation| vec![mutation]));
+    while !shared.is_empty() {
+        let mut taken = BTreeSet::new();
+        rounds.push(shared.extract_if(.., |mutation| taken.insert(mutation.partition)).collect());
+    }
+    rounds
 }
 
 /// Whether the mutations changed nothing outside their own partitions.

@@ -7,9 +7,40 @@ use redrive_tests::logs::{Codec, Rng};
 pub(crate) type Record = (Vec<u8>, Option<Vec<u8>>);
 
 const TIME_MS: i64 = 1_700_000_000_000;
-/// For consumer, share and streams groups: the record types of the group, its target assignment, a member, that member's
-/// target assignment, and its current assignment. A coordinator writes tombstones in the opposite order.
-const FAMILIES: [[i16; 5]; 3] = [[3, 6, 5, 7, 8], [11, 12, 10, 13, 14], [17, 20, 19, 21, 22]];
+
+// Record types, with which a key begins.
+const OFFSET_COMMIT: i16 = 1;
+const CLASSIC_GROUP: i16 = 2;
+pub(super) const CONSUMER_GROUP: i16 = 3;
+const CONSUMER_PARTITION_METADATA: i16 = 4;
+const CONSUMER_MEMBER: i16 = 5;
+const CONSUMER_TARGET: i16 = 6;
+const CONSUMER_MEMBER_TARGET: i16 = 7;
+pub(super) const CONSUMER_ASSIGNMENT: i16 = 8;
+const SHARE_MEMBER: i16 = 10;
+const SHARE_GROUP: i16 = 11;
+const SHARE_TARGET: i16 = 12;
+const SHARE_MEMBER_TARGET: i16 = 13;
+const SHARE_ASSIGNMENT: i16 = 14;
+const SHARE_PARTITION_METADATA: i16 = 15;
+const STREAMS_GROUP: i16 = 17;
+const STREAMS_MEMBER: i16 = 19;
+const STREAMS_TARGET: i16 = 20;
+const STREAMS_MEMBER_TARGET: i16 = 21;
+const STREAMS_ASSIGNMENT: i16 = 22;
+const STREAMS_TOPOLOGY: i16 = 23;
+
+/// For each kind of group: the record types of the group, its target assignment, a member, that member's target
+/// assignment, and its current assignment. The keys of the last three name the member.
+const FAMILIES: [[i16; 5]; 3] = [
+    [CONSUMER_GROUP, CONSUMER_TARGET, CONSUMER_MEMBER, CONSUMER_MEMBER_TARGET, CONSUMER_ASSIGNMENT],
+    [SHARE_GROUP, SHARE_TARGET, SHARE_MEMBER, SHARE_MEMBER_TARGET, SHARE_ASSIGNMENT],
+    [STREAMS_GROUP, STREAMS_TARGET, STREAMS_MEMBER, STREAMS_MEMBER_TARGET, STREAMS_ASSIGNMENT],
+];
+
+/// The version of the values of commits and classic groups.
+const VALUE_VERSION: i16 = 3;
+const NO_LEADER_EPOCH: i32 = -1;
 
 fn string(text: &str) -> Vec<u8> {
     [&(text.len() as i16).to_be_bytes(), text.as_bytes()].concat()
@@ -17,15 +48,36 @@ fn string(text: &str) -> Vec<u8> {
 
 /// An offset in the topic `orders`.
 pub(crate) fn commit(group: &str, partition: i32, offset: i64) -> Record {
-    let key = [&[0, 1][..], &string(group), &string("orders"), &partition.to_be_bytes()].concat();
-    let value =
-        [&[0, 3][..], &offset.to_be_bytes(), &[0xff; 4], &string(""), &TIME_MS.to_be_bytes()].concat();
+    let key = [&OFFSET_COMMIT.to_be_bytes()[..], &string(group), &string("orders"), &partition.to_be_bytes()]
+        .concat();
+    let value = [
+        &VALUE_VERSION.to_be_bytes()[..],
+        &offset.to_be_bytes(),
+        &NO_LEADER_EPOCH.to_be_bytes(),
+        &string(""),
+        &TIME_MS.to_be_bytes(),
+    ]
+    .concat();
     (key, Some(value))
+}
+
+/// A commit of `billing` whose value ends inside the leader epoch, so that no coordinator can load it.
+pub(super) fn truncated_commit() -> Record {
+    let (key, value) = commit("billing", 0, 31);
+    (key, value.map(|value| value[..12].to_vec()))
+}
+
+/// A share group of Kafka 4.0, which has an epoch but no metadata hash.
+pub(crate) fn preview_share_group() -> Record {
+    let (key, _) = group_record(SHARE_GROUP, "workers");
+    (key, Some(vec![0, 0, 0, 0, 0, 1, 0]))
 }
 
 /// A classic group with a static member for each instance id.
 pub(crate) fn classic_group(group: &str, protocol_type: &str, instances: &[&str]) -> Record {
-    let mut value = [&[0, 3][..], &string(protocol_type), &2_i32.to_be_bytes()].concat();
+    let generation = 2_i32;
+    let mut value =
+        [&VALUE_VERSION.to_be_bytes()[..], &string(protocol_type), &generation.to_be_bytes()].concat();
     value.extend([string("range"), string("member-0"), TIME_MS.to_be_bytes().into()].concat());
     value.extend((instances.len() as i32).to_be_bytes());
     for (number, instance) in instances.iter().enumerate() {
@@ -33,7 +85,7 @@ pub(crate) fn classic_group(group: &str, protocol_type: &str, instances: &[&str]
         // Two timeouts, an empty subscription and an empty assignment.
         value.extend([600_000, 600_000, 0, 0].map(i32::to_be_bytes).concat());
     }
-    ([&[0, 2][..], &string(group)].concat(), Some(value))
+    ([&CLASSIC_GROUP.to_be_bytes()[..], &string(group)].concat(), Some(value))
 }
 
 /// A record of a consumer, share or streams group. Where it has a member, that is `member`.
@@ -42,23 +94,26 @@ pub(crate) fn group_record(record_type: i16, group: &str) -> Record {
     if FAMILIES.iter().any(|family| family[2..].contains(&record_type)) {
         key.extend(string("member"));
     }
+
     // In these flexible versions, 0 is a null string and 1 is an empty string or array.
     let epoch: &[u8] = &[0, 0, 0, 5];
     let timeout: &[u8] = &[0, 1, 0, 0];
     let fields: &[&[u8]] = match record_type {
-        3 | 6 | 12 | 20 => &[epoch],
-        11 | 17 => &[epoch, &[0; 8]],
-        4 | 7 | 13 => &[&[1]],
-        15 | 21 => &[&[1, 1, 1]],
-        5 => &[&[0, 0, 1, 1, 1, 0], timeout, &[0]],
-        10 => &[&[0, 1, 1, 1]],
-        19 => &[&[0, 0, 1, 1], timeout, epoch, &[1, 0xff, 1]],
-        8 => &[epoch, epoch, &[0, 1, 1]],
-        14 => &[epoch, epoch, &[0, 1]],
-        22 => &[epoch, epoch, &[1, 1, 1, 1, 1, 1, 1]],
-        23 => &[epoch, &[1]],
+        CONSUMER_GROUP | CONSUMER_TARGET | SHARE_TARGET | STREAMS_TARGET => &[epoch],
+        SHARE_GROUP | STREAMS_GROUP => &[epoch, &[0; 8]],
+        CONSUMER_PARTITION_METADATA | CONSUMER_MEMBER_TARGET | SHARE_MEMBER_TARGET => &[&[1]],
+        SHARE_PARTITION_METADATA | STREAMS_MEMBER_TARGET => &[&[1, 1, 1]],
+        CONSUMER_MEMBER => &[&[0, 0, 1, 1, 1, 0], timeout, &[0]],
+        SHARE_MEMBER => &[&[0, 1, 1, 1]],
+        STREAMS_MEMBER => &[&[0, 0, 1, 1], timeout, epoch, &[1, 0xff, 1]],
+        CONSUMER_ASSIGNMENT => &[epoch, epoch, &[0, 1, 1]],
+        SHARE_ASSIGNMENT => &[epoch, epoch, &[0, 1]],
+        STREAMS_ASSIGNMENT => &[epoch, epoch, &[1, 1, 1, 1, 1, 1, 1]],
+        STREAMS_TOPOLOGY => &[epoch, &[1]],
         _ => panic!("record type {record_type}"),
     };
+
+    // The value has version 0, the fields, and no tagged fields.
     (key, Some([&[0, 0][..], &fields.concat(), &[0]].concat()))
 }
 
@@ -99,14 +154,15 @@ pub(crate) fn encode_word(word: &str, group: &str) -> Record {
     let (number, change) = word.split_once('/').unwrap_or((word, ""));
     let record_type: i16 = number.parse().unwrap();
     let (mut key, value) = match (record_type.abs(), change) {
-        (1, _) => commit(group, 0, 7),
-        (2, "simple") => classic_group(group, "", &[]),
-        (2, "member") => classic_group(group, "connect", &["a"]),
-        (2, "untyped") => classic_group(group, "", &["a"]),
-        (2, "duplicate") => classic_group(group, "connect", &["a", "a"]),
-        (2, _) => classic_group(group, "consumer", &[]),
+        (OFFSET_COMMIT, _) => commit(group, 0, 7),
+        (CLASSIC_GROUP, "simple") => classic_group(group, "", &[]),
+        (CLASSIC_GROUP, "member") => classic_group(group, "connect", &["a"]),
+        (CLASSIC_GROUP, "untyped") => classic_group(group, "", &["a"]),
+        (CLASSIC_GROUP, "duplicate") => classic_group(group, "connect", &["a", "a"]),
+        (CLASSIC_GROUP, _) => classic_group(group, "consumer", &[]),
         (other, _) => group_record(other, group),
     };
+
     let mut value = value.unwrap();
     match change {
         "cut" => value.truncate(value.len() - 1),
@@ -120,23 +176,43 @@ pub(crate) fn encode_word(word: &str, group: &str) -> Record {
     (key, (record_type > 0).then_some(value))
 }
 
+/// A change at one word of a sequence.
+#[derive(Clone, Copy)]
+enum Edit {
+    Remove,
+    RemoveEarlier,
+    SwapWithPrevious,
+    Damage,
+    Insert,
+}
+
+const EDIT_WEIGHTS: [(Edit, u64); 5] = [
+    (Edit::Remove, 3),
+    (Edit::RemoveEarlier, 1),
+    (Edit::SwapWithPrevious, 1),
+    (Edit::Damage, 1),
+    (Edit::Insert, 2),
+];
+
 /// Draws the records of one group id: one or two lives of a group, with records lost, added, swapped or damaged.
 pub(crate) fn draw_sequence(rng: &mut Rng) -> String {
     let mut words = draw_life(rng);
     if rng.once_in(2) {
         words.extend(draw_life(rng));
     }
+
     for _ in 0..rng.below(4) {
         let at = rng.below(words.len() as u64) as usize;
-        match rng.below(8) {
-            0..=2 if words.len() > 1 => drop(words.remove(at)),
+        match rng.pick_weighted(&EDIT_WEIGHTS) {
+            Edit::Remove if words.len() > 1 => drop(words.remove(at)),
             // Compaction removes the start of a log.
-            3 => drop(words.drain(..at)),
-            4 => words.swap(at, at.saturating_sub(1)),
-            5 if !words[at].contains('/') => {
+            Edit::RemoveEarlier => drop(words.drain(..at)),
+            Edit::SwapWithPrevious => words.swap(at, at.saturating_sub(1)),
+            Edit::Damage if !words[at].contains('/') => {
                 words[at] += *rng.pick(&["/cut", "/key", "/v9", "/long", "/type99"])
             }
-            _ => {
+            // An edit that is impossible here becomes an insertion.
+            Edit::Insert | Edit::Remove | Edit::Damage => {
                 let other = rng.pick(&["1", "-1", "1/type0", "-2", "4", "-4", "15", "-15", "23", "-23"]);
                 words.insert(at, other.to_string());
             }
@@ -145,12 +221,14 @@ pub(crate) fn draw_sequence(rng: &mut Rng) -> String {
     words.join(" ")
 }
 
+/// Draws the words that create a group of any kind, and usually those that delete it.
 fn draw_life(rng: &mut Rng) -> Vec<String> {
     let is_deleted = !rng.once_in(3);
     if rng.once_in(3) {
         let first = rng.pick(&["1", "1", "2", "2", "2/simple", "2/member", "2/untyped", "2/duplicate"]);
         return [*first].into_iter().chain(is_deleted.then_some("-2")).map(str::to_owned).collect();
     }
+
     let family = rng.pick(&FAMILIES);
     let [group, target, member, member_target, current] = *family;
     let tombstones = [-current, -member_target, -target, -member, -group];

@@ -13,6 +13,7 @@ pub(super) fn all() -> Vec<(String, Variant)> {
     for (name, value) in values() {
         all.push((name, Box::new(move |id| (encode_key(0, id.as_bytes()), Some(value.clone())))));
     }
+
     for (kind, value) in [("value", Some(TransactionValue::default().encode())), ("tombstone", None)] {
         for version in [-1, 0, 1] {
             let value = value.clone();
@@ -34,8 +35,10 @@ fn values() -> Vec<(String, Vec<u8>)> {
         let value = TransactionValue { version, ..TransactionValue::default() };
         values.push((format!("version {version}"), value.encode()));
     }
+
     for version in [0, 1] {
         let valid = TransactionValue { version, ..TransactionValue::default() };
+        // The valid states are 0 to 7.
         for status in -1..=8 {
             for (kind, partitions) in [("null", None), ("no", Some(Vec::new()))] {
                 let value = TransactionValue { status, partitions, ..valid.clone() };
@@ -45,6 +48,7 @@ fn values() -> Vec<(String, Vec<u8>)> {
                 ));
             }
         }
+
         let bytes = valid.encode();
         for length in 0..bytes.len() {
             values.push((
@@ -54,6 +58,7 @@ fn values() -> Vec<(String, Vec<u8>)> {
         }
         values.push((format!("version {version} with a trailing byte"), [&bytes[..], &[0]].concat()));
     }
+
     // Tags 0 and 1 are producer ids, 2 is the client's transaction version, and 3 is an epoch.
     for tag in [0, 1, 2, 3, 9] {
         for length in [0, 2, 8, 9] {

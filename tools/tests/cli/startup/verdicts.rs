@@ -9,7 +9,11 @@ use redrive_tests::logs::{BatchSpec, TransactionValue, encode_key};
 use serde_json::{Value, json};
 
 use super::node::{Change, METADATA_LOG, Node, SNAPSHOT, segment};
-use super::records::{classic_group, commit, group_record};
+use super::records::{
+    CONSUMER_ASSIGNMENT, CONSUMER_GROUP, classic_group, commit, group_record, preview_share_group,
+    truncated_commit,
+};
+use crate::cluster::protocol::{COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT};
 use crate::common::{data, finish, hold, redrive, value, write_log, write_topic};
 
 fn errors(node: &Node) -> Vec<Value> {
@@ -76,9 +80,9 @@ fn a_zookeeper_broker_is_not_asked_for_a_metadata_log() {
 
 #[test]
 fn a_group_log_that_cannot_load_is_located_and_can_be_exported() {
-    let (key, value) = commit("billing", 0, 31);
-    let undecodable = vec![(key, value.map(|value| value[..12].to_vec()))];
-    let conflicting = vec![classic_group("billing", "consumer", &[]), group_record(3, "billing")];
+    let undecodable = vec![truncated_commit()];
+    let conflicting =
+        vec![classic_group("billing", "consumer", &[]), group_record(CONSUMER_GROUP, "billing")];
     for (tail, reason) in [(undecodable, "ends inside leaderEpoch"), (conflicting, "is a classic group")] {
         let node = Node::with_tail(&tail);
         assert_eq!(node.verify()["startup"], "loses-data");
@@ -89,17 +93,14 @@ fn a_group_log_that_cannot_load_is_located_and_can_be_exported() {
         );
         assert!(error["message"].as_str().unwrap().contains(reason), "{error}");
 
-        let export = error["remedy"][0]["command"].as_str().unwrap();
-        let script = format!("redrive() {{ \"$0\" \"$@\"; }}; {export}");
-        finish(
-            Command::new("sh").args(["-c", &script, env!("CARGO_BIN_EXE_redrive")]).current_dir(node.root()),
-        );
+        node.shell(error["remedy"][0]["command"].as_str().unwrap());
         assert_eq!(node.read("offsets.csv"), b"billing,orders,0,30\n");
     }
 }
 
 #[test]
 fn a_group_is_misplaced_until_its_offsets_are_deleted() {
+    // The group belongs in partition 0, and the tail is in partition 1.
     let (key, value) = commit("shipping", 3, 5);
     let stranded = (key.clone(), value);
     let [error] = &errors(&Node::with_tail(std::slice::from_ref(&stranded)))[..] else {
@@ -109,15 +110,16 @@ fn a_group_is_misplaced_until_its_offsets_are_deleted() {
         json!([error["kind"], error["group"], error["expectedPartition"], error["partitionCount"]]),
         json!(["misplaced-group", "shipping", 0, 2])
     );
+
     assert_eq!(Node::with_tail(&[stranded, (key, None)]).verify()["startup"], "ok");
 }
 
 #[test]
 fn records_of_preview_releases_are_read_but_get_no_all_clear() {
-    // Kafka 4.0's share group has no metadata hash. Kafka 3.7's current assignment has three epochs and three lists.
-    let share_group = (group_record(11, "workers").0, Some(vec![0, 0, 0, 0, 0, 1, 0]));
+    // Kafka 3.7's current assignment has three epochs and three lists.
     let assignment = [&[0, 0][..], &[0, 0, 0, 5].repeat(3), &[1, 1, 1], &[0, 0, 0, 1, 0]].concat();
-    for record in [share_group, (group_record(8, "billing").0, Some(assignment))] {
+    for record in [preview_share_group(), (group_record(CONSUMER_ASSIGNMENT, "billing").0, Some(assignment))]
+    {
         let node = Node::with_tail(&[record]);
         assert_eq!(node.run("offsets --group billing --format csv").expect(0).text(), "orders,0,30\n");
         assert!(node.run("verify").expect(0).text().contains("[preview-records]"));
@@ -149,6 +151,7 @@ fn server_properties_must_agree_with_the_disks() {
         (format!("node.id=1\nlog.dirs={root}/disk1,{root}/disk2"), "ok"),
         (format!("node.id=1\nlog.dirs={root}/disk2\nmetadata.log.dir={root}/disk1"), "ok"),
         (format!("node.id=2\nlog.dirs={root}/disk1,{root}/disk2"), "fails"),
+        // Kafka looks for the metadata log in the first directory.
         (format!("node.id=1\nlog.dirs={root}/disk2,{root}/disk1"), "fails"),
     ] {
         node.write("server.properties", format!("process.roles=broker,controller\n{settings}"));
@@ -165,6 +168,8 @@ fn producer_snapshots_of_kafka_2_3_cause_no_findings() {
     const BEGIN_MS: i64 = 1_700_000_000_000;
     let node = Node::healthy();
     let root = node.path("old");
+
+    // Producer 7 commits a transaction whose only record is 90 ms older than its start.
     let state = |(status, offset): (i8, i64)| {
         let value = TransactionValue {
             producer_id: 7,
@@ -177,17 +182,23 @@ fn producer_snapshots_of_kafka_2_3_cause_no_findings() {
             ..BatchSpec::single(offset, encode_key(0, b"a"), Some(value.encode()))
         }
     };
-    write_log(&root, 0, &Vec::from_iter([1, 2, 4].into_iter().zip(0..).map(state)));
+    write_log(
+        &root,
+        0,
+        &Vec::from_iter([ONGOING, PREPARE_COMMIT, COMPLETE_COMMIT].into_iter().zip(0..).map(state)),
+    );
     let record = BatchSpec { base_timestamp: BEGIN_MS - 90, ..data(0, 7, &["x"]) };
     let marker = BatchSpec { base_timestamp: BEGIN_MS + 2, ..BatchSpec::marker(1, 7, 0, true, 0) };
     // A later producer's marker shows that this copy is not older than the transaction log.
     let later = BatchSpec { base_timestamp: BEGIN_MS + 9, ..BatchSpec::marker(2, 8, 0, true, 0) };
     write_topic(&root, "orders-0", &[record, marker, later]);
+
     // Producer id, epoch, last sequence, last offset, offset delta, timestamp, coordinator epoch, open transaction.
     let entry =
         [&7_i64.to_be_bytes()[..], &[0; 18], &(BEGIN_MS - 90).to_be_bytes(), &[0; 4], &[0xff; 8]].concat();
+    // The header has version 1, four bytes for the CRC, and the number of entries.
     let mut snapshot = [&[0, 1, 0, 0, 0, 0, 0, 0, 0, 1][..], &entry].concat();
-    // A batch's CRC has the same algorithm, and starts at byte 17.
+    // A batch has the same kind of CRC at byte 17. The padding moves the snapshot's CRC there, for `reseal` to compute.
     let mut sealed = [&[0; 15][..], &snapshot].concat();
     redrive_tests::logs::reseal(&mut sealed);
     snapshot[2..6].copy_from_slice(&sealed[17..21]);
@@ -205,6 +216,7 @@ fn records_below_the_log_start_offset_are_not_loaded() {
     let records = [(b"?".to_vec(), None), commit("billing", 0, 30)];
     node.write("disk2/__consumer_offsets-1/00000000000000000000.log", segment(0, &records));
     assert_eq!(errors(&node).len(), 1);
+
     node.write("disk2/log-start-offset-checkpoint", "0\n1\n__consumer_offsets 1 1\n");
     let kinds: Vec<_> = errors(&node).iter().map(|error| error["kind"].clone()).collect();
     assert_eq!(kinds, ["coordinator-log-start"]);
@@ -252,8 +264,10 @@ fn a_quorum_state_with_a_value_of_the_wrong_type_stops_startup() {
 fn a_failed_lookup_is_reported_and_not_taken_for_another_programs_file() {
     for name in ["redrive-raft-state", "redrive-raft-log", "redrive-raft-snapshot", "redrive-store.conf"] {
         let node = Node::healthy();
+        // A link to itself makes every lookup fail.
         symlink(name, node.path("disk1").join(name)).unwrap();
         assert_eq!(node.verify()["startup"], "unknown", "{name}");
+
         node.write("disk1/orders-0/00000000000000000000.timeindex", [0; 12]);
         let text = node.run("verify").expect(3).text().to_owned();
         assert!(text.lines().any(|line| line.contains(name) && line.ends_with("[unreadable]")), "{text}");
@@ -296,6 +310,7 @@ fn a_disk_without_free_blocks_or_inodes_gets_no_all_clear() {
     };
     let may_mount = in_namespace("true").output();
     assert!(may_mount.is_ok_and(|run| run.status.success()), "this test needs to mount in a namespace");
+
     for (fill, code, startup, message) in [
         ("true", 0, "ok", ""),
         ("mount -o remount,bind,ro .", 0, "ok", "is mounted read-only"),

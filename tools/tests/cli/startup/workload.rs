@@ -16,6 +16,7 @@ use redrive_wire::{Client, Connection, Producer, Protocol};
 
 use super::broker::launch;
 use super::node::{GROUPS, METADATA_LOG, Node};
+use crate::cluster::protocol::{FIND_COORDINATOR_VERSION, NO_ERROR, OFFSET_COMMIT_VERSION};
 
 /// The partitions of `orders`.
 pub(super) const PARTITIONS: i32 = 24;
@@ -45,6 +46,7 @@ fn write_node(kafka: &Kafka, seed: u64) -> Node {
     client(&broker).create_topic("orders", PARTITIONS, 1, &small).unwrap();
     run_transactions(&broker, TRANSACTIONAL_IDS[0], &mut rng);
     GROUPS.iter().for_each(|(group, _)| commit(&broker, group, 1));
+
     let first_segment = node.path(METADATA_LOG).join("00000000000000000000.log");
     wait_for("metadata retention", LIMIT, || Ok((!first_segment.exists()).then_some(()))).unwrap();
     broker.stop().unwrap();
@@ -54,6 +56,7 @@ fn write_node(kafka: &Kafka, seed: u64) -> Node {
     GROUPS.iter().for_each(|(group, offset)| commit(&broker, group, *offset));
     let mut unfinished = Producer::init(client(&broker), TRANSACTIONAL_IDS[2], Protocol::V2).unwrap();
     send(&mut unfinished, &mut rng, 1);
+
     // A client notices when the end of the metadata log is lost.
     client(&broker).create_topic("latest", 1, 1, &[]).unwrap();
     let mut last = Producer::init(client(&broker), TRANSACTIONAL_IDS[0], Protocol::V2).unwrap();
@@ -96,12 +99,15 @@ fn commit(broker: &Broker, group: &'static str, offset: i64) {
         .with_partitions(vec![partition]);
     let request =
         OffsetCommitRequest::default().with_group_id(GroupId(group.into())).with_topics(vec![topic]);
+
     let mut connection = Connection::connect(broker.address(), LIMIT).unwrap();
     let committed = wait_for("a commit", LIMIT, || {
         // This creates `__consumer_offsets`.
-        connection.call_at(&FindCoordinatorRequest::default().with_key(group.into()), 3).unwrap();
-        let response = connection.call_at(&request, 8).unwrap();
-        Ok((response.topics[0].partitions[0].error_code == 0).then_some(()))
+        connection
+            .call_at(&FindCoordinatorRequest::default().with_key(group.into()), FIND_COORDINATOR_VERSION)
+            .unwrap();
+        let response = connection.call_at(&request, OFFSET_COMMIT_VERSION).unwrap();
+        Ok((response.topics[0].partitions[0].error_code == NO_ERROR).then_some(()))
     });
     committed.unwrap();
 }
@@ -126,6 +132,7 @@ fn kafka_writes_nodes_that_get_a_plain_yes() {
             });
         }
     });
+
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/nodes.tar.zst");
     if env::var_os("REDRIVE_RECORD").is_some() && !archive.exists() {
         let mut tar = Command::new("tar");

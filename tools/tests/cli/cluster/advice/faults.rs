@@ -12,6 +12,8 @@ use serde_json::Value;
 
 use super::{LIMIT, Session, TIMERS, Trial};
 use crate::cluster::kafka::{commit_offsets, fetch_offsets};
+use crate::cluster::protocol::{NO_ERROR, PRODUCE_VERSION};
+use crate::cluster::session::addresses;
 use crate::offsets_log::{HOUR_MS, OffsetsLog};
 use crate::retention::assert_says;
 
@@ -23,9 +25,7 @@ pub(super) fn now_ms() -> i64 {
 }
 
 pub(super) fn client(trial: &Trial) -> Client {
-    let addresses: Vec<_> =
-        trial.session.bootstrap.split(',').map(|address| address.parse().unwrap()).collect();
-    Client::new(&addresses)
+    Client::new(&addresses(&trial.session.bootstrap))
 }
 
 /// Starts brokers with one partition of each coordinator, and ten of `orders`. Broker 3 runs no cleaner.
@@ -36,8 +36,9 @@ fn start(brokers: i32, offsets: &OffsetsLog) -> Trial {
 /// Like [`start`], with further settings for each node id.
 pub(super) fn start_with(brokers: i32, offsets: &OffsetsLog, own: impl Fn(i32) -> Vec<String>) -> Trial {
     let kafka = Kafka::for_test();
-    let mut session = Session::new(String::new());
+    let mut session = Session::without_cluster();
     offsets.write(&session.path("log"), 0);
+
     let common = [
         "offsets.topic.num.partitions=1",
         "offsets.topic.segment.bytes=2000000",
@@ -50,6 +51,7 @@ pub(super) fn start_with(brokers: i32, offsets: &OffsetsLog, own: impl Fn(i32) -
     let cluster =
         Cluster::start(&kafka, &session.path("."), brokers as usize, Controllers::First, settings).unwrap();
     session.bootstrap = cluster.bootstrap();
+
     let arguments = "@ --coordinator group".to_owned();
     let trial = Trial { cluster, kafka, session, brokers, has_groups: true, arguments };
     client(&trial).create_topic("orders", 10, brokers as i16, &[]).unwrap();
@@ -67,6 +69,7 @@ pub(super) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
+/// The commands among the steps of a finding or remedy.
 pub(super) fn commands(steps: &Value) -> Vec<String> {
     steps.as_array().unwrap().iter().filter_map(|step| Some(step["command"].as_str()?.to_owned())).collect()
 }
@@ -79,11 +82,13 @@ fn append(trial: &Trial, topic: &'static str, base_timestamp: i64) {
     let request = ProduceRequest::default().with_acks(1).with_timeout_ms(30_000).with_topic_data(vec![data]);
     eventually("an append", || {
         let mut connection = Connection::connect(&trial.session.bootstrap, LIMIT).unwrap();
-        connection.call_at(&request, 9).unwrap().responses[0].partition_responses[0].error_code == 0
+        connection.call_at(&request, PRODUCE_VERSION).unwrap().responses[0].partition_responses[0].error_code
+            == NO_ERROR
     });
 }
 
 /// Lets retention delete every record of a coordinator's topic, and then makes it compacted again.
+/// `read` is a command whose JSON output has the range of that log.
 pub(super) fn delete_start(trial: &mut Trial, topic: &str, read: &str) {
     let end = |trial: &Trial| trial.session.run(read).json()["coverage"][0]["endOffset"].take();
     let start = |trial: &Trial| trial.session.run(read).json()["coverage"][0]["startOffset"].take();
@@ -98,17 +103,22 @@ fn a_follower_that_is_not_compacted_fails_the_check_until_its_broker_has_restart
     let mut log = OffsetsLog::at(now_ms() - HOUR_MS / 2);
     log.commit_often("app", 60_000, 10).roll().commit("app", 10, 1);
     let mut trial = start(3, &log);
+
+    // Broker 3, which runs no cleaner, must be a follower.
     if trial.cluster.leaders().unwrap() == [3] {
         trial.cluster.broker(3).stop().unwrap();
         trial.cluster.broker(3).restart().unwrap();
         trial.cluster.wait_in_sync().unwrap();
     }
+
     eventually("the leader's compaction", || {
         trial.commit();
         let takeovers = trial.profile()["kafka"]["takeovers"].take();
         takeovers[0]["bytes"].as_u64() > Some(20_000_000)
             && takeovers[1]["bytes"].as_u64().is_some_and(|bytes| bytes < 1_000_000)
     });
+
+    // The leader would load quickly, so only the takeover by broker 3 exceeds the limit.
     let mut report = trial.profile();
     let finding = report["findings"][0].take();
     assert_eq!(
@@ -120,6 +130,7 @@ fn a_follower_that_is_not_compacted_fails_the_check_until_its_broker_has_restart
     println!("{}", trial.session.run(check).expect(1).text());
     trial.session.says(GATE, 0, "broker 3 would load");
 
+    // The steps write new settings, with which broker 3 restarts.
     let log_dir = trial.cluster.broker(3).log_dir();
     for command in commands(&finding["steps"]) {
         trial.shell(&command.replace("LOG_DIR", log_dir.to_str().unwrap()));
@@ -142,6 +153,7 @@ fn offsets_that_retention_has_deleted_survive_a_restart_only_after_the_printed_s
     let groups: Vec<_> = (0..10).map(|number| format!("app {number}")).collect();
     for follows_advice in [false, true] {
         groups.iter().for_each(|group| commit_offsets(&trial.cluster, group, &offsets));
+
         delete_start(&mut trial, "__consumer_offsets", "offsets @ --format json");
         let evidence = "only in a coordinator's memory: 100 offsets of 10 groups";
         for line in ["profile @ --max-window 30s", GATE, "offsets @ --format csv"] {
@@ -158,11 +170,12 @@ fn offsets_that_retention_has_deleted_survive_a_restart_only_after_the_printed_s
             assert_eq!(trial.session.read("offsets.txt").matches("orders").count(), 100);
             trial.session.run(GATE).expect(0);
         }
+
         trial.restart("", "");
         trial.session.run("probe @ --wait-for serving --stable-for 0s").expect(0);
         let expected = if follows_advice { offsets.clone() } else { Vec::new() };
         for group in &groups {
-            assert_eq!(fetch_offsets(&trial.cluster, group), (0, expected.clone()), "{group}");
+            assert_eq!(fetch_offsets(&trial.cluster, group), (NO_ERROR, expected.clone()), "{group}");
         }
     }
 }
@@ -174,6 +187,7 @@ fn an_id_that_retention_has_deleted_survives_a_restart_only_if_its_producer_comm
     let [mut saved, _idle] =
         ["saved", "idle"].map(|id| Producer::init(client(&trial), id, Protocol::V1).unwrap());
     delete_start(&mut trial, "__transaction_state", "list @ --format json");
+
     let report = trial.session.run("profile @ --runs 0 --format json").expect(1).json();
     trial.shell(&commands(&report["findings"][0]["steps"])[0]);
     assert!(trial.session.read("transactional-ids.txt").contains("idle"));
@@ -182,6 +196,7 @@ fn an_id_that_retention_has_deleted_survives_a_restart_only_if_its_producer_comm
     saved.end(true).unwrap();
     assert_says(&trial.session.run("profile @").expect(1), &["memory: 1 transactional id (idle)"]);
     trial.session.run(&format!("{GATE} --accept-lost-ids idle")).expect(0);
+
     trial.restart("", "");
     trial.session.run(GATE).expect(0);
     let listed = trial.shell("kafka-transactions.sh --bootstrap-server HOST:PORT list");
@@ -194,12 +209,15 @@ fn the_printed_command_ends_a_transaction_that_is_within_its_timeout() {
     let mut trial = start(1, &OffsetsLog::at(now_ms()));
     let mut producer = Producer::init(client(&trial), "it's a sink", Protocol::V1).unwrap();
     producer.send("orders", &[0], b"value").unwrap();
+
+    // Five minutes from now, the transaction is halfway through its timeout.
     let search = format!("find-hanging @ --now {} --format json", now_ms() + 300_000);
     let found = trial.session.run(&search).expect(0).json()["longRunning"][0].take();
     assert_eq!(
         (&found["transactionalId"], &found["transactionTimeoutMs"]),
         (&"it's a sink".into(), &600_000.into())
     );
+
     trial.shell(&commands(&found["remedy"])[0]);
     eventually("the abort", || trial.session.run(&search).json()["openTransactions"] == 0);
     producer.end(true).unwrap_err();
@@ -214,6 +232,8 @@ fn a_future_timestamp_stops_retention_by_time_but_not_the_noted_remedies() {
         ("segment.ms", "1"),
         ("message.timestamp.after.max.ms", "9223372036854775807"),
     ];
+
+    // Two of the topics get timestamps in microseconds.
     for (topic, timestamp) in [("sized", now_ms() * 1000), ("deleted", now_ms() * 1000), ("usual", now_ms())]
     {
         client(&trial).create_topic(topic, 1, 1, &settings).unwrap();
@@ -221,6 +241,7 @@ fn a_future_timestamp_stops_retention_by_time_but_not_the_noted_remedies() {
         append(&trial, topic, timestamp);
         append(&trial, topic, timestamp + 10);
     }
+
     let has_first_segment = |trial: &Trial, topic: &str| {
         trial.session.path(&format!("broker-1/data/{topic}-0/{:020}.log", 0)).exists()
     };

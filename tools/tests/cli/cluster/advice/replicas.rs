@@ -7,8 +7,9 @@ use redrive_kafka::Process;
 use redrive_wire::{Producer, Protocol};
 
 use super::faults::{CONFIGURE, GATE, client, commands, delete_start, eventually, now_ms, start_with};
-use super::{LIMIT, Trial};
+use super::{LIMIT, LIVE, Trial};
 use crate::cluster::kafka::{commit_offsets, fetch_offsets};
+use crate::cluster::protocol::NO_ERROR;
 use crate::common::wait_for;
 use crate::offsets_log::OffsetsLog;
 use crate::retention::assert_says;
@@ -22,7 +23,8 @@ fn lines(settings: &[&str]) -> Vec<String> {
 /// Makes one of two brokers the group coordinator, by fencing the other for a moment.
 fn elect(trial: &mut Trial, leader: i32) {
     trial.cluster.wait_in_sync().unwrap();
-    trial.cluster.fence(3 - leader, 1).unwrap();
+    let other = if leader == 1 { 2 } else { 1 };
+    trial.cluster.fence(other, 1).unwrap();
     eventually("the election", || trial.cluster.leaders().unwrap() == [leader]);
     trial.session.run(&SERVING.replace("0s", "3s")).expect(0);
     trial.cluster.wait_in_sync().unwrap();
@@ -36,6 +38,7 @@ fn offsets_that_only_a_follower_has_lost_survive_a_failover_only_after_the_print
     let mut trial = start_with(2, &OffsetsLog::at(now_ms()), settings);
     let offsets: Vec<i64> = (40..50).collect();
     for (group, follows_advice) in [("lost", false), ("saved", true)] {
+        // Retention deletes the commit on the follower.
         elect(&mut trial, 2);
         commit_offsets(&trial.cluster, group, &offsets);
         trial.shell(&format!(
@@ -43,6 +46,8 @@ fn offsets_that_only_a_follower_has_lost_survive_a_failover_only_after_the_print
         ));
         eventually("retention", || trial.session.run("profile @").code == Some(1));
         trial.shell(&format!("{CONFIGURE} __consumer_offsets --add-config cleanup.policy=compact"));
+
+        // The leader still has the offsets, but both checks find the loss.
         let on_leader = trial.session.run(&format!("offsets @ --group {group} --format csv")).expect(0);
         assert_eq!(on_leader.text().lines().count(), 10);
         for line in ["profile @ --max-window 30s", GATE] {
@@ -51,6 +56,7 @@ fn offsets_that_only_a_follower_has_lost_survive_a_failover_only_after_the_print
             assert_says(&run, &["on broker 1.", &format!("10 offsets of 1 group ({group})")]);
         }
 
+        // Broker 1 takes over, with or without the printed steps before that.
         if follows_advice {
             for command in commands(&trial.profile()["findings"][0]["steps"]) {
                 trial.shell(&command);
@@ -62,10 +68,11 @@ fn offsets_that_only_a_follower_has_lost_survive_a_failover_only_after_the_print
         } else {
             elect(&mut trial, 1);
         }
-        eventually("the load", || fetch_offsets(&trial.cluster, group).0 == 0);
+        eventually("the load", || fetch_offsets(&trial.cluster, group).0 == NO_ERROR);
         let expected = if follows_advice { &offsets[..] } else { &[] };
         assert_eq!(fetch_offsets(&trial.cluster, group).1, expected);
     }
+
     assert_says(
         &trial.session.run("profile @").expect(0),
         &["Not checked: the log start offsets, ", "(on broker 2: not running)"],
@@ -83,6 +90,8 @@ fn the_printed_steps_save_the_offsets_of_a_streams_group() {
     let mut producer = Producer::init(client(&trial), "feeder", Protocol::V2).unwrap();
     producer.send("input", &[0], b"word").unwrap();
     producer.end(true).unwrap();
+
+    // A Streams application runs until it has committed, and leaves an empty group.
     let classes = trial.session.path("classes");
     let jars = trial.kafka.compile_word_count(&classes).unwrap();
     let mut java = trial.kafka.java(&[&classes, &jars]);
@@ -103,7 +112,7 @@ fn the_printed_steps_save_the_offsets_of_a_streams_group() {
     let before = trial.session.run(export).expect(0);
 
     // A live cluster names the group, and the steps for a directory must list it.
-    for input in ["@", "broker-1/data"] {
+    for input in [LIVE, "broker-1/data"] {
         delete_start(&mut trial, "__consumer_offsets", "offsets @ --format json");
         assert_says(&trial.session.run(GATE).expect(1), &["2 offsets of 1 group (app)"]);
         trial.arguments = input.to_owned();
@@ -135,6 +144,7 @@ fn a_broker_that_is_elected_twice_answers_before_its_load_and_both_commands_repo
         log.commit(&format!("busy-{}", position % 200), 1000, position);
     }
     log.commit("last", 1, 42);
+
     // The loader notices a resignation only between two reads, so one read takes the whole log.
     let settings =
         ["offsets.load.buffer.size=80000000", "broker.heartbeat.interval.ms=300", "log.cleaner.enable=false"];
@@ -146,19 +156,22 @@ fn a_broker_that_is_elected_twice_answers_before_its_load_and_both_commands_repo
         elect_again(&mut trial);
         elect_again(&mut trial);
         let gate = trial.session.spawn(SERVING);
-        let mut answer = (0, Vec::new());
+        let mut answer = (NO_ERROR, Vec::new());
         wait_for("an answer", || {
             answer = fetch_offsets(&trial.cluster, "last");
-            answer.0 == 0
+            answer.0 == NO_ERROR
         });
+
         let gate = gate.finish().expect(0);
         println!("first answer {answer:?}\n{}{}", gate.text(), gate.stderr);
-        assert_eq!(fetch_offsets(&trial.cluster, "last"), (0, vec![42]), "the gate opened early");
+        assert_eq!(fetch_offsets(&trial.cluster, "last"), (NO_ERROR, vec![42]), "the gate opened early");
+        // An answer without offsets came before the load had ended.
         if answer.1.is_empty() {
             assert_says(&gate, &["the end of 1 window is uncertain"]);
         }
         answer.1.is_empty()
     });
+
     let ignored = |log: &str| log.contains("because context is in ACTIVE state").then_some(());
     trial.cluster.broker(1).wait_for("the ignored load", LIMIT, ignored).unwrap();
     let profile = trial.session.run("profile --broker-log broker-1/broker.log").expect(1);

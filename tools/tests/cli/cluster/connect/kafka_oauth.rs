@@ -36,6 +36,7 @@ fn jwt(audience: &str, seconds: u64) -> String {
     format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature.unwrap()))
 }
 
+/// The JWKS with which the broker checks the signature of a [`jwt`].
 fn key_set() -> String {
     let text = output(Command::new("openssl").args(["rsa", "-noout", "-modulus", "-in", KEY])).unwrap();
     let hex = text.trim().strip_prefix("Modulus=").unwrap();
@@ -80,10 +81,12 @@ fn kafka_accepts_the_tokens_and_their_renewals() {
     let dir = session.path("").display().to_string();
     let dir = dir.trim_end_matches('/');
     fs::write(session.path("keys.json"), key_set()).unwrap();
+
     let issuer = Issuer::start("https");
     issuer.respond_with(|_| token_response(&jwt("kafka", 3600), 3600));
     let allowed =
         format!("-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls=file:{dir}/keys.json,{}", issuer.url);
+
     let users = [256, 512].map(|bits| format!("--add-scram SCRAM-SHA-{bits}=[name=ops,password=hunter2]"));
     let kafka = kafka.with_broker_options(&allowed).with_format_flags(&users.join(" "));
     let mut cluster = Cluster::start(&kafka, &session.path("broker"), 1, Controllers::First, |_| {
@@ -103,6 +106,7 @@ fn kafka_accepts_the_tokens_and_their_renewals() {
         issuer.url
     );
     session.configure(&[&java_file]);
+
     let mut tool = kafka.java(&[]);
     tool.args([
         &allowed,
@@ -115,6 +119,7 @@ fn kafka_accepts_the_tokens_and_their_renewals() {
     assert!(!run.stderr.contains(JWT_PREFIX) && !run.stderr.contains("ignoring"), "{}", run.stderr);
     assert_eq!(issuer.requests(), ["ops:hunter2+/ grant_type=client_credentials&scope=a%20b c"; 2]);
 
+    // The broker rejects a token for another audience.
     issuer.respond_with(|_| token_response(&jwt("another", 3600), 3600));
     session.says(MIRROR, 3, "the broker rejected the token");
     let broker = cluster.broker(1);
@@ -133,9 +138,11 @@ fn kafka_accepts_the_tokens_and_their_renewals() {
     fs::write(session.path("token"), jwt("kafka", 3600)).unwrap();
     session.configure(&[&common]);
     session.run("probe @ --wait-for in-sync --stable-for 1s --token-command cat<token").expect(0);
+
     session.configure(&[SASL_SSL, "ssl.truststore.location=ca.jks", &jaas("PLAIN", "ops", "hunter2")]);
     session.says(MIRROR, 3, "set sasl.mechanism to one of [\"OAUTHBEARER\"]");
 
+    // The second listener takes SCRAM.
     session.bootstrap = format!("127.0.0.1:{}", port + 1);
     for mechanism in ["SCRAM-SHA-256", "SCRAM-SHA-512"] {
         for (password, code, message) in

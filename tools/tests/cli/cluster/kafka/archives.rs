@@ -50,6 +50,7 @@ fn static_programs_need_nothing_but_the_kernel() {
     }
 }
 
+/// A directory with the programs of one archive, which they run in as their root directory.
 struct Root {
     dir: PathBuf,
     /// The file name of qemu, for another machine's programs.
@@ -59,10 +60,12 @@ struct Root {
 impl Root {
     fn unpack(archives: &Path, architecture: &str, parent: &Path) -> Self {
         let name = format!("redrive-{VERSION}-{architecture}-linux");
-        let (contents, dir) = (parent.join(&name), parent.join("root"));
+        let contents = parent.join(&name);
+        let dir = parent.join("root");
         fs::create_dir_all(dir.join("tmp")).unwrap();
         let archive = archives.join(format!("{name}.tar.gz"));
         output(Command::new("tar").arg("-xf").arg(archive).current_dir(parent)).unwrap();
+
         for (file, text) in [
             ("man/man1/redrive-profile.1", "bootstrap"),
             ("completions/redrive.bash", "find-hanging"),
@@ -126,10 +129,12 @@ impl Root {
 
     /// Starts the server and lists its transactional ids.
     fn ids_served(&self) -> Vec<Value> {
-        let (address, log) = (format!("127.0.0.1:{}", free_port().unwrap()), self.dir.join("server.out"));
+        let address = format!("127.0.0.1:{}", free_port().unwrap());
+        let log = self.dir.join("server.out");
         let mut server = self.command(&format!("/redrive-server --log-dir server-clean --listen {address}"));
         let mut server = Process(server.stdout(File::create(&log).unwrap()).spawn().unwrap());
         wait_for("the server", || fs::read_to_string(&log).unwrap().contains("listening"));
+
         let rows = self.redrive(&format!("list --bootstrap-server {address} --format ndjson")).lines();
         kill(Pid::from_raw(server.0.id().cast_signed()), Signal::SIGTERM).unwrap();
         wait_for("the exit", || server.0.try_wait().unwrap().is_some());

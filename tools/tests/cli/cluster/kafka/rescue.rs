@@ -14,10 +14,11 @@ use redrive_tests::logs::{BatchSpec, RecordSpec, SegmentFile, write_partition};
 use redrive_wire::{Client, Producer, Protocol};
 
 use super::groups::{commit_offsets, fetch_offsets, now_ms};
-use crate::cluster::session::Session;
+use crate::cluster::protocol::NO_ERROR;
+use crate::cluster::session::{Session, addresses};
 use crate::common::{Run, finish, wait_for};
 use crate::profile_kafka::column;
-use crate::startup::records::{Record, commit, encode_word, group_record};
+use crate::startup::records::{Record, commit, encode_word, preview_share_group};
 
 /// The broker that keeps the last replica.
 const BROKER: i32 = 3;
@@ -58,7 +59,7 @@ struct Operator {
 impl Operator {
     /// Starts brokers with the topic `orders`, which has 100 records in one partition.
     fn start(kafka: &Kafka, brokers: usize, partitions: usize) -> Self {
-        let mut session = Session::new(String::new());
+        let mut session = Session::without_cluster();
         let own = [
             format!("offsets.topic.num.partitions={partitions}"),
             "transaction.state.log.num.partitions=1".to_owned(),
@@ -68,14 +69,16 @@ impl Operator {
         let cluster =
             Cluster::start(kafka, &session.path("brokers"), brokers, Controllers::First, settings).unwrap();
         session.bootstrap = cluster.bootstrap();
-        let addresses: Vec<_> =
-            session.bootstrap.split(',').map(|address| address.parse().unwrap()).collect();
-        let mut client = Client::new(&addresses);
+
+        let mut client = Client::new(&addresses(&session.bootstrap));
         client.create_topic("orders", 1, brokers as i16, &[]).unwrap();
         let mut producer = Producer::init(client, "writer", Protocol::V1).unwrap();
-        (0..100).for_each(|_| producer.send("orders", &[0], b"value").unwrap());
+        for _ in 0..100 {
+            producer.send("orders", &[0], b"value").unwrap();
+        }
         producer.end(true).unwrap();
 
+        // These scripts stand in for those of a Kafka installation.
         fs::create_dir(session.path("bin")).unwrap();
         for (script, class) in [
             ("kafka-consumer-groups.sh", "consumer.group.ConsumerGroupCommand"),
@@ -177,8 +180,7 @@ fn faulty_batches(fault: &str, group: &str) -> Vec<BatchSpec> {
         "null key" => {
             vec![BatchSpec { records: vec![RecordSpec { key: None, ..intact.records[0].clone() }], ..intact }]
         }
-        // A share group of Kafka 4.0, which has no metadata hash.
-        "preview record" => vec![batch((group_record(11, "workers").0, Some(vec![0, 0, 0, 0, 0, 1, 0])))],
+        "preview record" => vec![batch(preview_share_group())],
         "malformed records" => vec![BatchSpec { payload: Some(vec![0x7e; 20]), ..intact }],
         "crc" | "bad frame" => vec![intact],
         words => words.split(' ').map(|word| batch(encode_word(word, group))).collect(),
@@ -210,10 +212,12 @@ fn the_runbook_repairs_every_kind_of_partition_that_cannot_load_while_other_grou
     let positions: Vec<_> =
         FAULTS.iter().zip(1..).map(|(fault, partition)| plant(&planted, partition, fault)).collect();
     operator.cluster.create_offsets_log(Some(&planted)).unwrap();
+
     let healthy = group_in("healthy", 0);
     let mut healthy_offset = 0;
     commit_offsets(&operator.cluster, &healthy, &[healthy_offset]);
 
+    // Each fault takes effect, and `verify` finds it.
     let log_dir = operator.cluster.broker(BROKER).log_dir();
     for ((fault, position), partition) in FAULTS.iter().zip(positions).zip(1..) {
         let name = format!("__consumer_offsets-{partition}");
@@ -227,6 +231,7 @@ fn the_runbook_repairs_every_kind_of_partition_that_cannot_load_while_other_grou
                 (1..=3).any(|id| operator.cluster.broker(id).log().unwrap().contains(&message))
             });
         }
+
         let findings = operator
             .session
             .run(&format!("verify {} --format ndjson", log_dir.join(&name).display()))
@@ -237,16 +242,18 @@ fn the_runbook_repairs_every_kind_of_partition_that_cannot_load_while_other_grou
         assert!(findings.iter().any(is_found), "{fault}: {findings:?}");
     }
 
+    // After each command of the repair, the healthy group must be able to read and commit its offset.
     let numbers: Vec<_> = (1..PARTITIONS).map(|partition| partition.to_string()).collect();
     operator.variables +=
         &format!(" PARTITIONS={} BROKER={BROKER} LOG_DIR={}", numbers.join(","), log_dir.display());
     operator.follow("Repair the partition", |operator, _| {
         wait_for("the healthy group", || {
-            fetch_offsets(&operator.cluster, &healthy) == (0, vec![healthy_offset])
+            fetch_offsets(&operator.cluster, &healthy) == (NO_ERROR, vec![healthy_offset])
         });
         healthy_offset += 1;
         commit_offsets(&operator.cluster, &healthy, &[healthy_offset]);
     });
+
     for (fault, partition) in FAULTS.iter().zip(1..) {
         assert_eq!(operator.consume(&group_in("faulty", partition)), 10 + partition as i64, "{fault}");
         assert_eq!(operator.consume(&group_in("bystander", partition)), 50, "{fault}");
@@ -314,10 +321,13 @@ fn start_with_old_segments(kafka: &Kafka) -> (Operator, Vec<PathBuf>) {
 fn assert_no_offset_is_lost(operator: &mut Operator) {
     operator.cluster.broker(1).stop().unwrap();
     operator.cluster.broker(1).restart().unwrap();
-    wait_for("the load", || fetch_offsets(&operator.cluster, "late").0 == 0);
-    assert_eq!(fetch_offsets(&operator.cluster, "late"), (0, vec![70]));
+    wait_for("the load", || fetch_offsets(&operator.cluster, "late").0 == NO_ERROR);
+    assert_eq!(fetch_offsets(&operator.cluster, "late"), (NO_ERROR, vec![70]));
     for number in 0..6 {
-        assert_eq!(fetch_offsets(&operator.cluster, &format!("idle-{number}")), (0, vec![10 + number]));
+        assert_eq!(
+            fetch_offsets(&operator.cluster, &format!("idle-{number}")),
+            (NO_ERROR, vec![10 + number])
+        );
     }
 }
 

@@ -18,6 +18,9 @@ use redrive_wire::Connection;
 use serde_json::Value;
 
 use super::{LIMIT, PARTITIONS};
+use crate::cluster::protocol::{
+    COORDINATOR_LOAD_IN_PROGRESS, FETCH_VERSION, INIT_PRODUCER_ID_VERSION, NO_ERROR, ONGOING,
+};
 use crate::cluster::session::Session;
 use crate::common::{command, value, wait_for};
 
@@ -39,27 +42,33 @@ fn the_runbook_restarts_three_brokers() {
     let section = runbook.split("\n## ").find(|section| section.starts_with("Rolling restart")).unwrap();
     let blocks: Vec<_> =
         section.split("```text\n").skip(1).flat_map(|rest| rest.split("```").next()).collect();
-    let [before, record, steps] = blocks[..] else { panic!("{blocks:?}") };
+    let [preparation, probe_command, steps] = blocks[..] else { panic!("{blocks:?}") };
 
-    before.lines().for_each(|line| restart.follow(line, 0));
+    // The preparation restarts no broker, so the node id is unused.
+    preparation.lines().for_each(|line| restart.follow(line, 0));
     restart.a_redirected_mirror_is_complete();
     restart.a_quota_opens_no_window();
-    (1..=3).for_each(|broker| restart.init_producer_until_done(broker, "known"));
-    let record = record.replace("$BROKERS", &restart.session.bootstrap);
-    let mut probe = restart.session.spawn(record.strip_prefix("redrive ").unwrap());
+
+    for broker in 1..=3 {
+        restart.init_producer_until_done(broker, "known");
+    }
+    let probe_command = probe_command.replace("$BROKERS", &restart.session.bootstrap);
+    let mut probe = restart.session.spawn(probe_command.strip_prefix("redrive ").unwrap());
     probe.wait_for("probing");
+
     for broker in 1..=3 {
         steps.lines().for_each(|line| restart.follow(line, broker));
         assert_eq!(restart.cluster.leaders().unwrap(), restart.leaders);
         restart.only_a_new_producer_waits_for_an_id_block(broker);
     }
+
     print!("{}", probe.stop(Signal::SIGINT).expect(0).text());
     restart.each_partition_failed_over_and_back();
 }
 
 impl Restart {
     fn start(kafka: Kafka) -> Self {
-        let mut session = Session::new(String::new());
+        let mut session = Session::without_cluster();
         kafka.compile(&["TransactionDriver.java", "Topics.java"], &session.path("classes")).unwrap();
         let kafka = kafka.with_plugins(&session.path("classes"));
         let settings = |id| {
@@ -76,6 +85,7 @@ impl Restart {
         let cluster =
             Cluster::start(&kafka, &session.path("brokers"), 3, Controllers::Each, settings).unwrap();
         session.bootstrap = cluster.bootstrap();
+
         let spec = "--transactions 5 --gaps 0 --prepare-commit 0 --prepare-abort 0 --out generated";
         session.run(&format!("generate update-heavy --ids 12000 --partitions {PARTITIONS} {spec}")).expect(0);
         cluster.create_transaction_log(Some(&session.path("generated"))).unwrap();
@@ -102,12 +112,15 @@ impl Restart {
     }
 
     fn a_redirected_mirror_is_complete(&mut self) {
+        // Broker 2 does redirect a consumer to broker 1.
         let partition = self.leaders.iter().position(|leader| *leader == 2).unwrap();
         let topic = FetchTopic::default()
             .with_topic(TopicName(TRANSACTION_STATE_TOPIC.into()))
             .with_partitions(vec![FetchPartition::default().with_partition(partition as i32)]);
-        let response =
-            self.connect(2).call_at(&FetchRequest::default().with_topics(vec![topic]), 12).unwrap();
+        let response = self
+            .connect(2)
+            .call_at(&FetchRequest::default().with_topics(vec![topic]), FETCH_VERSION)
+            .unwrap();
         assert_eq!(response.responses[0].partitions[0].preferred_read_replica.0, 1);
 
         let ids = |dir: &str| -> BTreeSet<_> {
@@ -118,9 +131,10 @@ impl Restart {
         let generated = ids("generated");
         assert!(generated.len() > 11_000 && ids("copy") == generated);
         assert_eq!(self.session.run("mirror @ --out copy --format json").expect(0).json()["fetchedBytes"], 0);
+
         // A record that the leader lacks, as after an unclean election.
         let end = json["partitions"][partition]["endOffset"].as_i64().unwrap();
-        let batch = BatchSpec::single(end, encode_key(0, b"lost"), Some(value(1).encode()));
+        let batch = BatchSpec::single(end, encode_key(0, b"lost"), Some(value(ONGOING).encode()));
         let segment = self.session.path(&format!("copy/__transaction_state-{partition}/{:020}.log", 0));
         fs::File::options().append(true).open(segment).unwrap().write_all(&batch.encode()).unwrap();
         self.session.says("mirror @ --out copy", 0, "the leader's log was truncated");
@@ -134,7 +148,8 @@ impl Restart {
         let quota = OpData::default().with_key("request_percentage".into()).with_value(0.001);
         let entry = EntryData::default().with_entity(vec![client]).with_ops(vec![quota]);
         let response = self.cluster.call(&AlterClientQuotasRequest::default().with_entries(vec![entry]));
-        assert_eq!(response.unwrap().entries[0].error_code, 0);
+        assert_eq!(response.unwrap().entries[0].error_code, NO_ERROR);
+
         self.session.configure(&["client.id=limited"]);
         let run = self.session.run("probe @ --duration 15s").expect(0);
         print!("{}{}", run.stderr, run.text());
@@ -150,9 +165,14 @@ impl Restart {
                 .count()
         };
         assert_eq!(loads(&self.cluster.broker(broker).log().unwrap()), led);
-        assert_eq!([self.init_producer(broker, "known"), self.init_producer(broker, "new")], [0, 14]);
+
+        // The load has ended. Kafka uses the same error while it fetches a block of producer ids.
+        assert_eq!(
+            [self.init_producer(broker, "known"), self.init_producer(broker, "new")],
+            [NO_ERROR, COORDINATOR_LOAD_IN_PROGRESS]
+        );
         self.init_producer_until_done(broker, "new");
-        assert_eq!(self.init_producer(broker, "next"), 0);
+        assert_eq!(self.init_producer(broker, "next"), NO_ERROR);
     }
 
     fn each_partition_failed_over_and_back(&self) {
@@ -161,6 +181,7 @@ impl Restart {
             let windows = report["windows"].as_array().unwrap().iter();
             let moves = windows.filter(|w| w["partition"] == partition && w["fromBroker"] != w["toBroker"]);
             let moves: Vec<_> = moves.map(|w| (w["fromBroker"] == leader, w["toBroker"] == leader)).collect();
+            // The partition first moved from its preferred leader, and then to it.
             assert_eq!(moves, [(true, false), (false, true)], "partition {partition}");
         }
     }
@@ -173,11 +194,11 @@ impl Restart {
         let request = InitProducerIdRequest::default()
             .with_transactional_id(Some(TransactionalId(id.into())))
             .with_transaction_timeout_ms(60_000);
-        self.connect(broker).call_at(&request, 4).unwrap().error_code
+        self.connect(broker).call_at(&request, INIT_PRODUCER_ID_VERSION).unwrap().error_code
     }
 
     fn init_producer_until_done(&mut self, broker: i32, prefix: &str) {
-        wait_for("a producer id", || self.init_producer(broker, prefix) == 0);
+        wait_for("a producer id", || self.init_producer(broker, prefix) == NO_ERROR);
     }
 
     fn connect(&mut self, broker: i32) -> Connection {

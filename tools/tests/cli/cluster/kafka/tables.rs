@@ -40,23 +40,62 @@ struct Live {
 /// The records that Java's consumer got, as `StoreDriver` prints them.
 struct Consumed(String);
 
+struct ConsumedRecord<'a> {
+    partition: i64,
+    offset: i64,
+    key: &'a str,
+    digest: &'a str,
+    is_committed: bool,
+    is_tombstone: bool,
+}
+
+impl<'a> ConsumedRecord<'a> {
+    fn parse(line: &'a str) -> Self {
+        let fields = Vec::from_iter(line.split(' '));
+        let [_, _, partition, offset, _, _, _, digest, is_committed, key, is_tombstone] = fields[..] else {
+            panic!("{fields:?}")
+        };
+        Self {
+            partition: partition.parse().unwrap(),
+            offset: offset.parse().unwrap(),
+            key,
+            digest,
+            is_committed: is_committed == "true",
+            is_tombstone: is_tombstone == "true",
+        }
+    }
+
+    fn position(&self) -> (i64, i64) {
+        (self.partition, self.offset)
+    }
+}
+
 impl Consumed {
-    /// The fields of each record that the isolation level shows.
-    fn records(&self, isolation: &str) -> impl Iterator<Item = Vec<&str>> {
-        let lines = self.0.lines().map(|line| Vec::from_iter(line.split(' ')));
-        lines.filter(move |fields| fields[0] == "record" && (isolation == UNCOMMITTED || fields[8] == "true"))
+    /// The records that the isolation level shows.
+    fn records(&self, isolation: &str) -> impl Iterator<Item = ConsumedRecord<'_>> {
+        let records = self.0.lines().filter(|line| line.starts_with("record ")).map(ConsumedRecord::parse);
+        records.filter(move |record| isolation == UNCOMMITTED || record.is_committed)
     }
 
     fn table(&self, isolation: &str) -> Table {
         let mut last = BTreeMap::new();
-        for fields in self.records(isolation) {
-            let [_, _, partition, offset, _, _, _, digest, _, key, is_tombstone] = fields[..] else {
-                panic!("{fields:?}")
-            };
-            let position = (partition.parse().unwrap(), offset.parse().unwrap());
-            last.insert((partition, key), (is_tombstone == "false").then(|| (position, digest.to_owned())));
+        for record in self.records(isolation) {
+            last.insert((record.partition, record.key), record);
         }
-        last.into_values().flatten().collect()
+        let live = last.into_values().filter(|record| !record.is_tombstone);
+        live.map(|record| (record.position(), record.digest.to_owned())).collect()
+    }
+
+    /// The partition and offset of each committed tombstone.
+    fn tombstones(&self) -> Vec<(i64, i64)> {
+        self.records(COMMITTED).filter(|record| record.is_tombstone).map(|record| record.position()).collect()
+    }
+
+    /// The partition and key of each record in the committed table.
+    fn live_keys(&self) -> Vec<(i64, &str)> {
+        let table = self.table(COMMITTED);
+        let live = self.records(COMMITTED).filter(|record| table.contains_key(&record.position()));
+        live.map(|record| (record.partition, record.key)).collect()
     }
 }
 
@@ -78,7 +117,7 @@ fn digest(record: &Value) -> String {
 impl Live {
     fn start() -> Self {
         let kafka = Kafka::for_test();
-        let mut session = Session::new(String::new());
+        let mut session = Session::without_cluster();
         let settings = [
             "log.cleaner.backoff.ms=200",
             "log.flush.start.offset.checkpoint.interval.ms=500",
@@ -98,6 +137,7 @@ impl Live {
         Client::new(&[self.broker.address().parse().unwrap()])
     }
 
+    /// Runs a mode of `StoreDriver.java`.
     fn drive(&self, mode: &str, argument: &str) -> Consumed {
         let mut java = self.kafka.java(&[&self.classes]);
         java.args(["StoreDriver", &self.broker.address(), mode]).arg(self.session.path("answer"));
@@ -140,6 +180,7 @@ impl Live {
     }
 
     /// Updates the mirror, and compares it and the broker's directory with the consumer's records.
+    /// Returns the report of `mirror`, with its standard error as the field `warnings`.
     #[track_caller]
     fn assert_tables(&self, topic: &str, consumed: &Consumed, isolations: &[&str]) -> Value {
         let mirrored =
@@ -167,6 +208,7 @@ impl Live {
                 consumed.records(isolation).count()
             );
         }
+
         let mut json = mirrored.json();
         json["warnings"] = mirrored.stderr.into();
         json
@@ -228,6 +270,7 @@ fn a_streams_changelog_written_through_kills_has_the_consumers_latest_values() {
                 }
             }
         });
+
         let mut mirrored_bytes = 0;
         let mut kills_in_transaction = 0;
         for _ in 0..KILLS {
@@ -270,32 +313,25 @@ fn a_mirror_stays_right_through_expired_tombstones_deleted_records_and_topic_cha
     let first = live.drive("read", MIXED);
     live.assert_tables(MIXED, &first, &[COMMITTED, UNCOMMITTED]);
 
+    // Keys are deleted, and their tombstones expire before the mirror sees them.
     let rewritten = live.drive("rewrite", MIXED);
-    let tombstones = |consumed: &Consumed| {
-        let records = consumed.records(COMMITTED).filter(|fields| fields[10] == "true");
-        Vec::from_iter(records.map(|fields| format!("{}@{}", fields[2], fields[3])))
-    };
     live.start_cleaner(MIXED);
-    let expired = tombstones(&rewritten);
+    let expired = rewritten.tombstones();
     // A tombstone is removed by a second compaction pass, and each pass needs new records.
     live.wait_until("the tombstones to expire", || {
-        !tombstones(&live.drive("resume", MIXED)).iter().any(|tombstone| expired.contains(tombstone))
+        !live.drive("resume", MIXED).tombstones().iter().any(|tombstone| expired.contains(tombstone))
     });
+
     let cleaned = live.drive("read", MIXED);
-    let keys = |consumed: &Consumed| {
-        let table = consumed.table(COMMITTED);
-        let is_live = |fields: &Vec<&str>| {
-            table.contains_key(&(fields[2].parse().unwrap(), fields[3].parse().unwrap()))
-        };
-        Vec::from_iter(
-            consumed.records(COMMITTED).filter(is_live).map(|fields| format!("{} {}", fields[2], fields[9])),
-        )
-    };
-    let remaining = keys(&cleaned);
-    assert!(keys(&first).iter().any(|key| !remaining.contains(key)), "no key of the first copy was deleted");
+    let remaining = cleaned.live_keys();
+    assert!(
+        first.live_keys().iter().any(|key| !remaining.contains(key)),
+        "no key of the first copy was deleted"
+    );
     let mirror = live.assert_tables(MIXED, &cleaned, &[COMMITTED]);
     assert!(mirror["warnings"].as_str().unwrap().contains("may have removed tombstones"), "{mirror}");
 
+    // Partition 0 loses its start, and the topic gains a partition.
     let table = cleaned.table(COMMITTED);
     let (_, start) = table.keys().nth(10).unwrap();
     let request =
@@ -305,6 +341,7 @@ fn a_mirror_stays_right_through_expired_tombstones_deleted_records_and_topic_cha
     live.tool("DeleteRecordsCommand", &format!("--offset-json-file {}", file.display()));
     live.tool("TopicCommand", &format!("--alter --topic {MIXED} --partitions 3"));
     let grown = live.drive("resume", MIXED);
+
     let log_start = |input| live.summary(input, MIXED, COMMITTED)["partitions"][0]["logStartOffset"].clone();
     live.wait_until("the broker to checkpoint its log start offset", || log_start(DIRECTORY) == *start);
     let mirror = live.assert_tables(MIXED, &grown, &[COMMITTED]);
@@ -316,6 +353,7 @@ fn a_mirror_stays_right_through_expired_tombstones_deleted_records_and_topic_cha
         "lacks 2 partitions",
     );
 
+    // A new topic of the same name stops the mirror, and leaves the copy as it is.
     let mut running = live.session.spawn("mirror @ --out copy --follow");
     running.wait_for("caught up");
     live.tool("TopicCommand", &format!("--delete --topic {MIXED}"));

@@ -13,6 +13,7 @@ use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListO
 use kafka_protocol::messages::*;
 use redrive_kafka::Cluster;
 
+use crate::cluster::protocol::{CONSUMER_REPLICA_ID, EARLIEST_LOCAL, LITERAL, NO_ERROR};
 use crate::common::wait_for;
 
 /// Resource types and operations of ACLs.
@@ -21,9 +22,7 @@ pub(super) const GROUP: i8 = 3;
 pub(super) const TRANSACTIONAL_ID: i8 = 5;
 pub(super) const READ: i8 = 3;
 pub(super) const WRITE: i8 = 4;
-const LITERAL: i8 = 3;
 const ALLOW: i8 = 3;
-const EARLIEST_LOCAL: i64 = -4;
 
 /// Creates one partition on broker 1.
 pub(super) fn create_topic(cluster: &Cluster, name: &'static str, settings: &[&'static str]) {
@@ -38,7 +37,7 @@ pub(super) fn create_topic(cluster: &Cluster, name: &'static str, settings: &[&'
         .with_assignments(vec![CreatableReplicaAssignment::default().with_broker_ids(vec![BrokerId(1)])])
         .with_configs(configs.collect());
     let response = cluster.call(&CreateTopicsRequest::default().with_topics(vec![topic])).unwrap();
-    assert_eq!(response.topics[0].error_code, 0, "{response:?}");
+    assert_eq!(response.topics[0].error_code, NO_ERROR, "{response:?}");
 }
 
 pub(super) fn configure_topic(
@@ -53,7 +52,7 @@ pub(super) fn configure_topic(
         .with_configs(vec![AlterableConfig::default().with_name(name.into()).with_value(Some(value.into()))]);
     let response =
         cluster.call(&IncrementalAlterConfigsRequest::default().with_resources(vec![resource])).unwrap();
-    assert_eq!(response.responses[0].error_code, 0, "{response:?}");
+    assert_eq!(response.responses[0].error_code, NO_ERROR, "{response:?}");
 }
 
 /// Leaves partition 0 with one replica, and waits for that.
@@ -63,7 +62,7 @@ pub(super) fn move_to(cluster: &Cluster, name: &'static str, broker: i32) {
         ReassignableTopic::default().with_name(TopicName(name.into())).with_partitions(vec![partition]);
     let response =
         cluster.call(&AlterPartitionReassignmentsRequest::default().with_topics(vec![topic])).unwrap();
-    assert_eq!(response.responses[0].partitions[0].error_code, 0, "{response:?}");
+    assert_eq!(response.responses[0].partitions[0].error_code, NO_ERROR, "{response:?}");
     wait_for("the reassignment", || {
         cluster.call(&ListPartitionReassignmentsRequest::default()).unwrap().topics.is_empty()
     });
@@ -76,7 +75,7 @@ pub(super) fn set_quota(cluster: &Cluster, name: &'static str, value: Option<f64
         OpData::default().with_key(name.into()).with_value(value.unwrap_or(0.0)).with_remove(value.is_none());
     let entry = EntryData::default().with_entity(vec![entity]).with_ops(vec![change]);
     let response = cluster.call(&AlterClientQuotasRequest::default().with_entries(vec![entry])).unwrap();
-    assert_eq!(response.entries[0].error_code, 0, "{response:?}");
+    assert_eq!(response.entries[0].error_code, NO_ERROR, "{response:?}");
 }
 
 pub(super) fn allow(cluster: &Cluster, user: &str, operation: i8, resource_type: i8, name: &'static str) {
@@ -89,7 +88,7 @@ pub(super) fn allow(cluster: &Cluster, user: &str, operation: i8, resource_type:
         .with_operation(operation)
         .with_permission_type(ALLOW);
     let response = cluster.call(&CreateAclsRequest::default().with_creations(vec![acl])).unwrap();
-    assert_eq!(response.results[0].error_code, 0, "{response:?}");
+    assert_eq!(response.results[0].error_code, NO_ERROR, "{response:?}");
 }
 
 /// The first offset of partition 0 that is on the broker's disk.
@@ -97,6 +96,7 @@ pub(super) fn local_start_offset(cluster: &Cluster, name: &'static str) -> i64 {
     let partition = ListOffsetsPartition::default().with_timestamp(EARLIEST_LOCAL);
     let topic =
         ListOffsetsTopic::default().with_name(TopicName(name.into())).with_partitions(vec![partition]);
-    let request = ListOffsetsRequest::default().with_replica_id(BrokerId(-1)).with_topics(vec![topic]);
+    let request =
+        ListOffsetsRequest::default().with_replica_id(BrokerId(CONSUMER_REPLICA_ID)).with_topics(vec![topic]);
     cluster.call(&request).unwrap().topics[0].partitions[0].offset
 }

@@ -31,7 +31,7 @@ pub(super) struct Oracle {
 impl Oracle {
     /// Compiles the client and the brokers' plugins.
     pub(super) fn new(kafka: Kafka) -> Self {
-        let session = Session::new(String::new());
+        let session = Session::without_cluster();
         session.configure(&[]);
         let classes = session.path("classes");
         kafka
@@ -80,12 +80,15 @@ impl Oracle {
             "profile --coordinator both --runs 0".to_owned(),
             format!("find-hanging --topic {topic}"),
         ];
+
+        // The clients and all commands run at the same time, so that they see the same state.
         let (clients, runs) = thread::scope(|scope| {
             let clients = scope.spawn(|| self.client(&format!("check {topic} {seconds} {}", self.round)));
             let runs = lines.each_ref().map(|line| scope.spawn(|| run(line)));
             change();
             (clients.join().unwrap(), runs.map(|run| run.join().unwrap()))
         });
+
         let works = |attempt: &str| clients.lines().any(|line| line == format!("succeeded {attempt}"));
         let failed: Vec<_> = ATTEMPTS.into_iter().filter(|attempt| !works(attempt)).collect();
         let report: Vec<_> = clients.lines().filter(|line| !line.starts_with("key ")).collect();
@@ -102,6 +105,7 @@ impl Oracle {
             "{}",
             gate.stderr
         );
+
         agree("the gate", gate, &[0], if is_partial { works("commit") } else { writes });
         agree("the gate on named ids", named_gate, &[0], writes);
         agree("mirror", mirror, &[0], works("topic"));
@@ -115,16 +119,20 @@ impl Oracle {
         if works("topic") == works("transaction-log") {
             agree("find-hanging", hanging, &[0], works("topic"));
         }
+
+        // The commands ran beside this round's commit, so they may show it or an earlier one.
         if let Some(round) = self.written.filter(|_| reads_logs) {
             assert!(list.text().contains(ID), "{}", list.text());
             let committed = offsets.text().trim().strip_prefix("scratch,0,").unwrap().parse().unwrap();
             assert!((round..=self.round).contains(&committed), "{}", offsets.text());
         }
+
         self.compare_metrics(writes && reads_logs);
         let keys = self.compare_copy(topic, works("topic").then_some(&clients));
         if writes {
             self.written = Some(self.round);
         }
+
         let codes = runs.map(|run| run.code.unwrap());
         eprintln!(
             "  clients fail in {failed:?}; exit codes {codes:?}; {keys} keys; {:.0?}",

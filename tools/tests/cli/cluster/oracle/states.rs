@@ -1,4 +1,7 @@
-//! The states. Those of one test share its brokers, and each also runs alone.
+//! The states of a cluster in which the commands are compared with Kafka's clients.
+//!
+//! Each state is a function that changes the cluster and calls [`Oracle::compare`]. The states of one test share its
+//! brokers, and each can also run alone.
 
 use std::time::{Duration, Instant};
 use std::{env, fs};
@@ -15,6 +18,7 @@ use crate::common::wait_for;
 
 const OAUTH: &str = "org.apache.kafka.common.security.oauthbearer";
 
+/// A name for `REDRIVE_STATES`, and the function that sets up and checks the state.
 type State = (&'static str, fn(&mut Fixture));
 
 const ONE_BROKER: &[State] = &[
@@ -103,10 +107,12 @@ fn run(states: &[State], brokers: usize, settings: fn(&Oracle, u16) -> String) {
     let cluster =
         Cluster::start(&oracle.kafka, &oracle.session.path("cluster"), brokers, Controllers::First, lines)
             .unwrap();
+
     let mut fixture = Fixture { cluster, oracle, oauth_port };
     fixture.log_out();
     admin::create_topic(&fixture.cluster, "scratch", &[]);
     fixture.fill("plain", 100, &[]);
+
     for (name, state) in selected {
         eprintln!("state {name}");
         state(&mut fixture);
@@ -167,6 +173,8 @@ fn tiered(fixture: &mut Fixture) {
     );
     let Fixture { cluster, oracle, .. } = fixture;
     wait_for("the deletion of the local segments", || admin::local_start_offset(cluster, "tiered") == 5000);
+
+    // `MemoryRemoteStorage.java` reads the fault from this file: its kind, and the percentage of reads that it affects.
     for (fault, failing, keys) in
         [("slow 50", &[][..], 5000), ("failing 50", &[], 5000), ("slow 100", &["topic"], 0)]
     {
@@ -199,8 +207,10 @@ fn being_compacted(fixture: &mut Fixture) {
     let slow = oracle.session.spawn("mirror @ --topic table --out copy --max-rate 80K");
     oracle.client("purge table 0 2500");
     slow.finish().expect(0);
+    // 500 keys remain, and `purge` writes one of its own.
     assert_eq!(oracle.compare("table", &[]), 501);
 
+    // Another 100 tombstones expire between two runs, and the retention is raised after that.
     oracle.session.run("mirror @ --topic table --out copy").expect(0);
     oracle.client("purge table 2500 2600");
     admin::configure_topic(cluster, "table", "delete.retention.ms", "86400000");
@@ -212,11 +222,13 @@ fn partly_authorized(fixture: &mut Fixture) {
     let Fixture { cluster, oracle, .. } = fixture;
     let allow =
         |operation, resource_type, name| admin::allow(cluster, "shop", operation, resource_type, name);
+
     // A consumer, which may also read the offsets' log.
     allow(READ, GROUP, "*");
     allow(READ, TOPIC, "scratch");
     allow(READ, TOPIC, "__consumer_offsets");
     oracle.compare("plain", &["transaction", "topic", "transaction-log"]);
+
     allow(WRITE, TRANSACTIONAL_ID, ID);
     allow(WRITE, TOPIC, "scratch");
     allow(READ, TOPIC, "plain");
@@ -235,6 +247,7 @@ fn too_few_brokers(Fixture { cluster, oracle, .. }: &mut Fixture) {
     let cause =
         "transaction.state.log.replication.factor is 3 and the cluster has 1 broker; lower that setting";
     oracle.session.says("probe @ --duration 0s", 0, cause);
+
     let broker = cluster.broker(1);
     broker.stop().unwrap();
     broker.command().arg("transaction.state.log.replication.factor=1");
