@@ -17,6 +17,10 @@ use crate::process::{free_port, wait_for};
 const TRANSACTION_LOG: &str = "__transaction_state";
 const OFFSETS_LOG: &str = "__consumer_offsets";
 
+// The key types of FindCoordinator.
+const GROUP_KEY: i8 = 0;
+const TRANSACTION_KEY: i8 = 1;
+
 /// The nodes that form the controller quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Controllers {
@@ -57,22 +61,21 @@ impl Cluster {
         let ports = (0..brokers.max(voters.end)).map(|_| free_port()).collect::<io::Result<Vec<_>>>()?;
         let quorum: Vec<_> =
             voters.clone().map(|i| format!("{}@127.0.0.1:{}", i + 1, ports[i] + 1)).collect();
+
         let mut nodes = Vec::new();
         for ((index, &port), id) in ports.iter().enumerate().zip(1..) {
             let mut all =
                 vec![format!("node.id={id}"), format!("controller.quorum.voters={}", quorum.join(","))];
-            all.extend(
-                ["default", "offsets.topic", "transaction.state.log"]
-                    .map(|of| format!("{of}.replication.factor={brokers}")),
-            );
-            all.extend(
-                ["min.insync.replicas", "transaction.state.log.min.isr"]
-                    .map(|key| format!("{key}={}", brokers / 2 + 1)),
-            );
-            all.extend(node_settings(port, index < brokers, voters.contains(&index), settings(id)));
+            all.extend(replication_settings(brokers));
+            let is_broker = index < brokers;
+            let is_controller = voters.contains(&index);
+            all.extend(node_settings(port, is_broker, is_controller, settings(id)));
+
             let dir = dir.join(format!("broker-{id}"));
             nodes.push(Broker::spawn(kafka.server(&dir, port, &all), &dir, port)?);
         }
+
+        // A node cannot start without the quorum, so all are spawned before the first wait.
         nodes.iter_mut().try_for_each(Broker::wait_until_started)?;
         Ok(Self { nodes, brokers, topic: Mutex::new(TRANSACTION_LOG) })
     }
@@ -111,8 +114,10 @@ impl Cluster {
                 .iter()
                 .try_for_each(|broker| copy_partitions(topic, contents, &broker.log_dir()))?;
         }
+
+        // Kafka creates the topic when a client first looks for one of its coordinators.
         let request = FindCoordinatorRequest::default()
-            .with_key_type((topic == TRANSACTION_LOG).into())
+            .with_key_type(if topic == TRANSACTION_LOG { TRANSACTION_KEY } else { GROUP_KEY })
             .with_coordinator_keys(vec!["any".into()]);
         wait_for("topic creation", WAIT_LIMIT, || {
             Ok(self.call(&request)?.coordinators.iter().any(|found| found.error_code == 0).then_some(()))
@@ -142,6 +147,7 @@ impl Cluster {
         let epoch =
             log.split_once(&registered).and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
         let epoch = epoch.ok_or_else(|| io::Error::other("Kafka did not log its broker epoch"))?;
+
         let request = BrokerHeartbeatRequest::default()
             .with_broker_id(broker.into())
             .with_broker_epoch(epoch)
@@ -182,9 +188,22 @@ impl Cluster {
     }
 }
 
+/// Returns the settings that give every broker a replica, and require a majority to be in sync.
+fn replication_settings(brokers: usize) -> [String; 5] {
+    let majority = brokers / 2 + 1;
+    [
+        format!("default.replication.factor={brokers}"),
+        format!("offsets.topic.replication.factor={brokers}"),
+        format!("transaction.state.log.replication.factor={brokers}"),
+        format!("min.insync.replicas={majority}"),
+        format!("transaction.state.log.min.isr={majority}"),
+    ]
+}
+
 /// Returns a node's roles and listeners, followed by the caller's settings.
 fn node_settings(port: u16, is_broker: bool, is_controller: bool, mut extra: Vec<String>) -> Vec<String> {
-    let (mut roles, mut listeners) = (Vec::new(), Vec::new());
+    let mut roles = Vec::new();
+    let mut listeners = Vec::new();
     if is_broker {
         roles.push("broker");
         listeners.push(format!("PLAINTEXT://127.0.0.1:{port}"));
@@ -194,6 +213,7 @@ fn node_settings(port: u16, is_broker: bool, is_controller: bool, mut extra: Vec
         roles.push("controller");
         listeners.push(format!("CONTROLLER://127.0.0.1:{}", port + 1));
     }
+
     extra.retain(|line| !line.starts_with("listeners+="));
     let listeners = format!("listeners={}", listeners.join(","));
     [vec![format!("process.roles={}", roles.join(",")), format!("advertised.{listeners}"), listeners], extra]

@@ -59,10 +59,12 @@ impl Kafka {
                 "Kafka needs Java {JAVA_VERSION_MIN} or newer, found: {banner}"
             )));
         }
+
         let cache = std::path::absolute(cache)?;
         let jars = cache.join(format!("broker-jars-{version}"));
         output(Command::new("bash").arg(source("fetch-jars.sh")).arg(&jars).env("KAFKA_VERSION", version))
             .map_err(|error| io::Error::other(format!("cannot fetch Kafka {version} with Maven: {error}")))?;
+
         let class_archive = cache.join(format!("broker-classes-{version}.jsa"));
         Ok(Self {
             jars,
@@ -135,13 +137,17 @@ impl Kafka {
         if self.class_archive.exists() {
             return Ok(());
         }
+
         let dir = tempfile::tempdir_in(self.class_archive.with_file_name(""))?;
-        let (staged, port) = (dir.path().join("classes"), free_port()?);
+        let staged = dir.path().join("classes");
+        let port = free_port()?;
         let mut command = self.server(dir.path(), port, &QUIET);
         command.env("JDK_JAVA_OPTIONS", format!("\"-XX:ArchiveClassesAtExit={}\"", staged.display()));
+
         let mut broker = Broker::spawn(command, dir.path(), port)?;
         broker.wait_until_started()?;
         broker.stop()?;
+
         // A partial archive would crash the JVM.
         fs::rename(staged, &self.class_archive)
     }
@@ -168,6 +174,7 @@ impl Kafka {
         let jars = self.jars.with_file_name(format!("streams-jars-{VERSION}"));
         let mut fetch = Command::new(source("fetch-jars.sh"));
         output(fetch.arg(&jars).arg(source("../clients/pom.xml")).env("KAFKA_VERSION", VERSION))?;
+
         let class_path = jars.join("*");
         let mut javac = javac();
         javac.args(["-Xlint:all", "-Werror", "-cp"]).arg(&class_path).arg("-d").arg(out);
@@ -180,6 +187,7 @@ impl Kafka {
         // The class archive applies only if the jars come first.
         let mut class_path = self.jars.join("*").into_os_string();
         class_path.extend(class_dirs.iter().flat_map(|dir| [OsStr::new(":"), dir.as_os_str()]));
+
         let mut java = Command::new("java");
         match self.jvm {
             Jvm::Quick => {
@@ -198,6 +206,7 @@ impl Kafka {
         output(self.java(&[]).arg(format!("org.apache.kafka.tools.{class}")).args(args))
     }
 
+    /// Returns the command that runs a node in `dir`.
     pub(crate) fn server(&self, dir: &Path, port: u16, settings: &[impl AsRef<OsStr>]) -> Command {
         let mut bash = Command::new("bash");
         bash.arg(source("start.sh")).arg(&self.jars).arg(dir).arg(port.to_string()).args(settings);
@@ -229,6 +238,7 @@ fn javac() -> Command {
     javac
 }
 
+/// The path of a file in `tests/broker`.
 fn source(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("broker").join(name)
 }

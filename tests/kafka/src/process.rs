@@ -41,6 +41,7 @@ pub fn free_port() -> io::Result<u16> {
     const FIRST: u32 = 20_000;
     const PAIRS: u32 = 6_000;
     static TRIED: AtomicU32 = AtomicU32::new(0);
+
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
     // Concurrent processes start far apart, so that they seldom race for a pair.
     let start = std::process::id() % PAIRS * 97;

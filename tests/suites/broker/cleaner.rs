@@ -1,13 +1,16 @@
 //! Redrive and a real broker compact the same logs in turn.
+//!
+//! Redrive compacts what a broker wrote, the broker appends and compacts, and redrive compacts again. After each pass,
+//! [`losses`] checks that nothing is gone that must stay, and [`assert_clean`] that superseded and aborted records are gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs;
 use std::ops::ControlFlow;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::harness::{Broker, Driver, Run, say};
+use crate::harness::{Broker, Driver, Run, STATE_PARTITIONS, say};
 use crate::logs::{
     Found, FoundRecord, Partitions, Topic, acknowledge, assert_opened, broker_epoch, differences, find_in,
     now_ms, open_with, parse_served,
@@ -36,8 +39,6 @@ const TOPICS: [Topic; 2] = [
         is_broker_written: true,
     },
 ];
-/// Partitions of `__transaction_state`, as the harness has them.
-const STATE_PARTITIONS: usize = 7;
 /// Transactional ids that write to [`TOPICS`].
 const IDS_OF_TOPICS: usize = 4;
 
@@ -51,7 +52,8 @@ fn topic_of(partition: &TopicPartition) -> Option<&'static Topic> {
 fn config_of(partition: &TopicPartition) -> LogConfig {
     let mut config = topic_of(partition).map_or_else(LogConfig::default, Topic::config);
     if partition.topic.starts_with("__") {
-        (config.cleanup_policy, config.segment_bytes) = (CleanupPolicy::COMPACT, 100 << 20);
+        config.cleanup_policy = CleanupPolicy::COMPACT;
+        config.segment_bytes = 100 << 20;
     }
     config.min_cleanable_dirty_ratio = 0.0;
     config
@@ -62,6 +64,7 @@ fn config_of(partition: &TopicPartition) -> LogConfig {
 fn open(log_dir: &Path) -> LogManager {
     let (root, recovery) = open_with(log_dir, &config_of, now_ms());
     assert!(recovery.was_clean);
+
     // Kafka's cleaner drops transaction index entries whose data is gone. Redrive recorded a higher count, so it
     // rebuilds the index.
     let of_index =
@@ -91,6 +94,7 @@ fn clean(root: LogManager) -> (LogManager, BTreeMap<TopicPartition, CleaningRepo
     let config = LogCleanerConfig { threads: 0, ..LogCleanerConfig::default() };
     let service = LogCleaner::start(vec![Arc::clone(&root)], config, now_ms).expect("a cleaner");
     let mut cleaner = Cleaner::new(&CleanerConfig::default()).expect("a cleaner");
+
     let mut reports = BTreeMap::new();
     while let Some((partition, report)) = service.clean_next(&mut cleaner) {
         reports.insert(partition, report.expect("a compaction pass"));
@@ -129,15 +133,19 @@ fn losses(before: &Partitions, after: &Partitions) -> Vec<String> {
         if (before.ends, &before.producers) != (after.ends, &after.producers) {
             losses.push(format!("{partition}: other ends or producers"));
         }
+
         for record in &after.records {
             let index = before.records.binary_search_by_key(&record.offset, |known| known.offset);
             if index.ok().map(|index| &before.records[index]) != Some(record) {
                 losses.push(format!("{partition} never had {record:?}"));
             }
         }
-        let (before, after) = (newest(before), newest(after));
+
+        let before = newest(before);
+        let after = newest(after);
         for key in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
-            let (before, after) = (before.get(key), after.get(key));
+            let before = before.get(key);
+            let after = after.get(key);
             if before != after {
                 losses.push(format!("{partition}, newest of {key}: {before:?} became {after:?}"));
             }
@@ -156,6 +164,7 @@ fn assert_clean(before: &Partitions, after: &Partitions, clean: &Offsets) -> usi
             assert!(record.is_committed && keys.insert(&record.key), "{partition}: {record:?}");
         }
         let lost = before[partition].records.len() - found.records.len();
+        // The minimums keep a pass that had little to do from passing.
         assert!(lost >= 50 && keys.len() >= 20, "{partition}: {lost} records are gone, {} left", keys.len());
         gone += lost;
     }
@@ -190,6 +199,7 @@ fn assert_checkpoints_are_harmless(
         assert_eq!((found.state.name(), found.producer_epoch), (&*expected.state, expected.producer_epoch));
     }
     assert_eq!(loaded.maps().map(|map| map.len()).sum::<usize>(), known.len());
+
     let rejected: Vec<_> = loaded.partitions.iter().filter(|one| !one.checkpoint().is_used).collect();
     assert!(rejected.iter().all(|one| compacted.contains_key(&one.topic_partition)));
     say(&format!("the broker's cleaner outdated {} of {STATE_PARTITIONS} checkpoints", rejected.len()));
@@ -204,143 +214,224 @@ fn active_segment(log_dir: &Path, partition: &TopicPartition) -> i64 {
 }
 
 /// The last offset range that the broker's cleaner logged for each partition.
-fn sections(log_file: &Path) -> BTreeMap<TopicPartition, [i64; 2]> {
+fn cleaned_ranges(log_file: &Path) -> BTreeMap<TopicPartition, [i64; 2]> {
     let text = fs::read(log_file).expect("the broker's log");
     let text = String::from_utf8_lossy(&text);
     let lines = text.lines().filter_map(|line| line.split_once("Building offset map for log "));
-    let section = |line: &str| {
+    let range = |line: &str| {
         let (name, rest) = line.split_once(' ')?;
         let (topic, number) = name.rsplit_once('-')?;
         let (begin, end) = rest.split_once("offset range [")?.1.split_once(").")?.0.split_once(", ")?;
         let partition = TopicPartition::new(topic, number.parse().ok()?);
         Some((partition, [begin.parse().ok()?, end.parse().ok()?]))
     };
-    lines.map(|(_, line)| section(line).unwrap_or_else(|| panic!("a section in {line}"))).collect()
+    lines.map(|(_, line)| range(line).unwrap_or_else(|| panic!("a range in {line}"))).collect()
+}
+
+/// DescribeTransactions for every transactional id, once the broker has this many.
+fn describe(run: &Run, broker: &Broker, ids: usize) -> String {
+    let arguments = [STATE_PARTITIONS.to_string(), ids.to_string()];
+    run.kafka.drive_with(broker, "all", &arguments.each_ref().map(OsStr::new))
+}
+
+// ---- the turns ----
+
+/// The broker's answers before any compaction.
+struct Original {
+    log_dir: PathBuf,
+    written: Partitions,
+    ids: usize,
+    described: String,
+    group_offsets: String,
+}
+
+/// The logs after redrive's first pass.
+struct FirstPass {
+    cleaned: Partitions,
+    cleaned_to: Offsets,
+    log_ends: Offsets,
+}
+
+/// The logs before and after the broker's pass, and the transactions that its coordinator knows.
+struct BrokersPass {
+    written: Partitions,
+    cleaned: Partitions,
+    cleaned_to: Offsets,
+    known: Vec<transactions::Transaction>,
 }
 
 #[test]
 #[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn each_cleaner_resumes_at_the_others_checkpoint_and_loses_nothing() {
     let run = Run::begin();
-    let dir = run.dir.path();
-    let broker = run.kafka.start(dir, "");
+    let original = broker_writes(&run);
+    let first = redrive_compacts(&original.log_dir, &original.written);
+    write_replay_checkpoints(&original.log_dir);
+    let second = broker_appends_and_compacts(&run, &original, &first);
+    redrive_compacts_again(&original.log_dir, second);
+}
+
+fn broker_writes(run: &Run) -> Original {
+    let broker = run.kafka.start(run.dir.path());
     let log_dir = broker.log_dir();
     let ids = run.kafka.drive(&broker, "scenario").lines().count() + IDS_OF_TOPICS;
-    let describe = |broker: &Broker| {
-        let more = [STATE_PARTITIONS.to_string(), ids.to_string()];
-        run.kafka.drive_with(broker, "all", &more.each_ref().map(OsStr::new))
-    };
     let specs = TOPICS.map(|topic| topic.spec());
     run.kafka.drive_by(Driver::Store, &broker, "topics", &specs.each_ref().map(OsStr::new));
-    drive(&run, &broker, "write");
-    let committed = drive(&run, &broker, "commit");
-    let written = parse_served(&drive(&run, &broker, "read"));
-    let known = describe(&broker);
-    broker.stop();
+    drive(run, &broker, "write");
 
-    // The broker's consumer offsets are in one segment.
-    let epoch = broker_epoch(&log_dir);
-    let root = open(&log_dir);
+    let group_offsets = drive(run, &broker, "commit");
+    let written = parse_served(&drive(run, &broker, "read"));
+    let described = describe(run, &broker, ids);
+    broker.stop();
+    Original { log_dir, written, ids, described, group_offsets }
+}
+
+fn redrive_compacts(log_dir: &Path, written: &Partitions) -> FirstPass {
+    let epoch = broker_epoch(log_dir);
+    let root = open(log_dir);
+    // The broker's consumer offsets are all in the active segment, which no cleaner touches.
     roll(&root, |topic| topic == "__consumer_offsets");
     let (root, reports) = clean(root);
-    let (ours, clean_to) = (find(&root), clean_offsets(&root));
-    let ends =
+    let cleaned = find(&root);
+    let cleaned_to = clean_offsets(&root);
+    let log_ends =
         root.logs().iter().map(|log| (log.topic_partition().clone(), log.log_end_offset().0)).collect();
     root.close(epoch).expect("a close");
-    assert_eq!(losses(&written, &ours), [""; 0], "redrive's first pass");
-    let gone = assert_clean(&written, &ours, &clean_to);
+
+    assert_eq!(losses(written, &cleaned), [""; 0], "redrive's first pass");
+    let gone = assert_clean(written, &cleaned, &cleaned_to);
     for (topic, count) in [("__transaction_state", STATE_PARTITIONS), ("__consumer_offsets", 1)] {
-        let cleaned = reports.iter().filter(|(partition, report)| {
+        let shrunk = reports.iter().filter(|(partition, report)| {
             partition.topic == topic && report.records_after < report.records_before
         });
-        assert!(cleaned.count() >= count, "{topic}: {reports:?}");
+        assert!(shrunk.count() >= count, "{topic}: {reports:?}");
     }
+    say(&format!("redrive's cleaner took {gone} records"));
+    FirstPass { cleaned, cleaned_to, log_ends }
+}
 
-    for outcome in redrive::replay(&log_dir).unwrap().durable_only(true).run().unwrap().partitions {
+/// Writes the checkpoints for [`assert_checkpoints_are_harmless`].
+fn write_replay_checkpoints(log_dir: &Path) {
+    for outcome in redrive::replay(log_dir).unwrap().durable_only(true).run().unwrap().partitions {
         outcome.write_checkpoint(&Checkpoints::Auto, &|_| ControlFlow::Continue(())).unwrap();
     }
-    let broker = run.kafka.start_with(dir, "", &["log.cleaner.backoff.ms=100"]);
+}
+
+fn broker_appends_and_compacts(run: &Run, original: &Original, first: &FirstPass) -> BrokersPass {
+    let log_dir = &original.log_dir;
+    let broker = run.kafka.start_with(run.dir.path(), &["log.cleaner.backoff.ms=100"]);
     let log_file = broker.log_file();
-    let served = parse_served(&drive(&run, &broker, "read"));
-    assert_eq!(differences(&served, &ours), [""; 0], "the logs that redrive wrote");
-    assert_eq!(describe(&broker), known, "transactional ids");
-    assert_eq!(drive(&run, &broker, "committed"), committed, "offsets of a consumer group");
+    let served = parse_served(&drive(run, &broker, "read"));
+    assert_eq!(differences(&served, &first.cleaned), [""; 0], "the logs that redrive wrote");
+    assert_eq!(describe(run, &broker, original.ids), original.described, "transactional ids");
+    assert_eq!(drive(run, &broker, "committed"), original.group_offsets, "offsets of a consumer group");
 
     // All producers resume and leave nothing open. Only then may the broker compact.
-    let written = parse_served(&drive(&run, &broker, "rewrite"));
-    let known = transactions::parse(&describe(&broker));
-    assert_eq!(sections(&log_file), BTreeMap::new(), "the broker must not compact yet");
+    let written = parse_served(&drive(run, &broker, "rewrite"));
+    let known = transactions::parse(&describe(run, &broker, original.ids));
+    assert_eq!(cleaned_ranges(&log_file), BTreeMap::new(), "the broker must not compact yet");
+
     run.kafka.configure(&broker, "log.cleaner.min.cleanable.ratio=0");
     // The number of state records varies, so not every state partition has rolled since.
     let state = (0..STATE_PARTITIONS).map(|n| TopicPartition::new("__transaction_state", n as i32));
-    let state = state.filter(|partition| active_segment(&log_dir, partition) > clean_to[partition]);
+    let state = state.filter(|partition| active_segment(log_dir, partition) > first.cleaned_to[partition]);
     for partition in written.keys().cloned().chain(state) {
         broker.await_lines(&format!("cleaned log {partition} "), 1);
     }
-    let cleaned = parse_served(&drive(&run, &broker, "read"));
+    let cleaned = parse_served(&drive(run, &broker, "read"));
     broker.stop();
-    assert_opened(&log_file, &log_dir, &ends);
-    let sections = sections(&log_file);
-    assert_checkpoints_are_harmless(&log_dir, &known, &sections);
-    for (partition, [begin, _]) in &sections {
-        assert_eq!(Some(begin), clean_to.get(partition), "{partition}: where the broker's cleaner begins");
-    }
-    assert_eq!(losses(&written, &cleaned), [""; 0], "the broker's pass");
-    let cleaned_to = sections.iter().map(|(partition, [_, end])| (partition.clone(), *end)).collect();
-    let gone_there = assert_clean(&written, &cleaned, &cleaned_to);
-    // The broker uses the delete horizon that redrive wrote.
-    assert!(tombstones(&served, "compacted-money", &clean_to) >= 3);
-    assert_eq!(tombstones(&cleaned, "compacted-money", &clean_to), 0);
-    assert!(tombstones(&cleaned, "compacted", &clean_to) >= 1);
 
-    let epoch = broker_epoch(&log_dir);
-    let root = open(&log_dir);
+    assert_opened(&log_file, log_dir, &first.log_ends);
+    let cleaned_ranges = cleaned_ranges(&log_file);
+    assert_checkpoints_are_harmless(log_dir, &known, &cleaned_ranges);
+    for (partition, [begin, _]) in &cleaned_ranges {
+        assert_eq!(
+            Some(begin),
+            first.cleaned_to.get(partition),
+            "{partition}: where the broker's cleaner begins"
+        );
+    }
+
+    assert_eq!(losses(&written, &cleaned), [""; 0], "the broker's pass");
+    let cleaned_to = cleaned_ranges.iter().map(|(partition, [_, end])| (partition.clone(), *end)).collect();
+    let gone = assert_clean(&written, &cleaned, &cleaned_to);
+
+    // The broker uses the delete horizon that redrive wrote.
+    assert!(tombstones(&served, "compacted-money", &first.cleaned_to) >= 3);
+    assert_eq!(tombstones(&cleaned, "compacted-money", &first.cleaned_to), 0);
+    assert!(tombstones(&cleaned, "compacted", &first.cleaned_to) >= 1);
+
+    say(&format!("the broker's cleaner took {gone} records from there on"));
+    BrokersPass { written, cleaned, cleaned_to, known }
+}
+
+fn redrive_compacts_again(log_dir: &Path, brokers_pass: BrokersPass) {
+    let BrokersPass { written, cleaned, cleaned_to, known } = brokers_pass;
+    let epoch = broker_epoch(log_dir);
+    let root = open(log_dir);
     assert_eq!(differences(&cleaned, &find(&root)), [""; 0], "the logs that the broker wrote");
     for (partition, end) in &cleaned_to {
         assert_eq!(root.cleaner_offset(partition).map(|offset| offset.0), Some(*end), "{partition}");
     }
+
     roll(&root, |topic| topic_of(&TopicPartition::new(topic, 0)).is_some() || topic.starts_with("__"));
     let (root, _) = clean(root);
-    let (last, last_to) = (find(&root), clean_offsets(&root));
+    let last = find(&root);
+    let last_to = clean_offsets(&root);
     root.close(epoch).expect("a close");
+
     assert_eq!(losses(&cleaned, &last), [""; 0], "redrive's second pass");
     for (partition, found) in &last {
-        assert_eq!(last_to[partition], found.ends[1], "{partition} is clean to its end");
+        assert_eq!(last_to[partition], found.ends.end, "{partition} is clean to its end");
     }
     assert_clean(&written, &last, &last_to);
-    let loaded = transactions::load_redrive(&log_dir);
+    let loaded = transactions::load_redrive(log_dir);
     assert_eq!(transactions::differences(&known, &loaded), [""; 0], "transactional ids in the end");
-    say(&format!("redrive's cleaner took {gone} records, the broker's {gone_there} from there on"));
 }
 
 #[test]
 fn the_comparison_detects_every_planted_loss() {
-    let record = |offset: i32, key: &str, is_tombstone: bool, is_committed: bool| {
+    enum Kind {
+        Value,
+        Tombstone,
+        AbortedValue,
+        AbortedTombstone,
+    }
+
+    let record = |offset: i32, key: &str, kind: Kind| {
+        let is_committed = matches!(kind, Kind::Value | Kind::Tombstone);
+        let is_tombstone = matches!(kind, Kind::Tombstone | Kind::AbortedTombstone);
         format!("record t 0 {offset} 0 9 CreateTime digest {is_committed} {key} {is_tombstone}\n")
     };
-    let [old, new] = [record(0, "aa", false, true), record(3, "aa", false, true)];
-    let [kept, tombstone] = [record(1, "bb", false, true), record(4, "bb", true, true)];
-    let aborted = record(5, "aa", false, false);
+    let old = record(0, "aa", Kind::Value);
+    let deleted = record(1, "bb", Kind::Value);
+    let new = record(3, "aa", Kind::Value);
+    let tombstone = record(4, "bb", Kind::Tombstone);
+    let aborted = record(5, "aa", Kind::AbortedValue);
     let found = |records: &[&String]| {
         let records: String = records.iter().map(|record| record.as_str()).collect();
         parse_served(&format!("end t 0 0 6 6\nproducer t 0 1 0 5 9 0 -1\n{records}"))
     };
-    let before = found(&[&old, &kept, &new, &tombstone, &aborted]);
+    let before = found(&[&old, &deleted, &new, &tombstone, &aborted]);
+
     for allowed in [vec![&new, &tombstone], vec![&new], vec![&old, &new, &tombstone, &aborted]] {
         assert_eq!(losses(&before, &found(&allowed)), [""; 0]);
     }
-    let [changed, moved] = [record(4, "bb", true, false), record(2, "cc", true, true)];
+
+    let changed = record(4, "bb", Kind::AbortedTombstone);
+    let moved = record(2, "cc", Kind::Tombstone);
     let planted = [
         ("the newest is gone", vec![&tombstone]),
-        ("an older one came back", vec![&kept, &new]),
+        ("an older one came back", vec![&deleted, &new]),
         ("a record changed", vec![&new, &changed]),
         ("a record moved", vec![&new, &moved]),
     ];
     for (what, records) in planted {
         assert_eq!(losses(&before, &found(&records)).len(), 1, "{what}");
     }
-    // Both versions are there, but in the end the aborted one counts.
-    let served = record(5, "aa", false, true);
+
+    // This is two losses: the record has changed, and it hides the newest value of its key.
+    let served = record(5, "aa", Kind::Value);
     assert_eq!(losses(&before, &found(&[&new, &served])).len(), 2, "an aborted record is served");
 
     let mut other = before.clone();

@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::num::NonZero;
 use std::sync::Arc;
 
-use crate::harness::{Run, say};
+use crate::harness::{Run, STATE_PARTITIONS, say};
 use crate::logs::{broker_epoch, now_ms, open_with, strays};
 use crate::transactions::{Transaction, completed, differences, parse};
 use redrive::coordinator::{
@@ -24,13 +24,16 @@ use redrive::transaction_log::{
 use redrive::types::{ProducerId, TopicPartition};
 
 const STATE: &str = "__transaction_state";
-const COUNT: NonZero<u32> = NonZero::new(7).unwrap();
+const COUNT: NonZero<u32> = NonZero::new(STATE_PARTITIONS as u32).unwrap();
 const DAY_MS: i64 = 86_400_000;
+/// Longer than the default `transactional.id.expiration.ms`, which is a week.
+const PAST_EXPIRY_MS: i64 = 8 * DAY_MS;
 const V0: TransactionVersion = TransactionVersion::V0;
 const V2: TransactionVersion = TransactionVersion::V2;
-/// Its markers wait for a leader for as long as this coordinator lives.
+/// A partition without a leader. It gets no markers, so its transactions stay prepared.
 const STUCK: (&str, i32) = ("wide", 11);
 
+/// Redrive's coordinator, as the leader of every partition of a stopped broker's transaction log.
 struct Fixture {
     coordinator: TransactionCoordinator,
     clock: Arc<ManualClock>,
@@ -43,6 +46,7 @@ impl Fixture {
         let state_logs: Vec<_> =
             logs.values().filter(|log| log.topic_partition().topic == STATE).cloned().collect();
         assert_eq!(state_logs.len(), COUNT.get() as usize);
+
         let lead = move |partition: &TopicPartition| {
             if (&*partition.topic, partition.partition) == STUCK {
                 return Err(MarkerError::NotLeaderOrFollower);
@@ -50,6 +54,7 @@ impl Fixture {
             let log = logs.get(partition).ok_or(MarkerError::UnknownTopicOrPartition)?;
             Ok(LedLog { log: Arc::clone(log), leader_epoch: log.leader_epochs().latest_epoch().unwrap_or(0) })
         };
+
         let path = root.path().with_file_name("producer-ids");
         let ids = ProducerIdFile::open(Arc::new(FileSystem), &path, ProducerId(1_000_000)).expect("a file");
         let markers = LocalMarkers::new(1, Arc::clone(&clock) as _, lead);
@@ -60,6 +65,7 @@ impl Fixture {
             ..TransactionCoordinatorConfig::default()
         };
         let coordinator = TransactionCoordinator::new(config, services);
+
         for log in state_logs {
             let epoch = log.leader_epochs().latest_epoch().unwrap_or(0);
             coordinator
@@ -68,18 +74,28 @@ impl Fixture {
         }
         while coordinator.load_next().is_some() {}
         coordinator.states().elections_known();
-        assert_eq!(coordinator.states().served().len(), 7, "{:?}", coordinator.states().refused());
+        assert_eq!(
+            coordinator.states().served().len(),
+            STATE_PARTITIONS,
+            "{:?}",
+            coordinator.states().refused()
+        );
         Self { coordinator, clock }
     }
 
+    /// Polls three times: the second poll writes the markers, and the third the final record.
+    fn settle(&self) {
+        for _ in 0..3 {
+            self.coordinator.poll();
+        }
+    }
+
+    /// Sends a request to the shard of `id`, and runs it to its end.
     fn ask(&self, id: &str, ask: impl FnOnce(&Shard, Reply)) -> Answer {
         let (reply, answer) = PendingAnswer::new();
         let shard = self.coordinator.shard("", Some(id.as_bytes()))?;
         ask(&shard, reply);
-        // The second poll writes the markers, and the third the final record.
-        for _ in 0..3 {
-            self.coordinator.poll();
-        }
+        self.settle();
         answer.answer().expect("a completed request")
     }
 
@@ -145,12 +161,104 @@ impl Fixture {
     }
 }
 
+/// Appends the state of the id `rotated`, whose producer has a single epoch left.
+fn append_nearly_exhausted_id(root: &LogManager, now: i64) {
+    let metadata = TransactionMetadata {
+        producer_id: ProducerId(900_000),
+        producer_epoch: i16::MAX - 2,
+        transaction_timeout_ms: 60_000,
+        state: TransactionState::CompleteCommit,
+        partitions: Some(Vec::new()),
+        last_update_timestamp_ms: now,
+        start_timestamp_ms: now,
+        previous_producer_id: ProducerId::NONE,
+        next_producer_id: ProducerId::NONE,
+        next_producer_epoch: -1,
+        client_transaction_version: 2,
+        unknown_tagged_fields: Vec::new(),
+    };
+    let mut key = Vec::new();
+    let mut value = Vec::new();
+    encode_key(b"rotated", &mut key).expect("a key");
+    metadata.encode(ValueVersion::V1, &mut value).expect("a value");
+
+    let log = root.log(&TopicPartition::new(STATE, partition_for(b"rotated", COUNT))).expect("a partition");
+    let epoch = log.leader_epochs().latest_epoch().unwrap_or(0);
+    let record = CoordinatorRecord { timestamp_ms: now, key: &key, value: Some(&value) };
+    log.append_coordinator_records([record], epoch, now).expect("an append");
+}
+
+/// Initialises 60 ids, and lets all but one expire.
+fn expire_old_ids(fixture: &Fixture) {
+    for number in 0..60 {
+        fixture.init(&format!("old-{number}"), 60_000);
+    }
+    fixture.clock.advance(PAST_EXPIRY_MS);
+    // One id is used again before it expires.
+    fixture.init("old-7", 61_000);
+    fixture.coordinator.run_maintenance();
+    fixture.settle();
+}
+
+/// Runs one to five transactions for each of 40 ids. Every fourth id then leaves one more open.
+fn commit_and_abort(fixture: &Fixture) {
+    for number in 0..40 {
+        let id = format!("ended-{number}");
+        let client = if number % 3 == 0 { V0 } else { V2 };
+        let mut producer = fixture.init(&id, 60_000 + number);
+        for transaction in 0..=number % 5 {
+            let partitions = [("orders", transaction % 3), ("payments.eu_west-1", number % 2)];
+            fixture.begin(&id, producer, &partitions, client);
+            let is_commit = (number + transaction) % 4 != 0;
+            let next = fixture.end(&id, producer, is_commit, client);
+            // Only the newer clients get another epoch.
+            producer = if client == V2 { next } else { producer };
+        }
+        if number % 4 == 3 {
+            fixture.begin(&id, producer, &[("wide", 3), ("orders", 1)], client);
+        }
+    }
+}
+
+/// Leaves five ids in PrepareCommit and five in PrepareAbort.
+fn leave_prepared(fixture: &Fixture) {
+    for number in 0..10 {
+        let id = format!("stuck-{number}");
+        let producer = fixture.init(&id, 60_000);
+        fixture.begin(&id, producer, &[("orders", 0), STUCK], V2);
+        fixture.end(&id, producer, number % 2 == 0, V2);
+    }
+}
+
+/// For four ids, a second producer aborts what the first one left open.
+fn fence_producers(fixture: &Fixture) {
+    for number in 0..4 {
+        let id = format!("fenced-{number}");
+        let producer = fixture.init(&id, 60_000);
+        fixture.begin(&id, producer, &[("orders", number % 3)], V2);
+
+        let request = InitProducerIdRequest::new(62_000);
+        let ask =
+            |shard: &Shard, reply| shard.init_producer_id(id.as_bytes(), &request, fixture.now_ms(), reply);
+        fixture.ask(&id, ask).expect_err("the transaction is being aborted");
+        fixture.init(&id, 62_000);
+    }
+}
+
+/// Uses the last epoch of `rotated`, which then gets a new producer id.
+fn exhaust_epochs(fixture: &Fixture) {
+    let used_up = fixture.init("rotated", 60_000);
+    assert_eq!(used_up.producer_epoch, i16::MAX - 1);
+    let rotated = fixture.init("rotated", 60_000);
+    assert!(rotated.producer_id != used_up.producer_id && rotated.producer_epoch == 0, "{rotated:?}");
+}
+
 /// Covers all states, both protocol versions, fencing, epoch exhaustion and expired ids.
 #[test]
 #[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn a_broker_describes_the_transactions_that_redrive_coordinated() {
     let run = Run::begin();
-    let broker = run.kafka.start(run.dir.path(), "");
+    let broker = run.kafka.start(run.dir.path());
     let log_dir = broker.log_dir();
     run.kafka.drive(&broker, "topics");
     broker.stop();
@@ -166,81 +274,21 @@ fn a_broker_describes_the_transactions_that_redrive_coordinated() {
         _ => LogConfig::default(),
     };
     let (root, _) = open_with(&log_dir, &config, now);
-    // The producer of this one has a single epoch left.
-    let metadata = TransactionMetadata {
-        producer_id: ProducerId(900_000),
-        producer_epoch: i16::MAX - 2,
-        transaction_timeout_ms: 60_000,
-        state: TransactionState::CompleteCommit,
-        partitions: Some(Vec::new()),
-        last_update_timestamp_ms: now,
-        start_timestamp_ms: now,
-        previous_producer_id: ProducerId::NONE,
-        next_producer_id: ProducerId::NONE,
-        next_producer_epoch: -1,
-        client_transaction_version: 2,
-        unknown_tagged_fields: Vec::new(),
-    };
-    let (mut key, mut value) = (Vec::new(), Vec::new());
-    encode_key(b"rotated", &mut key).expect("a key");
-    metadata.encode(ValueVersion::V1, &mut value).expect("a value");
-    let log = root.log(&TopicPartition::new(STATE, partition_for(b"rotated", COUNT))).expect("a partition");
-    let epoch = log.leader_epochs().latest_epoch().unwrap_or(0);
-    let record = CoordinatorRecord { timestamp_ms: now, key: &key, value: Some(&value) };
-    log.append_coordinator_records([record], epoch, now).expect("an append");
+    append_nearly_exhausted_id(&root, now);
 
-    let fixture = Fixture::new(&root, Arc::new(ManualClock::new(now - 8 * DAY_MS)));
-    for number in 0..60 {
-        fixture.init(&format!("old-{number}"), 60_000);
-    }
-    fixture.clock.advance(8 * DAY_MS);
-    // One id is used again before it expires.
-    fixture.init("old-7", 61_000);
-    fixture.coordinator.run_maintenance();
-    for _ in 0..3 {
-        fixture.coordinator.poll();
-    }
-    for number in 0..40 {
-        let (id, client) = (format!("ended-{number}"), if number % 3 == 0 { V0 } else { V2 });
-        let mut producer = fixture.init(&id, 60_000 + number);
-        for transaction in 0..=number % 5 {
-            let partitions = [("orders", transaction % 3), ("payments.eu_west-1", number % 2)];
-            fixture.begin(&id, producer, &partitions, client);
-            let next = fixture.end(&id, producer, (number + transaction) % 4 != 0, client);
-            // Only the newer clients get another epoch.
-            producer = if client == V2 { next } else { producer };
-        }
-        if number % 4 == 3 {
-            fixture.begin(&id, producer, &[("wide", 3), ("orders", 1)], client);
-        }
-    }
-    for number in 0..10 {
-        let id = format!("stuck-{number}");
-        let producer = fixture.init(&id, 60_000);
-        fixture.begin(&id, producer, &[("orders", 0), STUCK], V2);
-        fixture.end(&id, producer, number % 2 == 0, V2);
-    }
-    for number in 0..4 {
-        // The second producer aborts what the first one left open.
-        let id = format!("fenced-{number}");
-        let producer = fixture.init(&id, 60_000);
-        fixture.begin(&id, producer, &[("orders", number % 3)], V2);
-        let request = InitProducerIdRequest::new(62_000);
-        let ask =
-            |shard: &Shard, reply| shard.init_producer_id(id.as_bytes(), &request, fixture.now_ms(), reply);
-        fixture.ask(&id, ask).expect_err("the transaction is being aborted");
-        fixture.init(&id, 62_000);
-    }
-    let used_up = fixture.init("rotated", 60_000);
-    assert_eq!(used_up.producer_epoch, i16::MAX - 1);
-    let rotated = fixture.init("rotated", 60_000);
-    assert!(rotated.producer_id != used_up.producer_id && rotated.producer_epoch == 0, "{rotated:?}");
+    // The first step brings the clock to the present.
+    let fixture = Fixture::new(&root, Arc::new(ManualClock::new(now - PAST_EXPIRY_MS)));
+    expire_old_ids(&fixture);
+    commit_and_abort(&fixture);
+    leave_prepared(&fixture);
+    fence_producers(&fixture);
+    exhaust_epochs(&fixture);
 
     let ours = fixture.described();
-    let states: BTreeMap<&str, usize> = ours.iter().fold(BTreeMap::new(), |mut counts, one| {
-        *counts.entry(&*one.state).or_default() += 1;
-        counts
-    });
+    let mut states = BTreeMap::<&str, usize>::new();
+    for transaction in &ours {
+        *states.entry(&transaction.state).or_default() += 1;
+    }
     for (state, least) in [
         ("Empty", 5),
         ("Ongoing", 10),
@@ -253,14 +301,17 @@ fn a_broker_describes_the_transactions_that_redrive_coordinated() {
     }
     let old = ours.iter().filter(|one| one.transactional_id.starts_with("old-"));
     assert_eq!(old.count(), 1, "the others were removed");
+
     fixture.coordinator.shut_down();
     drop(fixture);
     root.close(epoch_of_broker).expect("a clean end");
 
-    let broker = run.kafka.start(run.dir.path(), "");
+    let broker = run.kafka.start(run.dir.path());
     let count = ours.len().to_string();
-    let described = run.kafka.drive_with(&broker, "all", &[OsStr::new("7"), OsStr::new(&count)]);
+    let described =
+        run.kafka.drive_with(&broker, "all", &[OsStr::new(&COUNT.to_string()), OsStr::new(&count)]);
     broker.stop();
+
     let completed: Vec<_> = ours.iter().cloned().map(completed).collect();
     assert_eq!(differences(&parse(&described), &completed), [""; 0]);
     assert_eq!(strays(&log_dir), [""; 0], "stray directories");

@@ -1,4 +1,6 @@
 //! The Java drivers, and a wrapper of [`redrive_kafka`] that panics on errors.
+//!
+//! A driver is a Java client in `tests/broker`. Its `mode` selects what it does; the comment on each class describes the modes.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -11,6 +13,9 @@ use redrive_kafka::{Process, QUIET, output};
 use redrive_tests::scale::is_deep;
 
 const DRIVER_LIMIT: Duration = Duration::from_secs(150);
+
+/// The partitions of `__transaction_state` under [`SETTINGS`].
+pub(crate) const STATE_PARTITIONS: usize = 7;
 
 const SETTINGS: [&str; 3] = [
     // The drivers assume this count.
@@ -74,13 +79,23 @@ impl Kafka {
         Self { inner, drivers }
     }
 
-    /// Starts a broker on `dir` and waits until it serves. `format` goes to the storage tool at the first start.
-    pub(crate) fn start(&self, dir: &Path, format: &str) -> Broker {
-        self.start_with(dir, format, &[])
+    /// Starts a broker with its logs in `dir/data`, and waits until it serves.
+    pub(crate) fn start(&self, dir: &Path) -> Broker {
+        self.start_with(dir, &[])
     }
 
     /// Like [`Self::start`], with more settings.
-    pub(crate) fn start_with(&self, dir: &Path, format: &str, settings: &[&str]) -> Broker {
+    pub(crate) fn start_with(&self, dir: &Path, settings: &[&str]) -> Broker {
+        self.format_and_start(dir, "", settings)
+    }
+
+    /// Like [`Self::start_with`], and a new cluster gets `transaction.version` 0.
+    pub(crate) fn start_with_old_transactions(&self, dir: &Path, settings: &[&str]) -> Broker {
+        self.format_and_start(dir, "--feature transaction.version=0", settings)
+    }
+
+    /// `format` has flags for the storage tool, which runs at the first start.
+    fn format_and_start(&self, dir: &Path, format: &str, settings: &[&str]) -> Broker {
         let started = self
             .inner
             .clone()

@@ -9,10 +9,11 @@ use std::process::{Command, ExitCode};
 
 use redrive::types::TopicPartition;
 use redrive_tests::corpus;
+use redrive_tools::failure::Status;
 
 use crate::harness::{Driver, Run};
 use crate::logs::{copy, strays};
-use crate::markers::{adopt, read};
+use crate::markers::{ENDS_AFTER_ABORT, ENDS_WHILE_HANGING, adopt, read};
 
 /// Makes `start.sh` run the broker as another user, if the tests run as root.
 fn give_to_broker(path: &Path) {
@@ -25,20 +26,18 @@ fn give_to_broker(path: &Path) {
 #[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn a_non_root_broker_starts_after_each_command() {
     let run = Run::begin();
-    let (home, hang) = (run.dir.path(), TopicPartition::new("hang", 0));
-    let (log_dir, state) = (home.join("data"), home.join("data/__transaction_state-0"));
-    let start = || {
-        run.kafka.start_with(
-            home,
-            "--feature transaction.version=0",
-            &["transaction.state.log.num.partitions=1"],
-        )
-    };
-    let redrive = |line: &str, code: u8| {
+    let home = run.dir.path();
+    let log_dir = home.join("data");
+    let state = log_dir.join("__transaction_state-0");
+    let hang = TopicPartition::new("hang", 0);
+
+    let start = || run.kafka.start_with_old_transactions(home, &["transaction.state.log.num.partitions=1"]);
+    let redrive = |line: &str, expected: Status| {
         let words =
             line.split(' ').map(|word| OsString::from(word.replace("DIR", log_dir.to_str().unwrap())));
-        assert_eq!(redrive_tools::run(words), ExitCode::from(code), "{line}");
+        assert_eq!(redrive_tools::run(words), ExitCode::from(expected.code()), "{line}");
     };
+    // Starts a broker, which must load as many transactional ids as redrive. Returns it, the topic `hang` and that count.
     let serve = || {
         let ids =
             redrive::replay(&log_dir).unwrap().run().unwrap().maps().map(|map| map.len()).sum::<usize>();
@@ -48,6 +47,8 @@ fn a_non_root_broker_starts_after_each_command() {
         assert_eq!(strays(&log_dir), [""; 0]);
         (broker, found, ids)
     };
+
+    // The broker creates the partitions, which then get the corpus's logs with a hanging transaction.
     give_to_broker(home);
     let broker = start();
     run.kafka.drive_by(Driver::Store, &broker, "topics", &["hang:2:cleanup.policy=delete".as_ref()]);
@@ -59,9 +60,10 @@ fn a_non_root_broker_starts_after_each_command() {
     }
     give_to_broker(home);
     let (broker, original, ids) = serve();
-    assert_eq!(original[&hang].ends, [0, 83, 33]);
+    assert_eq!(original[&hang].ends, ENDS_WHILE_HANGING);
     broker.crash();
 
+    // `recover` truncates the torn tails of a current log and a future log.
     // The broker promotes a future log in the directory that its partition is assigned to.
     let future = log_dir.join(format!("hang-1.{:a<32}-future", ""));
     copy(&log_dir.join("hang-1"), &future);
@@ -71,19 +73,19 @@ fn a_non_root_broker_starts_after_each_command() {
         let mut segment = fs::File::options().append(true).open(torn.join(format!("{:020}.log", 0))).unwrap();
         segment.write_all(&[0xff; 40]).unwrap();
     }
-    redrive("redrive recover DIR --in-place", 1);
+    redrive("redrive recover DIR --in-place", Status::FoundWrong);
     let (broker, recovered, recovered_ids) = serve();
     assert_eq!((&recovered, recovered_ids), (&original, ids));
     broker.stop();
 
-    redrive("redrive abort DIR hang-0 --producer-id 8 --in-place", 0);
+    redrive("redrive abort DIR hang-0 --producer-id 8 --in-place", Status::Fine);
     let (broker, aborted, _) = serve();
-    assert_eq!((aborted[&hang].ends, &aborted[&hang].records), ([0, 84, 34], &original[&hang].records));
+    assert_eq!((aborted[&hang].ends, &aborted[&hang].records), (ENDS_AFTER_ABORT, &original[&hang].records));
     broker.stop();
 
-    redrive("redrive generate flink --ids 100 --tombstones 0 --into DIR", 0);
+    redrive("redrive generate flink --ids 100 --tombstones 0 --into DIR", Status::Fine);
     let backup = home.join("data.redrive-backup.1");
-    // The other place for a backup.
+    // A backup can also be inside a partition's directory, where it must not disturb the broker either.
     copy(&backup, &state.join("redrive-backup.1"));
     let (broker, generated, generated_ids) = serve();
     assert_eq!((&generated, generated_ids), (&aborted, 100));
@@ -95,8 +97,8 @@ fn a_non_root_broker_starts_after_each_command() {
         fs::rename(from.join("__transaction_state-0"), &state).unwrap();
     };
     replace_state(&backup);
-    redrive("redrive recover DIR --in-place --accept-data-loss", 1);
-    redrive("redrive compact DIR --out DIR.compacted", 0);
+    redrive("redrive recover DIR --in-place --accept-data-loss", Status::FoundWrong);
+    redrive("redrive compact DIR --out DIR.compacted", Status::Fine);
     replace_state(&home.join("data.compacted"));
     let (_broker, restored, restored_ids) = serve();
     assert_eq!((restored, restored_ids), (aborted, ids));

@@ -16,15 +16,16 @@ use crate::shared;
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
 /// Returns the offsets of the committed records in both partitions of `money`.
-fn committed(store: &Store) -> Outcome<Vec<Vec<i64>>> {
+pub(crate) fn committed(store: &Store) -> Outcome<Vec<Vec<i64>>> {
     let money = store.get_topic("money").ok_or("a topic")?;
     let read = |partition| money.read_committed(partition, ..)?.map(|record| Ok(record?.offset())).collect();
     Ok((0..2).map(read).collect::<redrive::Result<_>>()?)
 }
 
 /// Lets a broker read and then append to `money`, and returns the committed offsets before and after.
-fn serve(run: &Run, dir: &Path) -> [Vec<Vec<i64>>; 2] {
-    let broker = run.kafka.start(dir, "");
+pub(crate) fn serve(run: &Run, dir: &Path) -> [Vec<Vec<i64>>; 2] {
+    let broker = run.kafka.start(dir);
+    // The second mode appends before it reads.
     let offsets = ["read", "resume"].map(|mode| {
         let served = parse_served(&run.kafka.drive_by(Driver::Store, &broker, mode, &[OsStr::new("money")]));
         let offsets = served.values().map(|found| found.records.iter().filter(|record| record.is_committed));
@@ -38,9 +39,10 @@ fn serve(run: &Run, dir: &Path) -> [Vec<Vec<i64>>; 2] {
 #[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn a_broker_serves_the_commits_of_a_closed_and_of_a_killed_store() -> Outcome {
     let run = Run::begin();
-    let (log_dir, killed) = (shared::empty_topics(&run), run.dir.path().join("killed"));
+    let log_dir = shared::empty_topics(&run);
     let store = Store::open(&log_dir)?;
-    let (money, producer) = (store.get_topic("money").ok_or("a topic")?, store.producer("teller")?);
+    let money = store.get_topic("money").ok_or("a topic")?;
+    let producer = store.producer("teller")?;
     for size in [10, 200_000, 10, 10] {
         let mut txn = producer.begin()?;
         (0..2).try_for_each(|partition| txn.send(&money, partition, "key", vec![7; size]))?;
@@ -48,10 +50,13 @@ fn a_broker_serves_the_commits_of_a_closed_and_of_a_killed_store() -> Outcome {
         money.append(0, "key", "plain")?;
     }
     let ours = committed(&store)?;
+
     // A copy of an idle store is what SIGKILL leaves.
+    let killed = run.dir.path().join("killed");
     std::fs::create_dir(&killed)?;
     copy(&log_dir, &killed.join("data"));
     store.close()?;
+
     for dir in [run.dir.path(), &killed] {
         let [served, resumed] = serve(&run, dir);
         assert_eq!(served, ours);
@@ -73,7 +78,7 @@ fn assert_no_alarm(log_dir: &Path) -> Outcome {
 /// Lets a broker delete `money-0` below offset 12, and compact `compacted-0`.
 fn trim_and_compact(run: &Run, dir: &Path) -> Outcome {
     let settings = ["log.cleaner.backoff.ms=100", "log.cleaner.min.cleanable.ratio=0"];
-    let broker = run.kafka.start_with(dir, "", &settings);
+    let broker = run.kafka.start_with(dir, &settings);
     let request = dir.join("delete.json");
     std::fs::write(&request, r#"{"version":1,"partitions":[{"topic":"money","partition":0,"offset":12}]}"#)?;
     let address = format!("127.0.0.1:{}", broker.port);
@@ -88,16 +93,18 @@ fn trim_and_compact(run: &Run, dir: &Path) -> Outcome {
 #[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn a_log_that_a_broker_has_trimmed_and_compacted_is_not_taken_for_damage() -> Outcome {
     let run = Run::begin();
-    let broker = run.kafka.start(run.dir.path(), "");
+    let broker = run.kafka.start(run.dir.path());
     let log_dir = broker.log_dir();
     shared::make_topics(&run, &broker);
     // This creates `__transaction_state`. A broker sets aside a topic that its cluster does not know.
     run.kafka.drive_by(Driver::Store, &broker, "fence", &[OsStr::new("first")]);
     broker.stop();
+
     let store = Store::options().set("log.cleaner.threads", 0).open(&log_dir)?;
     let money = store.get_topic("money").ok_or("a topic")?;
     let compacted = store.topic("compacted", TopicConfig::partitions(1).compacted())?;
     let producer = store.producer("teller")?;
+    // Each record is followed by its marker. So the records are at the even offsets up to 14, and both logs end at 16.
     for number in 0..8 {
         let mut txn = producer.begin()?;
         txn.send(&money, 0, "key", "value")?;
@@ -111,6 +118,7 @@ fn a_log_that_a_broker_has_trimmed_and_compacted_is_not_taken_for_damage() -> Ou
     }
     compacted.partition(0)?.log().roll(SystemClock.now_ms())?;
     store.sync()?;
+
     let killed = run.dir.path().join("killed");
     std::fs::create_dir(&killed)?;
     copy(&log_dir, &killed.join("data"));

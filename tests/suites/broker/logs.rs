@@ -1,4 +1,8 @@
 //! The content of a log directory as a broker serves it and as redrive reads it, and their comparison.
+//!
+//! Both sides give a [`Found`] for each partition: the broker's through [`parse_served`], and redrive's through [`find`].
+//! [`differences`] compares them. The rest of the file reads the broker's application log, and damages and compares files.
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::num::NonZero;
@@ -159,17 +163,46 @@ pub(crate) struct FoundRecord {
     pub(crate) is_committed: bool,
 }
 
+/// The offsets that limit what a consumer gets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Ends {
+    /// The log start offset.
+    pub(crate) start: i64,
+    /// The high watermark.
+    pub(crate) end: i64,
+    /// The last stable offset.
+    pub(crate) stable: i64,
+}
+
+/// The record that a lookup by time has found.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Lookup {
+    offset: i64,
+    timestamp: i64,
+}
+
+const NOTHING: Lookup = Lookup { offset: -1, timestamp: -1 };
+
+/// A producer as DescribeProducers reports it, with -1 for an absent value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct FoundProducer {
+    epoch: i64,
+    last_sequence: i64,
+    last_timestamp: i64,
+    coordinator_epoch: i64,
+    transaction_start: i64,
+}
+
 /// The content of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Found {
-    /// Log start, log end, last stable offset.
-    pub(crate) ends: [i64; 3],
-    /// Offset and time of the record with the largest timestamp.
-    largest: [i64; 2],
-    /// For a time that was asked for: offset and time of the first record with that time or a later one.
-    at: BTreeMap<i64, [i64; 2]>,
-    /// By id: epoch, last sequence, last timestamp, coordinator epoch, start of the open transaction.
-    pub(crate) producers: BTreeMap<i64, [i64; 5]>,
+    pub(crate) ends: Ends,
+    /// The record with the largest timestamp.
+    largest: Lookup,
+    /// For each time that was asked for, the first record with that time or a later one.
+    at: BTreeMap<i64, Lookup>,
+    /// By producer id.
+    pub(crate) producers: BTreeMap<i64, FoundProducer>,
     pub(crate) records: Vec<FoundRecord>,
 }
 
@@ -183,14 +216,24 @@ pub(crate) fn parse_served(answer: &str) -> Partitions {
         let [kind, topic, partition] = [(); 3].map(|()| words.next().expect("a line of the driver"));
         let partition = TopicPartition::new(topic, partition.parse().expect("a partition"));
         let found = partitions.entry(partition).or_default();
+
         let words: Vec<&str> = words.collect();
         let number = |index: usize| words[index].parse::<i64>().expect("a number");
         match kind {
-            "end" => found.ends = [number(0), number(1), number(2)],
-            "max" => found.largest = [number(0), number(1)],
-            "at" => drop(found.at.insert(number(0), [number(1), number(2)])),
+            "end" => found.ends = Ends { start: number(0), end: number(1), stable: number(2) },
+            "max" => found.largest = Lookup { offset: number(0), timestamp: number(1) },
+            "at" => {
+                found.at.insert(number(0), Lookup { offset: number(1), timestamp: number(2) });
+            }
             "producer" => {
-                found.producers.insert(number(0), [1, 2, 3, 4, 5].map(number));
+                let producer = FoundProducer {
+                    epoch: number(1),
+                    last_sequence: number(2),
+                    last_timestamp: number(3),
+                    coordinator_epoch: number(4),
+                    transaction_start: number(5),
+                };
+                found.producers.insert(number(0), producer);
             }
             "record" => found.records.push(FoundRecord {
                 offset: number(0),
@@ -219,6 +262,7 @@ pub(crate) fn find(root: &LogManager) -> Partitions {
     ours.map(|log| (log.topic_partition().clone(), find_in(log))).collect()
 }
 
+/// Asks a log what the driver's `read` mode asks a broker.
 pub(crate) fn find_in(log: &Log) -> Found {
     let (mut records, aborted) = records_of(log);
     let offsets = log.offsets();
@@ -227,25 +271,33 @@ pub(crate) fn find_in(log: &Log) -> Found {
     for record in &mut records {
         record.is_committed = record.offset < stable && !aborted.contains(&record.offset);
     }
+
     let limits = Limits::default();
     let times = records.iter().map(|record| record.timestamp);
-    let (first, last) = (times.clone().min().unwrap_or(0), times.max().unwrap_or(0));
-    // The times that the driver asks for.
+    let first = times.clone().min().unwrap_or(0);
+    let last = times.max().unwrap_or(0);
+    // The driver asks for each quarter of the range of timestamps, and for one quarter beyond it.
     let at = (0..6).map(|n| first + (last - first) * n / 4).map(|time| {
         let found = log.find_by_timestamp(time, ReadUpTo::HighWatermark, &limits).expect("a look-up");
-        (time, found.map_or([-1, -1], |found| [found.offset.0, found.timestamp]))
+        (time, found.map_or(NOTHING, |found| Lookup { offset: found.offset.0, timestamp: found.timestamp }))
     });
     let largest = log.find_max_timestamp(&limits).expect("a look-up");
+
     let producers = state.entries().map(|entry| {
-        let sequence = entry.last_batch().map_or(-1, |batch| batch.metadata.last_sequence.into());
-        let start = entry.current_txn_first_offset().map_or(-1, |offset| offset.0);
-        let of_marker = entry.coordinator_epoch().into();
-        let epoch = entry.producer_epoch().into();
-        (entry.producer_id().0, [epoch, sequence, entry.last_timestamp(), of_marker, start])
+        let producer = FoundProducer {
+            epoch: entry.producer_epoch().into(),
+            last_sequence: entry.last_batch().map_or(-1, |batch| batch.metadata.last_sequence.into()),
+            last_timestamp: entry.last_timestamp(),
+            coordinator_epoch: entry.coordinator_epoch().into(),
+            transaction_start: entry.current_txn_first_offset().map_or(-1, |offset| offset.0),
+        };
+        (entry.producer_id().0, producer)
     });
+
     Found {
-        ends: [offsets.log_start_offset.0, offsets.high_watermark.0, stable],
-        largest: largest.map_or([-1, -1], |found| [found.offset.0, found.timestamp]),
+        ends: Ends { start: offsets.log_start_offset.0, end: offsets.high_watermark.0, stable },
+        largest: largest
+            .map_or(NOTHING, |found| Lookup { offset: found.offset.0, timestamp: found.timestamp }),
         at: at.collect(),
         producers: producers.collect(),
         records,
@@ -254,10 +306,13 @@ pub(crate) fn find_in(log: &Log) -> Found {
 
 /// The records of a log, and the offsets of those whose transaction was aborted.
 fn records_of(log: &Log) -> (Vec<FoundRecord>, BTreeSet<i64>) {
-    let (mut records, mut aborted) = (Vec::new(), BTreeSet::new());
+    let mut records = Vec::new();
+    let mut aborted = BTreeSet::new();
+    // The offsets in each producer's open transaction.
     let mut open: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
     let mut decompressor = Decompressor::new();
     let mut at = log.log_start_offset();
+
     loop {
         let read = log.read(at, 1 << 20, ReadUpTo::LogEnd, true).expect("a read");
         if read.bytes.is_empty() {
@@ -267,9 +322,12 @@ fn records_of(log: &Log) -> (Vec<FoundRecord>, BTreeSet<i64>) {
         // A cleaner leaves gaps.
         let is_next = read.offset == at || log.config().cleanup_policy.compact && read.offset > at;
         assert!(is_next, "{}: {at} was asked for, {} read", log.topic_partition(), read.offset);
+
         let mut rest = &read.bytes[..];
         while let Ok((frame, after)) = BatchFrame::parse(rest) {
-            (at, rest) = (frame.last_offset().next(), after);
+            at = frame.last_offset().next();
+            rest = after;
+
             let batch = frame.verify().expect("a right CRC");
             let frame = *batch.frame();
             let producer = frame.producer_id().0;
@@ -319,15 +377,14 @@ fn digest(record: &Record<'_>) -> String {
 
 /// Compares lookups by time. In a compacted log, the broker can find nothing for one time although it finds a record for a later one.
 /// redrive must then find a record between the two.
-fn have_same_lookups(theirs: &BTreeMap<i64, [i64; 2]>, ours: &BTreeMap<i64, [i64; 2]>) -> bool {
-    const NOTHING: [i64; 2] = [-1, -1];
-    let agrees = |(time, &[offset, timestamp]): (&i64, &[i64; 2])| {
+fn have_same_lookups(theirs: &BTreeMap<i64, Lookup>, ours: &BTreeMap<i64, Lookup>) -> bool {
+    let agrees = |(time, own): (&i64, &Lookup)| {
         let next_found = theirs.range(time..).map(|(_, found)| *found).find(|found| *found != NOTHING);
         match next_found {
-            Some([later, _]) if theirs[time] == NOTHING => {
-                (0..=later).contains(&offset) && timestamp >= *time
+            Some(later) if theirs[time] == NOTHING => {
+                (0..=later.offset).contains(&own.offset) && own.timestamp >= *time
             }
-            _ => theirs[time] == [offset, timestamp],
+            _ => theirs[time] == *own,
         }
     };
     theirs.keys().eq(ours.keys()) && ours.iter().all(agrees)
@@ -342,6 +399,7 @@ pub(crate) fn differences(theirs: &Partitions, ours: &Partitions) -> Vec<String>
             differences.push(format!("{name} is known to one side only"));
             continue;
         };
+
         let mut unlike = |what: &str, theirs: &dyn std::fmt::Debug, ours: &dyn std::fmt::Debug| {
             differences.push(format!("{name}, {what}: the broker has {theirs:?}, redrive {ours:?}"));
         };
@@ -357,9 +415,11 @@ pub(crate) fn differences(theirs: &Partitions, ours: &Partitions) -> Vec<String>
         if theirs.producers != ours.producers {
             unlike("producers", &theirs.producers, &ours.producers);
         }
+
         let most = theirs.records.len().max(ours.records.len());
         for index in 0..most {
-            let (theirs, ours) = (theirs.records.get(index), ours.records.get(index));
+            let theirs = theirs.records.get(index);
+            let ours = ours.records.get(index);
             if theirs != ours {
                 unlike("a record", &theirs, &ours);
             }
@@ -369,8 +429,8 @@ pub(crate) fn differences(theirs: &Partitions, ours: &Partitions) -> Vec<String>
 }
 
 /// Asserts minimum record counts, so that an empty workload cannot pass.
-pub(crate) fn assert_is_rich(found: &Partitions, records_min: usize, partitions: &[&str]) {
-    for name in partitions {
+pub(crate) fn assert_is_rich(found: &Partitions, records_min: usize, topics: &[&str]) {
+    for name in topics {
         let of_topic = found.iter().filter(|(partition, _)| partition.topic == **name);
         let counts: Vec<_> = of_topic.map(|(_, found)| found.records.len()).collect();
         assert!(
@@ -399,6 +459,7 @@ pub(crate) fn complaints(broker_log: &Path) -> Vec<String> {
                 .iter()
                 .any(|word| lower.contains(word))
     };
+
     // Ignore the settings that the broker prints at startup, and the metadata log.
     let is_ours = |line: &&str| !line.starts_with('\t') && !line.contains("__cluster_metadata");
     text.lines().filter(is_ours).filter(is_complaint).map(str::to_owned).collect()
@@ -491,10 +552,13 @@ pub(crate) fn tear(log_dir: &Path) {
         let len = file.metadata().expect("a file").len();
         (file, len)
     };
+
     let (file, len) = last_log("plain", 0);
     file.set_len(len - 7).expect("shorter");
+
     let (file, len) = last_log("plain", 1);
     file.set_len(len + 4096).expect("longer");
+
     let (file, len) = last_log("stamped", 0);
     let mut byte = [0];
     file.read_exact_at(&mut byte, len / 2).expect("a byte");
@@ -514,14 +578,17 @@ pub(crate) fn assert_same_files(ours: &Path, theirs: &Path, resumed: impl Fn(&To
             let read = |path: &Path| fs::read(path).expect("a file");
             let their_path = || their_files.get(name).unwrap_or_else(|| panic!("{partition}: no {name}"));
             let is_index = name.ends_with("index");
+            let is_still_written = resumed(&partition) && name.starts_with(last);
+
             if name == "leader-epoch-checkpoint" {
                 let [ours, theirs] = [path, their_path()].map(|path| epochs(&read(path)));
                 assert!(theirs.starts_with(&ours), "{partition}: epochs {theirs:?}, ours {ours:?}");
             } else if name.ends_with(".snapshot") && !resumed(&partition) {
                 let [ours, theirs] = [path, their_path()].map(|path| producers(&read(path)));
                 assert_eq!(ours, theirs, "{partition}/{name}");
-            } else if name.ends_with(".log") || is_index && !(resumed(&partition) && name.starts_with(last)) {
-                let (ours, mut theirs) = (read(path), read(their_path()));
+            } else if name.ends_with(".log") || (is_index && !is_still_written) {
+                let ours = read(path);
+                let mut theirs = read(their_path());
                 if resumed(&partition) && !is_index {
                     theirs.truncate(ours.len());
                 }
@@ -531,6 +598,7 @@ pub(crate) fn assert_same_files(ours: &Path, theirs: &Path, resumed: impl Fn(&To
             }
             compared += 1;
         }
+
         if !resumed(&partition) {
             // The broker may rebuild an index for a segment that it then deletes.
             let is_kept = |name: &&String| !name.ends_with(".deleted");

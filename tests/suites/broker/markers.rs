@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::harness::{Broker, Driver, Run, say};
 use crate::logs::{
-    Partitions, assert_opened, broker_epoch, copy, ends_when_loaded, now_ms, open, parse_served, strays,
+    Ends, Partitions, assert_opened, broker_epoch, copy, ends_when_loaded, now_ms, open, parse_served, strays,
 };
 use clap::Parser as _;
 use redrive::batch::{BatchFrame, EndTransactionMarker, TransactionMarker};
@@ -49,7 +49,9 @@ fn outcomes(dump: &str, open: impl Fn(i64) -> bool) -> BTreeMap<i64, bool> {
         let value = line.split_once(name).and_then(|(_, rest)| rest.split(' ').next());
         value.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("{name} in {line}"))
     };
-    let (mut outcomes, mut undecided) = (BTreeMap::new(), BTreeMap::<i64, Vec<i64>>::new());
+
+    let mut outcomes = BTreeMap::new();
+    let mut undecided = BTreeMap::<i64, Vec<i64>>::new();
     let mut producer = -1;
     for line in dump.lines() {
         if line.starts_with("baseOffset: ") {
@@ -63,6 +65,7 @@ fn outcomes(dump: &str, open: impl Fn(i64) -> bool) -> BTreeMap<i64, bool> {
             outcomes.extend(ended.into_iter().map(|offset| (offset, marker.starts_with("COMMIT"))));
         }
     }
+
     for (producer, offsets) in undecided {
         outcomes.extend(offsets.into_iter().map(|offset| (offset, open(producer))));
     }
@@ -112,11 +115,13 @@ fn batches(mut log: &[u8]) -> Vec<&[u8]> {
 
 // ---- decided transactions without markers ----
 
-/// The transactions whose end is written in the transaction log, with their partitions of one topic, and the open ones.
+/// Returns the markers to write to one topic: those of the decided transactions, and aborts for the open ones.
 fn decided(case: &Case, topic: &str) -> (Vec<EndedTransaction>, Vec<EndedTransaction>) {
     let dir = LogDir::open(Arc::new(FileSystem), &case.data_dirs[0]).expect("a log directory");
     let loaded = redrive::replay(&case.data_dirs[0]).expect("a log directory").run().expect("a load");
-    let (mut decided, mut open) = (Vec::new(), Vec::new());
+
+    let mut decided = Vec::new();
+    let mut open = Vec::new();
     for outcome in &loaded.partitions {
         let partition = dir.partitions().iter().find(|one| one.topic_partition == outcome.topic_partition);
         let log = dir.open_log(partition.expect("its directory")).expect("a log").log;
@@ -157,6 +162,26 @@ fn end_all(root: &LogManager, transactions: &[EndedTransaction]) {
     }
 }
 
+/// Runs a broker, which must open the logs at these ends, and returns what it serves of `orders`.
+fn serve_orders(run: &Run, ends: &BTreeMap<TopicPartition, i64>) -> Partitions {
+    let broker = run.kafka.start(run.dir.path());
+    let found = read(run, &broker, "orders");
+    let log_file = broker.log_file();
+    let log_dir = broker.log_dir();
+    broker.stop();
+
+    assert_opened(&log_file, &log_dir, ends);
+    found
+}
+
+/// The offsets that a `read_committed` consumer got after the case's own coordinator had restarted.
+fn consumed_after_restart(case: &Case, partition: &TopicPartition) -> BTreeSet<i64> {
+    let name = format!("after-restart/consumed/{partition}.read_committed.jsonl");
+    let consumed = case.oracle_text(&name).unwrap_or_default();
+    let offset = |line: &str| serde_json::from_str::<Value>(line).expect("JSON")["offset"].as_i64();
+    consumed.lines().map(|line| offset(line).expect("an offset")).collect()
+}
+
 /// The coordinator was killed after it decided the transactions, before one of two brokers got the markers.
 #[test]
 #[ignore = "is slow and needs Java; run by .ci/deep broker"]
@@ -165,13 +190,14 @@ fn a_broker_serves_the_transactions_that_redrive_completed() {
     let case = corpus::case("txn-state-prepared");
     let partitions = [0, 1, 2].map(|number| TopicPartition::new("orders", number));
     let dir = run.dir.path();
-    let broker = run.kafka.start(dir, "");
+    let broker = run.kafka.start(dir);
     let log_dir = broker.log_dir();
     run.kafka.drive_by(Driver::Store, &broker, "topics", &[OsStr::new("orders:3:cleanup.policy=delete")]);
     broker.stop();
+
     let epoch = broker_epoch(&log_dir);
     partitions.iter().for_each(|partition| adopt(&case.data_dirs[1].join(partition.to_string()), &log_dir));
-    // These were copied from a broker that was frozen.
+    // The case's logs were copied from a frozen broker, so they need recovery.
     fs::remove_file(log_dir.join(".kafka_cleanshutdown")).expect("removed");
 
     let (decided, open_ones) = decided(&case, "orders");
@@ -190,20 +216,14 @@ fn a_broker_serves_the_transactions_that_redrive_completed() {
     };
     let ends: BTreeMap<_, _> =
         partitions.iter().map(|partition| (partition.clone(), ends(partition))).collect();
-    let broker = run.kafka.start(dir, "");
-    let found = read(&run, &broker, "orders");
-    let log_file = broker.log_file();
-    broker.stop();
-    assert_opened(&log_file, &log_dir, &ends);
+    let found = serve_orders(&run, &ends);
+
     // Consumers get what they got after a restart of the coordinator, which sent the same markers, some of them twice.
     let offsets = case.oracle_json("after-restart/offsets.json").expect("offsets");
     for partition in &partitions {
         let stable = offsets[&partition.to_string()]["latest_read_committed"].as_i64().expect("an offset");
-        assert_eq!(found[partition].ends, [0, ends[partition], stable], "{partition}");
-        let name = format!("after-restart/consumed/{partition}.read_committed.jsonl");
-        let consumed = case.oracle_text(&name).unwrap_or_default();
-        let offset = |line: &str| serde_json::from_str::<Value>(line).expect("JSON")["offset"].as_i64();
-        let consumed: BTreeSet<_> = consumed.lines().map(|line| offset(line).expect("an offset")).collect();
+        assert_eq!(found[partition].ends, Ends { start: 0, end: ends[partition], stable }, "{partition}");
+        let consumed = consumed_after_restart(&case, partition);
         let committed = served(&found, partition).into_iter().filter(|(_, is_committed)| *is_committed);
         assert_eq!(committed.map(|(offset, _)| offset).collect::<BTreeSet<_>>(), consumed, "{partition}");
     }
@@ -223,18 +243,17 @@ fn a_broker_serves_the_transactions_that_redrive_completed() {
         .map(|one| (one.clone(), root.log(one).expect("a log").log_end_offset().0))
         .collect();
     root.close(epoch).expect("a close");
-    let broker = run.kafka.start(dir, "");
-    let found = read(&run, &broker, "orders");
-    let log_file = broker.log_file();
-    broker.stop();
-    assert_opened(&log_file, &log_dir, &ends);
+
+    let found = serve_orders(&run, &ends);
     let is_committed = |producer: i64| {
         let of_producer = decided.iter().find(|one| one.marker.producer_id.0 == producer);
         of_producer.is_some_and(|one| one.marker.end.committed)
     };
-    let (mut committed, mut aborted) = (0, 0);
+    let mut committed = 0;
+    let mut aborted = 0;
     for partition in &partitions {
-        assert_eq!(found[partition].ends[1..], [ends[partition]; 2], "{partition}");
+        assert_eq!(found[partition].ends.end, ends[partition], "{partition}");
+        assert_eq!(found[partition].ends.stable, ends[partition], "{partition}");
         let expected = outcomes(&dump_of(&case, "dump-broker-2", partition), is_committed);
         committed += expected.values().filter(|is_committed| **is_committed).count();
         aborted += expected.values().filter(|is_committed| !**is_committed).count();
@@ -264,6 +283,7 @@ fn assert_same_as_the_brokers(case: &Case, log_dir: &Path, transactions: &[Ended
     };
     let theirs = markers_in(&case.data_dirs[0], "local-");
     let ours = markers_in(log_dir, "orders-");
+
     let mut compared = 0;
     for transaction in transactions {
         let producer = (transaction.marker.producer_id, transaction.marker.producer_epoch);
@@ -278,6 +298,25 @@ fn assert_same_as_the_brokers(case: &Case, log_dir: &Path, transactions: &[Ended
 
 // ---- a hanging transaction ----
 
+/// `hang-0` in the case `data-hanging`. The transaction of producer 8 hangs at offset 33.
+pub(crate) const ENDS_WHILE_HANGING: Ends = Ends { start: 0, end: 83, stable: 33 };
+/// The same after the abort marker. The transactional id `honest` still has a normal transaction open at offset 34.
+pub(crate) const ENDS_AFTER_ABORT: Ends = Ends { start: 0, end: 84, stable: 34 };
+/// The log end offset of `hang-1`.
+const OTHER_END: i64 = 69;
+
+/// Makes a finished abort look interrupted: the new segment of `hang-0` lacks its last file, and `hang-1` has the
+/// indexes of a new segment whose log is not in place yet.
+fn interrupt_abort(log_dir: &Path) {
+    let new_segment = log_dir.join(format!("hang-0/{:020}", ENDS_WHILE_HANGING.end));
+    fs::remove_file(new_segment.with_extension("index")).expect("removed");
+
+    for suffix in ["timeindex", "txnindex", "log.cleaned"] {
+        let from = new_segment.with_extension(suffix.trim_end_matches(".cleaned"));
+        fs::copy(from, log_dir.join(format!("hang-1/{OTHER_END:020}.{suffix}"))).expect("copied");
+    }
+}
+
 /// Runs `redrive abort`, and returns its document.
 fn redrive_abort(log_dir: &Path, args: &[&str]) -> Value {
     let start = ["redrive".as_ref(), "abort".as_ref(), log_dir.as_os_str()];
@@ -285,6 +324,7 @@ fn redrive_abort(log_dir: &Path, args: &[&str]) -> Value {
     let Command::Abort(args) = Cli::try_parse_from(args).expect("a command line").command else {
         panic!("another command")
     };
+
     let file = tempfile::NamedTempFile::new().expect("a file");
     let mut console = Console {
         out: Box::new(file.reopen().expect("the file")),
@@ -294,6 +334,7 @@ fn redrive_abort(log_dir: &Path, args: &[&str]) -> Value {
         paint_err: Paint(false),
         shows_progress: false,
     };
+
     abort::run(&args, &mut console).expect("an answer");
     serde_json::from_slice(&fs::read(file.path()).expect("the file")).expect("JSON")
 }
@@ -303,13 +344,13 @@ fn redrive_abort(log_dir: &Path, args: &[&str]) -> Value {
 #[test]
 #[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn aborting_a_hanging_transaction_advances_the_last_stable_offset() {
-    const VERSION: &str = "--feature transaction.version=0";
     const SETTINGS: [&str; 1] = ["transaction.state.log.num.partitions=1"];
     let run = Run::begin();
     let case = corpus::case("data-hanging");
     let [hang, other] = [0, 1].map(|number| TopicPartition::new("hang", number));
     let [ours, theirs, interrupted] = ["ours", "theirs", "interrupted"].map(|name| run.dir.path().join(name));
-    let broker = run.kafka.start_with(&ours, VERSION, &SETTINGS);
+
+    let broker = run.kafka.start_with_old_transactions(&ours, &SETTINGS);
     let log_dir = broker.log_dir();
     run.kafka.drive_by(Driver::Store, &broker, "topics", &[OsStr::new("hang:2:cleanup.policy=delete")]);
     // The first transactional id creates `__transaction_state`.
@@ -321,8 +362,8 @@ fn aborting_a_hanging_transaction_advances_the_last_stable_offset() {
     copy(&log_dir, &theirs.join("data"));
 
     // Abort it with Kafka's own tool, for comparison.
-    let broker = run.kafka.start_with(&theirs, VERSION, &SETTINGS);
-    assert_eq!(read(&run, &broker, "hang")[&hang].ends, [0, 83, 33], "before");
+    let broker = run.kafka.start_with_old_transactions(&theirs, &SETTINGS);
+    assert_eq!(read(&run, &broker, "hang")[&hang].ends, ENDS_WHILE_HANGING, "before");
     let abort = ["abort", "--topic", "hang", "--partition", "0", "--start-offset", "33"];
     run.kafka.transactions_tool(&broker, &abort);
     let by_kafka = read(&run, &broker, "hang");
@@ -330,52 +371,56 @@ fn aborting_a_hanging_transaction_advances_the_last_stable_offset() {
     broker.stop();
     let their_log = segments(&their_dir.join("hang-0"));
 
+    // Abort it with redrive, which puts the marker alone in a new segment. A dry run reports the same.
     let args = ["hang-0", "--producer-id", "8"];
     let dry = redrive_abort(&log_dir, &[&args[..], &["--dry-run"]].concat());
     let mut done = redrive_abort(&log_dir, &[&args[..], &["--in-place"]].concat());
     done["dryRun"] = true.into();
     assert_eq!(done, dry);
-    assert_eq!((&done["outcome"], &done["offset"]), (&"aborted".into(), &83.into()));
+    assert_eq!((&done["outcome"], &done["offset"]), (&"aborted".into(), &ENDS_WHILE_HANGING.end.into()));
     assert_eq!(done["replicas"], Value::from(vec![1]), "by the broker's metadata log");
     let our_log = fs::read(done["segment"].as_str().expect("a path")).expect("a log");
     let their_marker = batches(&their_log).pop().expect("a marker");
-    assert_eq!(BatchFrame::new(their_marker).expect("a batch").base_offset(), Offset(83));
+    assert_eq!(BatchFrame::new(their_marker).expect("a batch").base_offset(), Offset(ENDS_WHILE_HANGING.end));
     assert_eq!(masked(&our_log), masked(their_marker));
 
-    // Simulate an interrupted abort: the new segment lacks its last file, and another log has only the indexes.
     copy(&log_dir, &interrupted.join("data"));
-    let rest = interrupted.join("data");
-    fs::remove_file(rest.join("hang-0/00000000000000000083.index")).expect("removed");
-    for suffix in ["timeindex", "txnindex", "log.cleaned"] {
-        let from = rest.join(format!("hang-0/00000000000000000083.{}", suffix.trim_end_matches(".cleaned")));
-        fs::copy(from, rest.join(format!("hang-1/00000000000000000069.{suffix}"))).expect("copied");
-    }
+    interrupt_abort(&interrupted.join("data"));
 
-    let ends = BTreeMap::from([(hang.clone(), 84), (other.clone(), 69)]);
-    let broker = run.kafka.start_with(&ours, VERSION, &SETTINGS);
+    // A broker serves the same after either abort.
+    let ends = BTreeMap::from([(hang.clone(), ENDS_AFTER_ABORT.end), (other.clone(), OTHER_END)]);
+    let broker = run.kafka.start_with_old_transactions(&ours, &SETTINGS);
     let found = read(&run, &broker, "hang");
-    assert_eq!(found[&hang].ends, [0, 84, 34], "the honest one is open");
+    assert_eq!(found[&hang].ends, ENDS_AFTER_ABORT, "the honest one is open");
     assert_eq!(found[&hang].ends, by_kafka[&hang].ends);
     assert_eq!(served(&found, &hang), served(&by_kafka, &hang));
+
+    // Fencing `honest` adds one more marker, and leaves nothing open.
     run.kafka.drive_by(Driver::Store, &broker, "fence", &[OsStr::new("honest")]);
     let freed = read(&run, &broker, "hang");
     let log_file = broker.log_file();
     broker.stop();
     assert_opened(&log_file, &log_dir, &ends);
-    assert_eq!(freed[&hang].ends, [0, 85, 85], "the coordinator has ended the honest one");
+    assert_eq!(
+        freed[&hang].ends,
+        Ends { start: 0, end: 85, stable: 85 },
+        "the coordinator has ended the honest one"
+    );
     let expected = outcomes(&dump_of(&case, "dump", &hang), |_| false);
     assert_eq!(served(&freed, &hang), expected);
-    let unblocked = expected.range(34..).filter(|(_, is_committed)| **is_committed).count();
+    let unblocked =
+        expected.range(ENDS_AFTER_ABORT.stable..).filter(|(_, is_committed)| **is_committed).count();
     assert!(unblocked > 10, "{unblocked} committed records follow");
 
-    let broker = run.kafka.start_with(&interrupted, VERSION, &SETTINGS);
+    let broker = run.kafka.start_with_old_transactions(&interrupted, &SETTINGS);
     let recovered = read(&run, &broker, "hang");
-    let (log_file, their_dir) = (broker.log_file(), broker.log_dir());
+    let log_file = broker.log_file();
+    let their_dir = broker.log_dir();
     broker.stop();
     assert_eq!(recovered, found, "the broker repairs an interrupted abort");
     let text = fs::read(log_file).expect("the broker's log");
     let loaded = ends_when_loaded(&String::from_utf8_lossy(&text));
-    assert_eq!(ends.keys().map(|one| loaded[one]).collect::<Vec<_>>(), [84, 69]);
+    assert_eq!(ends.keys().map(|one| loaded[one]).collect::<Vec<_>>(), [ENDS_AFTER_ABORT.end, OTHER_END]);
     assert_eq!(strays(&their_dir), [""; 0]);
-    assert!(!their_dir.join("hang-1/00000000000000000069.txnindex").exists());
+    assert!(!their_dir.join(format!("hang-1/{OTHER_END:020}.txnindex")).exists());
 }

@@ -1,20 +1,25 @@
 //! A store's topic moves to a real broker and back, by the commands in the guide.
 
-use std::ffi::OsStr;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
 use redrive::{Store, TopicConfig};
 
-use crate::harness::{Driver, Run};
-use crate::logs::{parse_served, strays};
+use crate::harness::Run;
+use crate::journal::{committed, serve};
+use crate::logs::strays;
 use crate::shared;
 
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
 const GUIDE: &str = include_str!("../../../docs/embedding/running.md");
+/// The topic that [`committed`] and [`serve`] read.
 const TOPIC: &str = "money";
+
+// The numbers of the blocks of commands in the guide's section.
+const TO_KAFKA: usize = 1;
+const BACK_TO_STORE: usize = 2;
 
 /// Runs one of the blocks of commands in the guide's section about moves, and returns whether it has succeeded.
 fn follow_guide(block: usize, work: &Path, store: &Path, log_dir: &Path) -> Outcome<bool> {
@@ -24,13 +29,6 @@ fn follow_guide(block: usize, work: &Path, store: &Path, log_dir: &Path) -> Outc
     shell.args(["-c", commands.ok_or("no commands")?]).current_dir(work);
     shell.env("STORE", store).env("LOG_DIR", log_dir).env("TOPIC", TOPIC).env("PARTITIONS", "2");
     Ok(shell.output()?.status.success())
-}
-
-/// The offsets of the committed records in both partitions.
-fn committed(store: &Store) -> Outcome<Vec<Vec<i64>>> {
-    let topic = store.get_topic(TOPIC).ok_or("no topic")?;
-    let read = |partition| topic.read_committed(partition, ..)?.map(|record| Ok(record?.offset())).collect();
-    Ok((0..2).map(read).collect::<redrive::Result<_>>()?)
 }
 
 #[test]
@@ -50,21 +48,14 @@ fn a_topic_that_moves_as_the_guide_says_is_served_whole_and_comes_back() -> Outc
     store.close()?;
 
     let log_dir = shared::empty_topics(&run);
-    assert!(follow_guide(1, run.dir.path(), &first, &log_dir)?);
-    let broker = run.kafka.start(run.dir.path(), "");
-    // The second mode appends before it reads.
-    let [served, resumed]: [Vec<Vec<i64>>; 2] = ["read", "resume"].map(|mode| {
-        let served = parse_served(&run.kafka.drive_by(Driver::Store, &broker, mode, &[OsStr::new(TOPIC)]));
-        let records = served.values().map(|found| found.records.iter().filter(|record| record.is_committed));
-        records.map(|records| records.map(|record| record.offset).collect()).collect()
-    });
-    broker.stop();
+    assert!(follow_guide(TO_KAFKA, run.dir.path(), &first, &log_dir)?);
+    let [served, resumed] = serve(&run, run.dir.path());
     assert_eq!(strays(&log_dir), [""; 0]);
     assert_eq!(served, ours);
     assert_ne!(resumed, ours);
 
     let second = run.dir.path().join("second");
-    assert!(follow_guide(2, run.dir.path(), &second, &log_dir)?);
+    assert!(follow_guide(BACK_TO_STORE, run.dir.path(), &second, &log_dir)?);
     assert_eq!(committed(&Store::open(&second)?)?, resumed);
     Ok(())
 }
@@ -83,18 +74,19 @@ fn a_move_touches_neither_records_nor_directories_with_similar_names() -> Outcom
     fs::write(log_dir.join("log-start-offset-checkpoint"), "")?;
     let records = |name: &str| fs::read_to_string(log_dir.join(name).join("0.log"));
 
+    // If one of the broker's partitions has records, none is replaced.
     fs::write(log_dir.join("money-1/0.log"), "live")?;
-    assert!(!follow_guide(1, work.path(), &store, &log_dir)?);
+    assert!(!follow_guide(TO_KAFKA, work.path(), &store, &log_dir)?);
     assert_eq!([records("money-0")?, records("money-1")?], ["", "live"]);
 
     fs::write(log_dir.join("money-1/0.log"), "")?;
-    assert!(follow_guide(1, work.path(), &store, &log_dir)?);
+    assert!(follow_guide(TO_KAFKA, work.path(), &store, &log_dir)?);
     assert_eq!(
         [records("money-1")?, records("money-2024-0")?, records("money-0.1-stray")?],
         ["ours", "", ""]
     );
 
-    assert!(follow_guide(2, work.path(), &back, &log_dir)?);
+    assert!(follow_guide(BACK_TO_STORE, work.path(), &back, &log_dir)?);
     assert_eq!(fs::read_dir(&back)?.count(), 3, "two partitions and the checkpoint");
     Ok(())
 }

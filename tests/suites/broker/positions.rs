@@ -14,8 +14,7 @@ const READERS: [&str; 4] = ["audit", "billing", "mail", "shipping"];
 #[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn the_broker_reports_the_positions_that_a_store_committed() -> Result<(), Box<dyn std::error::Error>> {
     let run = Run::begin();
-    let broker =
-        run.kafka.start_with(&run.dir.path().join("broker"), "", &["offsets.topic.num.partitions=3"]);
+    let broker = run.kafka.start_with(&run.dir.path().join("broker"), &["offsets.topic.num.partitions=3"]);
     run.kafka.drive_by(Driver::Store, &broker, "topics", &["orders:2:retention.ms=-1".as_ref()]);
     let metadata = broker.log_dir().join("orders-0/partition.metadata");
     let id = wait_for("the topic id", std::time::Duration::from_secs(60), || {
@@ -27,6 +26,7 @@ fn the_broker_reports_the_positions_that_a_store_committed() -> Result<(), Box<d
     let orders = store.topic("orders", TopicConfig::partitions(2).id(id))?;
     let offsets = store.topic(CONSUMER_OFFSETS_TOPIC, TopicConfig::consumer_offsets(3))?;
     let producer = store.producer("p")?;
+    // A position is 100 times its round plus the number of its reader.
     // Partition 0 keeps its position from before the compaction.
     for (round, partition) in [(1, 0), (2, 1), (3, 0), (4, 1), (5, 1)] {
         let mut txn = producer.begin()?;
@@ -50,10 +50,13 @@ fn the_broker_reports_the_positions_that_a_store_committed() -> Result<(), Box<d
             }
         }
     }
+
     let address = format!("127.0.0.1:{}", broker.port);
     let mut arguments = vec!["--bootstrap-server", &address, "--describe", "--timeout", "60000"];
     arguments.extend(READERS.iter().flat_map(|reader| ["--group", reader]));
     let output = run.kafka.run_tool("consumer.group.ConsumerGroupCommand", &arguments);
+
+    // The first columns are the group, topic, partition and position.
     let row = |line: &str| Vec::from_iter(line.split_whitespace().take(4)).join(" ");
     let mut rows = Vec::from_iter(output.lines().map(row).filter(|row| row.contains(" orders ")));
     rows.sort();

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-use crate::harness::{Broker, Driver, Run};
+use crate::harness::{Broker, Driver, Run, STATE_PARTITIONS};
 use crate::logs::TOPICS;
 
 /// A broker's answers, in the drivers' formats.
@@ -31,25 +31,34 @@ pub(crate) fn workload(run: &Run) -> (PathBuf, &'static Answers) {
         make_topics(run, broker);
         run.kafka.drive_by(Driver::Store, broker, "write", &arguments(&written_topics()));
         Answers {
-            described: run.kafka.drive_with(broker, "all", &arguments(&["7", &ids.to_string()])),
+            described: run.kafka.drive_with(
+                broker,
+                "all",
+                &arguments(&[&STATE_PARTITIONS.to_string(), &ids.to_string()]),
+            ),
             served: run.kafka.drive_by(Driver::Store, broker, "read", &all_topics()),
         }
     })
 }
 
+/// Runs `work` on a broker once, and keeps the result in `cell` with a tar archive of the log directory. Each call unpacks
+/// that archive into the directory of `run`.
 fn share<T>(
     cell: &'static OnceLock<(Vec<u8>, T)>,
     run: &Run,
     work: impl FnOnce(&Broker) -> T,
 ) -> (PathBuf, &'static T) {
     let (archive, answer) = cell.get_or_init(|| {
-        let broker = run.kafka.start(&run.dir.path().join("shared"), "");
-        let (log_dir, answer) = (broker.log_dir(), work(&broker));
+        let broker = run.kafka.start(&run.dir.path().join("shared"));
+        let log_dir = broker.log_dir();
+        let answer = work(&broker);
         broker.stop();
+
         let mut archive = tar::Builder::new(Vec::new());
         archive.append_dir_all("data", log_dir).expect("a readable log directory");
         (archive.into_inner().expect("an archive in memory"), answer)
     });
+
     tar::Archive::new(&archive[..]).unpack(run.dir.path()).expect("a copy");
     (run.dir.path().join("data"), answer)
 }

@@ -1,4 +1,6 @@
 //! A real broker and redrive write to the same logs in turn, after clean and unclean shutdowns.
+//!
+//! [`Leader`] is redrive's workload, and `StoreDriver.java` the broker's. At each handover, both must read the same.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,8 +25,20 @@ use redrive_tests::logs::{Rng, reseal};
 const FIRST_PRODUCER_ID: i64 = 900_000;
 /// The environment variable with the child's log directory.
 const CHILD: &str = "REDRIVE_STORE_CHILD";
+/// For the close of a directory whose broker left no epoch, because it did not shut down cleanly.
+const NO_BROKER_EPOCH: i64 = -1;
+/// The default of `segment.index.bytes`.
+const PREALLOCATED_INDEX_BYTES: u64 = 10 << 20;
 
 // ---- redrive's workload ----
+
+/// The kind of producer that sends a batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Producer {
+    Plain,
+    Idempotent { id: i64, epoch: i16 },
+    Transactional { id: i64, epoch: i16 },
+}
 
 /// Appends to one log as the leader.
 struct Leader<'l> {
@@ -68,26 +82,26 @@ impl<'l> Leader<'l> {
         info
     }
 
-    /// A batch of so many records, of a producer if one is named.
-    fn batch(&mut self, codec: Compression, producer: Option<(i64, i16)>, in_transaction: bool) -> Vec<u8> {
+    /// The producer's next batch, of one to six random records.
+    fn batch(&mut self, codec: Compression, producer: Producer) -> Vec<u8> {
         let mut builder = BatchBuilder::new(Offset(0));
         builder.compression(codec);
         let count = 1 + self.rng.below(6);
-        if let Some((id, epoch)) = producer {
+        if let Producer::Idempotent { id, epoch } | Producer::Transactional { id, epoch } = producer {
             let next = self.sequences.entry(id).or_insert(0);
             builder.producer(ProducerId(id), epoch, *next);
             *next += i32::try_from(count).expect("few");
         }
-        if in_transaction {
+        if matches!(producer, Producer::Transactional { .. }) {
             builder.transactional();
         }
+
         for _ in 0..count {
-            let long = if self.rng.once_in(10) { 1200 } else { 120 };
-            let length = usize::try_from(self.rng.below(long)).expect("short");
+            let length_bound = if self.rng.once_in(10) { 1200 } else { 120 };
+            let length = usize::try_from(self.rng.below(length_bound)).expect("short");
             let value: Vec<u8> = (0..length).map(|_| *self.rng.pick(b"abcdefgh")).collect();
             let key = format!("key-{}", self.rng.below(40));
-            let (name, header) = (b"h\xc3\xa9".as_slice(), value.get(..length / 8));
-            let headers = [(name, header), (b"", None)];
+            let headers = [("hé".as_bytes(), value.get(..length / 8)), (b"", None)];
             self.now_ms += i64::from(self.rng.once_in(2));
             let record = NewRecord {
                 timestamp: self.now_ms - 500,
@@ -111,28 +125,32 @@ impl<'l> Leader<'l> {
 
     /// Three producers whose transactions overlap; every third is aborted; none is left open.
     fn transactions(&mut self, count: i64) {
+        const EPOCH: i16 = 3;
         let producer_of = |n: i64| FIRST_PRODUCER_ID + n % 3;
         for n in 0..count {
             for _ in 0..2 {
                 let codec = Compression::ALL[self.rng.below(5) as usize];
-                let bytes = self.batch(codec, Some((producer_of(n), 3)), true);
+                let bytes = self.batch(codec, Producer::Transactional { id: producer_of(n), epoch: EPOCH });
                 self.append(&bytes, AppendOrigin::Client);
             }
+            // The previous transaction ends only after this one has begun.
             if n > 0 {
-                self.marker(producer_of(n - 1), 3, n % 3 != 1);
+                self.marker(producer_of(n - 1), EPOCH, n % 3 != 1);
             }
         }
-        self.marker(producer_of(count - 1), 3, false);
+        self.marker(producer_of(count - 1), EPOCH, false);
     }
 
-    /// Plain and idempotent batches of every codec, one of them twice.
+    /// Rounds of one batch in each codec. Every other round is idempotent, and sends each batch twice.
     fn batches(&mut self, count: i64) {
         for n in 0..count {
             for codec in Compression::ALL {
-                let producer = (n % 2 == 1).then_some((FIRST_PRODUCER_ID + 10 + n % 4, 0));
-                let bytes = self.batch(codec, producer, false);
+                let id = FIRST_PRODUCER_ID + 10 + n % 4;
+                let producer =
+                    if n % 2 == 1 { Producer::Idempotent { id, epoch: 0 } } else { Producer::Plain };
+                let bytes = self.batch(codec, producer);
                 let info = self.append(&bytes, AppendOrigin::Client);
-                if producer.is_some() {
+                if producer != Producer::Plain {
                     let again = self.append(&bytes, AppendOrigin::Client);
                     let offsets = |info: &AppendInfo| (info.first_offset, info.last_offset);
                     assert!(again.is_duplicate && offsets(&again) == offsets(&info), "{again:?}");
@@ -142,16 +160,17 @@ impl<'l> Leader<'l> {
     }
 
     /// Appends as the broker's own idempotent producers, and returns their number.
-    fn known_producers(&mut self) -> usize {
+    fn resume_brokers_producers(&mut self) -> usize {
         let state = self.log.producer_state();
         let mut known = 0;
         for entry in state.entries() {
-            let (id, epoch) = (entry.producer_id().0, entry.producer_epoch());
+            let id = entry.producer_id().0;
+            let epoch = entry.producer_epoch();
             let Some(batch) = entry.last_batch().filter(|_| id < FIRST_PRODUCER_ID) else { continue };
             // Producers with markers are transactional, and belong to the broker's coordinator.
             if entry.coordinator_epoch() < 0 && entry.current_txn_first_offset().is_none() {
                 self.sequences.insert(id, batch.metadata.last_sequence + 1);
-                let bytes = self.batch(Compression::Snappy, Some((id, epoch)), false);
+                let bytes = self.batch(Compression::Snappy, Producer::Idempotent { id, epoch });
                 self.append(&bytes, AppendOrigin::Client);
                 known += 1;
             }
@@ -159,7 +178,7 @@ impl<'l> Leader<'l> {
         known
     }
 
-    /// As a coordinator, many at a time.
+    /// Appends as a coordinator, `count` times with each number of records. Every seventh record of an append is a tombstone.
     fn coordinator_records(&mut self, count: usize) {
         for size in [1, 64, 7] {
             for _ in 0..count {
@@ -179,7 +198,7 @@ impl<'l> Leader<'l> {
     }
 
     /// Runs the workload for this topic.
-    fn everything(&mut self) {
+    fn run_workload(&mut self) {
         match self.log.topic_partition().topic.as_str() {
             topic if topic.starts_with("money") => self.transactions(20),
             "compacted" => {
@@ -206,6 +225,7 @@ fn the_broker_and_redrive_continue_each_others_logs_after_a_clean_shutdown() {
     let (root, recovery) = open(&log_dir, now_ms());
     assert!(recovery.was_clean && recovery.partitions.values().all(|done| done.segments.is_empty()));
     assert_eq!(differences(&served, &find(&root)), [""; 0], "the logs that the broker wrote");
+
     let mut known = 0;
     for log in root.logs() {
         if topic_of(log.topic_partition()).is_none_or(|topic| !topic.is_broker_written) {
@@ -214,13 +234,14 @@ fn the_broker_and_redrive_continue_each_others_logs_after_a_clean_shutdown() {
         let before = log.log_end_offset();
         let epoch = log.leader_epochs().latest_epoch().unwrap_or(0);
         let mut leader = Leader::of(&log, epoch);
-        known += leader.known_producers();
-        leader.everything();
+        known += leader.resume_brokers_producers();
+        leader.run_workload();
         log.roll(leader.now_ms).expect("a roll");
-        leader.everything();
+        leader.run_workload();
         assert_eq!(acknowledge(&log).0, before.0 + leader.appended, "{}", log.topic_partition());
     }
     assert!(known >= 6, "{known} producers of the broker resumed: at least two in each of three logs");
+
     let ours = find(&root);
     root.close(broker_epoch).expect("a close");
     assert_is_rich(&ours, 250, &["plain", "stamped", "repacked", "compacted", "money"]);
@@ -245,6 +266,7 @@ fn a_broker_continues_logs_that_redrive_created() {
         let mut appended = 0;
         for epoch in 0..2 {
             let mut leader = Leader::of(&log, epoch);
+            // The producers continue their sequences under the new leader.
             leader.sequences = log
                 .producer_state()
                 .entries()
@@ -252,13 +274,14 @@ fn a_broker_continues_logs_that_redrive_created() {
                     Some((entry.producer_id().0, entry.last_batch()?.metadata.last_sequence + 1))
                 })
                 .collect();
-            leader.everything();
+            leader.run_workload();
             appended += leader.appended;
         }
         assert_eq!(acknowledge(&log).0, appended, "{}", log.topic_partition());
         assert!(log.segments_count() >= 2, "{}", log.topic_partition());
         assert_eq!(log.leader_epochs().entries().len(), 2);
     }
+
     let ours = find(&root);
     root.close(broker_epoch).expect("a close");
     assert_is_rich(&ours, 150, &TOPICS.map(|topic| topic.name));
@@ -268,37 +291,44 @@ fn a_broker_continues_logs_that_redrive_created() {
 #[test]
 #[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn a_broker_knows_every_idle_producer_after_a_crash_before_a_deferred_snapshot() {
+    // Each producer appends one record, so these are also offsets.
+    const PRODUCERS: i64 = 17_050;
+    const SNAPSHOT_AT: i64 = 17_000;
+
     let run = Run::begin();
     let log_dir = shared::empty_topics(&run);
     let (root, _) = logs::open_with(&log_dir, &|_| LogConfig::default(), now_ms());
     let partition = TopicPartition::new("plain", 0);
     let log = root.log(&partition).expect("a log");
+
     let mut leader = Leader::of(&log, 0);
-    for number in 1..=17_050 {
+    for number in 1..=PRODUCERS {
         let mut batch = BatchBuilder::new(Offset(0));
         batch.producer(ProducerId(FIRST_PRODUCER_ID + number), 2, 0);
         batch.push(&NewRecord { timestamp: leader.now_ms, ..NewRecord::default() }).expect("a record");
         leader.append(&batch.build().expect("a batch"), AppendOrigin::Client);
         // This snapshot is large enough to be written in pieces.
-        if number == 17_000 {
+        if number == SNAPSHOT_AT {
             assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
             log.roll(leader.now_ms).expect("a roll");
         }
     }
     log.flush(acknowledge(&log)).expect("a flush");
-    // The broker can learn of these producers only from that snapshot.
+
+    // The broker can learn of the producers below the new log start only from that snapshot.
     log.increment_log_start_offset(Offset(16_800)).expect("an offset");
     assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
     log.roll(leader.now_ms).expect("a roll");
     root.checkpoint().expect("checkpoints");
-    assert!(!log.directory().join("00000000000000017050.snapshot").exists());
+    assert!(!log.directory().join(format!("{PRODUCERS:020}.snapshot")).exists(), "the snapshot is deferred");
     let ours = find(&root);
+    // Without a close, this is a crash.
     drop((log, root));
 
-    let broker = run.kafka.start(run.dir.path(), "");
+    let broker = run.kafka.start(run.dir.path());
     let served = parse_served(&run.kafka.drive_by(Driver::Store, &broker, "read", &all_topics()));
     broker.stop();
-    assert_eq!(served[&partition].producers.len(), 17_050);
+    assert_eq!(served[&partition].producers.len(), PRODUCERS as usize);
     assert!(served[&partition].producers == ours[&partition].producers);
     // The broker's own snapshot is in hash order.
     assert!(find(&open(&log_dir, now_ms()).0)[&partition].producers == ours[&partition].producers);
@@ -310,8 +340,9 @@ fn a_broker_knows_every_idle_producer_after_a_crash_before_a_deferred_snapshot()
 #[ignore = "is slow and needs Java; run by .ci/deep broker"]
 fn redrive_recovers_a_killed_brokers_logs_as_the_broker_does() {
     let run = Run::begin();
-    let (ours_dir, theirs_dir) = (run.dir.path().join("ours"), run.dir.path().join("theirs"));
-    let broker = run.kafka.start(&ours_dir, "");
+    let ours_dir = run.dir.path().join("ours");
+    let theirs_dir = run.dir.path().join("theirs");
+    let broker = run.kafka.start(&ours_dir);
     let log_dir = broker.log_dir();
     make_topics(&run, &broker);
     let written = written_topics();
@@ -332,25 +363,27 @@ fn redrive_recovers_a_killed_brokers_logs_as_the_broker_does() {
     let truncated = recovery.partitions.values().filter(|done| done.lost_records()).count();
     assert!(truncated >= 3, "{truncated} logs were truncated, three were torn");
     let mut ours = find(&root);
-    root.close(-1).expect("a close");
+    root.close(NO_BROKER_EPOCH).expect("a close");
     assert_indexes_are_sane(&run, &log_dir);
 
-    let broker = run.kafka.start(&theirs_dir, "");
+    let broker = run.kafka.start(&theirs_dir);
     let mut theirs = parse_served(&run.kafka.drive_by(Driver::Store, &broker, "read", &all_topics()));
     let log_file = broker.log_file();
     let their_dir = broker.log_dir();
     broker.stop();
     let torn = complaints(&log_file);
     assert!(torn.len() >= 3, "a broker complains of three torn logs: {torn:?}");
+
     // The end offsets that the broker logs, before its coordinator ends transactions.
     let text = fs::read(&log_file).expect("the broker's log");
     let loaded = ends_when_loaded(&String::from_utf8_lossy(&text));
     assert_eq!(loaded, ends, "the ends that the broker logs");
-    // The others are as they were when they were loaded.
+
+    // Only the topics with transactions may have grown since, by the coordinator's markers.
     let is_money = |partition: &TopicPartition| partition.topic.starts_with("money");
     for (partition, found) in &theirs {
         let end = ends[partition];
-        assert!(found.ends[1] == end || is_money(partition) && found.ends[1] > end, "{partition}");
+        assert!(found.ends.end == end || is_money(partition) && found.ends.end > end, "{partition}");
     }
     theirs.retain(|partition, _| !is_money(partition));
     ours.retain(|partition, _| !is_money(partition));
@@ -367,15 +400,17 @@ fn a_broker_recovers_a_killed_redrives_logs_as_redrive_does() {
     if let Some(log_dir) = std::env::var_os(CHILD) {
         return append_forever(Path::new(&log_dir));
     }
+
     let run = Run::begin();
-    let (theirs_dir, copy_dir) = (run.dir.path(), run.dir.path().join("copy"));
+    let theirs_dir = run.dir.path();
+    let copy_dir = run.dir.path().join("copy");
     let log_dir = shared::empty_topics(&run);
 
     let acknowledged = append_until_killed(&log_dir);
     assert!(!log_dir.join(".kafka_cleanshutdown").exists(), "the child shut down cleanly");
     let index_files = files_of(&log_dir).into_values().flatten().filter(|(name, _)| name.ends_with(".index"));
     let lengths: Vec<_> = index_files.map(|(_, path)| path.metadata().expect("a file").len()).collect();
-    let reserved = lengths.iter().filter(|&&length| length == 10 << 20).count();
+    let reserved = lengths.iter().filter(|&&length| length == PREALLOCATED_INDEX_BYTES).count();
     assert!(reserved >= 4, "index files must stay preallocated: {lengths:?}");
     copy(&log_dir, &copy_dir);
 
@@ -383,12 +418,13 @@ fn a_broker_recovers_a_killed_redrives_logs_as_redrive_does() {
     assert!(!recovery.was_clean);
     root.logs().iter().for_each(|log| assert_eq!(acknowledge(log), log.log_end_offset()));
     let ours = find(&root);
-    root.close(-1).expect("a close");
+    root.close(NO_BROKER_EPOCH).expect("a close");
+
     assert_indexes_are_sane(&run, &copy_dir);
-    let appended = ours.values().filter(|found| found.ends[1] >= 100).count();
+    let appended = ours.values().filter(|found| found.ends.end >= 100).count();
     assert!(appended == ours.len(), "{appended} logs of {} were appended to", ours.len());
     for (partition, end) in &acknowledged {
-        let recovered = ours[partition].ends[1];
+        let recovered = ours[partition].ends.end;
         assert!(recovered >= *end, "{partition}: {end} was acknowledged, {recovered} recovered");
     }
     assert_broker_continues(&run, theirs_dir, &ours, Shutdown::Killed(&copy_dir));
@@ -400,21 +436,27 @@ fn append_forever(log_dir: &Path) {
     let logs: Vec<_> =
         root.logs().into_iter().filter(|log| topic_of(log.topic_partition()).is_some()).collect();
     let mut leaders: Vec<_> = logs.iter().map(|log| Leader::of(log, 0)).collect();
+
     for n in 0.. {
         for leader in &mut leaders {
             let partition = leader.log.topic_partition();
             let codec = Compression::ALL[n as usize % 5];
             if partition.topic.starts_with("money") {
-                let bytes = leader.batch(codec, Some((FIRST_PRODUCER_ID + n % 3, 1)), true);
+                let bytes =
+                    leader.batch(codec, Producer::Transactional { id: FIRST_PRODUCER_ID + n % 3, epoch: 1 });
                 leader.append(&bytes, AppendOrigin::Client);
+                // Only two of the three producers get markers, so a transaction is open at the kill.
                 if n % 3 == 2 {
                     leader.marker(FIRST_PRODUCER_ID + n % 2, 1, n % 4 < 2);
                 }
             } else {
-                let producer = (n % 2 == 1).then_some((FIRST_PRODUCER_ID + n % 5, 0));
-                let bytes = leader.batch(codec, producer, false);
+                let id = FIRST_PRODUCER_ID + n % 5;
+                let producer =
+                    if n % 2 == 1 { Producer::Idempotent { id, epoch: 0 } } else { Producer::Plain };
+                let bytes = leader.batch(codec, producer);
                 leader.append(&bytes, AppendOrigin::Client);
             }
+
             // One write, so that a line is whole or not there.
             let line =
                 format!("at {} {} {}\n", partition.topic, partition.partition, acknowledge(leader.log));
@@ -441,7 +483,9 @@ fn append_until_killed(log_dir: &Path) -> BTreeMap<TopicPartition, i64> {
         .spawn()
         .expect("the child starts");
     let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
-    let (mut ends, mut count) = (BTreeMap::new(), 0);
+
+    let mut ends = BTreeMap::new();
+    let mut count = 0;
     for line in lines {
         let line = line.expect("text");
         let Some(at) = line.split_once("at ").map(|(_, at)| at) else { continue };
@@ -450,10 +494,11 @@ fn append_until_killed(log_dir: &Path) -> BTreeMap<TopicPartition, i64> {
         ends.insert(partition, end.parse().expect("an offset"));
         count += 1;
         if count == LINES_MIN {
-            // Drain the remaining output from the pipe.
+            // The loop goes on, to read what the child acknowledged before it died.
             child.kill().expect("it runs until it is killed");
         }
     }
+
     let status = child.wait().expect("our child");
     assert!(!status.success() && count >= LINES_MIN, "the child ended by itself: {status}, {count} lines");
     ends
@@ -461,20 +506,22 @@ fn append_until_killed(log_dir: &Path) -> BTreeMap<TopicPartition, i64> {
 
 #[test]
 fn the_comparison_detects_a_changed_or_missing_record() {
+    const LEADER_EPOCH_LOW_BYTE: usize = 15;
+
     let dir = tempfile::tempdir().expect("a temporary directory");
     let partition = TopicPartition::new("plain", 0);
     let (root, _) = open(dir.path(), now_ms());
     let log = root.create(&partition, None, logs::config_of(&partition), now_ms()).expect("a log");
     let mut leader = Leader::of(&log, 0);
     for codec in [Compression::None, Compression::None, Compression::Zstd] {
-        let bytes = leader.batch(codec, None, false);
+        let bytes = leader.batch(codec, Producer::Plain);
         leader.append(&bytes, AppendOrigin::Client);
     }
     acknowledge(&log);
     let original = find(&root);
     root.close(1).expect("a close");
     drop(log);
-    assert_eq!(original[&partition].records.len(), leader_count(&original, &partition));
+    assert_eq!(original[&partition].records.len() as i64, original[&partition].ends.end);
     assert_eq!(differences(&original, &find(&open(dir.path(), now_ms()).0)), [""; 0]);
 
     let path = dir.path().join("plain-0/00000000000000000000.log");
@@ -484,9 +531,10 @@ fn the_comparison_detects_a_changed_or_missing_record() {
         differences(&original, &find(&open(dir.path(), now_ms()).0))
     };
     assert_eq!(plant(with_another_key(&whole)).len(), 1, "a key");
+
     // The leader epoch is outside the checksum, and is that of every record of the batch.
     let mut bytes = whole.clone();
-    bytes[15] ^= 1;
+    bytes[LEADER_EPOCH_LOW_BYTE] ^= 1;
     let epochs = plant(bytes).len();
     let records = BatchFrame::parse(&whole).expect("a batch").0.records_count();
     assert_eq!(epochs, usize::try_from(records).expect("few"), "an epoch");
@@ -494,18 +542,14 @@ fn the_comparison_detects_a_changed_or_missing_record() {
     let mut fewer = original.clone();
     let found = fewer.get_mut(&partition).expect("the partition");
     found.records.pop();
-    found.ends[1] -= 1;
-    assert_eq!(differences(&original, &fewer).len(), 2);
-    assert_eq!(differences(&original, &Partitions::new()).len(), 1);
-}
-
-fn leader_count(found: &Partitions, partition: &TopicPartition) -> usize {
-    usize::try_from(found[partition].ends[1]).expect("an offset")
+    found.ends.end -= 1;
+    assert_eq!(differences(&original, &fewer).len(), 2, "a record and the end");
+    assert_eq!(differences(&original, &Partitions::new()).len(), 1, "a partition");
 }
 
 // ---- helpers ----
 
-/// Shutdown redrive stopped.
+/// How redrive stopped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shutdown<'p> {
     Clean,
@@ -520,22 +564,24 @@ fn assert_broker_continues(run: &Run, dir: &Path, ours: &Partitions, shutdown: S
     if shutdown == Shutdown::Clean {
         assert_indexes_are_sane(run, &log_dir);
     }
-    let broker = run.kafka.start(dir, "");
+
+    let broker = run.kafka.start(dir);
     let served = parse_served(&run.kafka.drive_by(Driver::Store, &broker, "read", &all_topics()));
     assert_eq!(differences(&served, ours), [""; 0], "the logs that redrive wrote");
     let resumed = parse_served(&run.kafka.drive_by(Driver::Store, &broker, "resume", &all_topics()));
     let log_file = broker.log_file();
     broker.stop();
+
     let text = fs::read(&log_file).expect("the broker's log");
     let loaded = ends_when_loaded(&String::from_utf8_lossy(&text));
-    assert_eq!(loaded, ours.iter().map(|(partition, found)| (partition.clone(), found.ends[1])).collect());
+    assert_eq!(loaded, ours.iter().map(|(partition, found)| (partition.clone(), found.ends.end)).collect());
     match shutdown {
         Shutdown::Clean => assert_eq!(complaints(&log_file), [""; 0]),
         Shutdown::Killed(copy) => assert_same_files(copy, &log_dir, |_| true),
     }
     assert_eq!(strays(&log_dir), [""; 0]);
     for (partition, found) in &resumed {
-        assert!(found.ends[1] >= ours[partition].ends[1] + 2, "{partition} was not appended to");
+        assert!(found.ends.end >= ours[partition].ends.end + 2, "{partition} was not appended to");
     }
 
     let broker_epoch = broker_epoch(&log_dir);
@@ -576,8 +622,10 @@ fn assert_indexes_are_sane(run: &Run, log_dir: &Path) {
     let files = files_of(log_dir).into_values().flatten();
     let indexes: Vec<PathBuf> = files.filter(|(name, _)| is_index(name)).map(|(_, path)| path).collect();
     assert!(indexes.len() >= 40, "{} index files", indexes.len());
+
     let report = run.kafka.dump_log(&["--index-sanity-check"], &indexes);
-    let (mut passed, mut problems) = (0, Vec::new());
+    let mut passed = 0;
+    let mut problems = Vec::new();
     for line in report.lines().filter(|line| !line.starts_with("Dumping ")) {
         let is_empty = |path: &str| fs::metadata(path).is_ok_and(|file| file.len() == 0);
         if line.ends_with(" passed sanity check.") || line.strip_suffix(" is empty.").is_some_and(is_empty) {
@@ -587,6 +635,7 @@ fn assert_indexes_are_sane(run: &Run, log_dir: &Path) {
         }
     }
     assert_eq!((passed, problems), (indexes.len(), vec![]));
+
     // Every entry against the log that it points into.
     let report = run.kafka.dump_log(&["--verify-index-only"], &indexes);
     let is_complaint = |line: &&str| !line.starts_with("Dumping ") && !line.ends_with(" is empty.");

@@ -1,4 +1,5 @@
 //! Transactions as a coordinator describes them and as redrive loads them, and their comparison.
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -100,6 +101,7 @@ pub(crate) fn differences(described: &[Transaction], loaded: &[Transaction]) -> 
     for transaction in loaded {
         found.entry(&transaction.transactional_id).or_default().push(transaction);
     }
+
     let mut differences = Vec::new();
     for expected in described {
         let id = expected.transactional_id.as_str();
