@@ -11,7 +11,10 @@ use redrive_tests::vectors::hex;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::{Run, batches, data, files, hold, listing, redrive, write_log, write_topic};
+use crate::common::{
+    ABORT, COMPLETE_ABORT, COMPLETE_COMMIT, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, Run, assert_contains,
+    batches, data, files, hold, listing, redrive, write_log, write_topic,
+};
 use crate::find_hanging::{late_data, transaction};
 
 /// The warning when no metadata log gives the replica assignment.
@@ -23,7 +26,7 @@ fn abort(root: &Path, args: &[&str]) -> Run {
 }
 
 /// Marks a directory as cleanly shut down.
-fn close(root: &Path) {
+fn mark_clean_shutdown(root: &Path) {
     fs::write(root.join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":7}").expect("written");
     fs::write(root.join(".lock"), "").expect("written");
 }
@@ -39,11 +42,15 @@ fn hanging() -> (TempDir, PathBuf) {
 #[test]
 fn a_hanging_transaction_is_aborted() {
     let (_dir, root) = hanging();
-    let before = (files(&root), listing(&root));
+    let files_before = files(&root);
+    let listing_before = listing(&root);
     let args = |more: &[&'static str]| [&["hang-0", "--producer-id", "8"], more].concat();
+
+    // A dry run gives the same answer however the transaction is named.
     let dry = abort(&root, &args(&["--dry-run"])).expect(0);
     let notice = "redrive: this was a dry run: nothing was changed\n";
     assert_eq!(dry.stderr, format!("{UNKNOWN_REPLICAS}{notice}"));
+
     let dry_json = abort(&root, &args(&["--dry-run", "--format", "json"])).expect(0).json();
     let by_offset = ["hang-0", "--start-offset", "33", "--dry-run", "--format", "ndjson"];
     assert_eq!(abort(&root, &by_offset).expect(0).json(), dry_json);
@@ -51,19 +58,21 @@ fn a_hanging_transaction_is_aborted() {
         abort(&root.join("hang-0"), &["--producer-id", "8", "--dry-run"]).expect(0).text(),
         dry.text()
     );
-    assert!(before == (files(&root), listing(&root)), "a dry run changed something");
+    assert!(files_before == files(&root) && listing_before == listing(&root), "a dry run changed something");
 
     let run = abort(&root, &args(&["--in-place"])).expect(0);
     let predicted = run.text().replacen("aborted", "would abort", 1).replace("moved", "would move");
     assert_eq!((&predicted[..], &run.stderr[..]), (dry.text(), UNKNOWN_REPLICAS));
+
     for part in [
         "hang-0  aborted the transaction of producer 8 epoch 0, open since offset 33\n",
         "      transactional id late is CompleteCommit since ",
         "  marker at offset 83, coordinator epoch 0, leader epoch 0, in 00000000000000000083.log\n",
         "  last stable offset moved from 33 to 34; 1 transaction still open, the oldest from producer 9\n",
     ] {
-        assert!(run.text().contains(part), "{part:?} in {}", run.text());
+        assert_contains(run.text(), part);
     }
+
     let expected = json!({
         "outcome": "aborted", "dryRun": true, "path": root.join("hang-0"), "topic": "hang", "partition": 0,
         "producerId": 8, "producerEpoch": 0, "coordinatorEpoch": 0, "startOffset": 33,
@@ -78,24 +87,33 @@ fn a_hanging_transaction_is_aborted() {
     let mut after = files(&root);
     let new = ["index", "log", "timeindex", "txnindex"]
         .map(|suffix| after.remove(&root.join(format!("hang-0/00000000000000000083.{suffix}"))));
-    assert_eq!(after, before.0);
+    assert_eq!(after, files_before);
+
+    // The offset index is empty, the log has the marker, and the other indexes have one entry each.
     let lengths = new.each_ref().map(|file| file.as_ref().map(Vec::len));
     assert_eq!(lengths, [Some(0), Some(78), Some(12), Some(34)]);
+
+    // The marker has the current time, so the expected batch takes its timestamp from it.
+    const BASE_TIMESTAMP: std::ops::Range<usize> = 27..35;
     let marker = new[1].as_ref().expect("a log");
-    let time = i64::from_be_bytes(marker[27..35].try_into().expect("8 bytes"));
+    let time = i64::from_be_bytes(marker[BASE_TIMESTAMP].try_into().expect("8 bytes"));
     assert!(time > 1_700_000_000_000);
-    let expected = BatchSpec { base_timestamp: time, ..BatchSpec::marker(83, 8, 0, false, 0) };
+
+    let expected = BatchSpec { base_timestamp: time, ..BatchSpec::marker(83, 8, 0, ABORT, 0) };
     assert_eq!(*marker, expected.encode());
 
     // The other commands accept the result.
     redrive(["find-hanging", root.to_str().expect("text")]).expect(0);
     let errors = redrive(["verify", "--format", "ndjson", root.to_str().expect("text")]).expect(1).lines();
     let errors: Vec<_> = errors.iter().filter(|line| line["severity"] == "error").collect();
+
     // This error is in another partition, and existed before.
     assert!(matches!(&errors[..], [stray] if stray["producerId"] == 987_654), "{errors:?}");
     let recovery = redrive(["recover", root.to_str().expect("text"), "--dry-run"]).expect(0);
     assert!(recovery.text().ends_with("  no repair was needed\n"), "{}", recovery.text());
-    refused(
+
+    // A second abort has nothing to do.
+    assert_refused(
         &root,
         &["hang-0", "--producer-id", "8"],
         "not-open",
@@ -105,20 +123,18 @@ fn a_hanging_transaction_is_aborted() {
 }
 
 /// Checks that both modes explain the refusal and write nothing.
+/// `kind` is the refusal's name in the JSON, `code` the exit status, and `part` a part of the message.
 #[track_caller]
-fn refused(root: &Path, args: &[&str], kind: &str, code: i32, part: &str) {
+fn assert_refused(root: &Path, args: &[&str], kind: &str, code: i32, part: &str) {
     let before = (files(root), listing(root));
     for mode in ["--in-place", "--dry-run"] {
         let text = abort(root, &[args, &[mode]].concat()).expect(code);
         assert_eq!(text.text(), "");
-        assert!(text.stderr.contains(part), "{part:?} in {}", text.stderr);
+        assert_contains(&text.stderr, part);
         let run = abort(root, &[args, &[mode, "--format", "json"]].concat()).expect(code);
         let document = run.json();
-        assert_eq!(
-            (&document["outcome"], &document["kind"]),
-            (&json!("refused"), &json!(kind)),
-            "{document}"
-        );
+        assert_eq!(document["outcome"], "refused", "{document}");
+        assert_eq!(document["kind"], json!(kind), "{document}");
         assert_eq!(format!("redrive: {}\n", document["message"].as_str().expect("a sentence")), run.stderr);
         assert_eq!(document["dryRun"], mode == "--dry-run");
     }
@@ -129,27 +145,53 @@ fn refused(root: &Path, args: &[&str], kind: &str, code: i32, part: &str) {
 fn a_transaction_that_does_not_hang_is_refused() {
     let (_dir, root) = hanging();
     let ongoing = "is Ongoing since 2026-11-30 19:31:54.324 UTC, and has the partition";
-    refused(&root, &["hang-0", "--producer-id", "9"], "coordinated", 1, ongoing);
-    refused(&root, &["hang-0", "--start-offset", "34", "--even-if-undecided"], "coordinated", 1, ongoing);
-    refused(&root, &["hang-0", "--producer-id", "7"], "not-open", 1, "8 since offset 33, 9 since offset 34");
-    refused(
+    assert_refused(&root, &["hang-0", "--producer-id", "9"], "coordinated", 1, ongoing);
+    assert_refused(
+        &root,
+        &["hang-0", "--start-offset", "34", "--even-if-undecided"],
+        "coordinated",
+        1,
+        ongoing,
+    );
+    assert_refused(
+        &root,
+        &["hang-0", "--producer-id", "7"],
+        "not-open",
+        1,
+        "8 since offset 33, 9 since offset 34",
+    );
+    assert_refused(
         &root,
         &["hang-0", "--start-offset", "32"],
         "not-open",
         1,
         "that begins at offset 32; open transactions",
     );
-    refused(&root, &["hang-1", "--producer-id", "8"], "not-open", 1, "of producer 8; no transaction is open");
-    refused(&root, &["__transaction_state-0", "--producer-id", "8"], "not-open", 1, "no transaction is open");
+    assert_refused(
+        &root,
+        &["hang-1", "--producer-id", "8"],
+        "not-open",
+        1,
+        "of producer 8; no transaction is open",
+    );
+    assert_refused(
+        &root,
+        &["__transaction_state-0", "--producer-id", "8"],
+        "not-open",
+        1,
+        "no transaction is open",
+    );
+}
 
-    // Decided, and its markers are still to be written.
-    for status in [2, 3] {
+#[test]
+fn a_decided_transaction_that_awaits_its_markers_is_refused() {
+    for status in [PREPARE_COMMIT, PREPARE_ABORT] {
         let root = scratch_dir().expect("a directory");
         write_topic(root.path(), "orders-0", &[data(0, 7, &["a"])]);
         write_log(root.path(), 0, &batches(&[(b"a", Some(transaction(status, 7, Some(("orders", 0)))))]));
-        close(root.path());
+        mark_clean_shutdown(root.path());
         let args = ["orders-0", "--producer-id", "7"];
-        refused(root.path(), &args, "coordinated", 1, "transactional id a is Prepare");
+        assert_refused(root.path(), &args, "coordinated", 1, "transactional id a is Prepare");
     }
 }
 
@@ -159,31 +201,37 @@ fn an_abort_without_the_coordinators_log_is_undecided() {
     let make = || {
         let root = scratch_dir().expect("a directory");
         write_topic(root.path(), "orders-0", &late_data(7));
-        close(root.path());
+        mark_clean_shutdown(root.path());
         root
     };
+
     let root = make();
     let args = ["orders-0", "--producer-id", "7"];
-    refused(root.path(), &args, "undecided", 3, "no readable partition of __transaction_state");
+    assert_refused(root.path(), &args, "undecided", 3, "no readable partition of __transaction_state");
 
-    let (one, two) = (scratch_dir().expect("a directory"), scratch_dir().expect("a directory"));
-    let mut others = Vec::new();
-    for (other, id, status) in [(&one, b"a", 5), (&two, b"b", 1)] {
-        write_log(other.path(), 0, &batches(&[(id, Some(transaction(status, 7, Some(("orders", 0)))))]));
-        close(other.path());
-        others.push(other.path().to_str().expect("text"));
-    }
-    let by = |other| [&args[..], &["--coordinator", other]].concat();
-    refused(root.path(), &by(others[1]), "coordinated", 1, "transactional id b is Ongoing");
+    let coordinator_with = |id: &[u8], status| {
+        let dir = scratch_dir().expect("a directory");
+        write_log(dir.path(), 0, &batches(&[(id, Some(transaction(status, 7, Some(("orders", 0)))))]));
+        mark_clean_shutdown(dir.path());
+        dir
+    };
+
+    let completed = coordinator_with(b"a", COMPLETE_ABORT);
+    let ongoing = coordinator_with(b"b", ONGOING);
+    let with_completed = [&args[..], &["--coordinator", completed.path().to_str().expect("text")]].concat();
+    let with_ongoing = [&args[..], &["--coordinator", ongoing.path().to_str().expect("text")]].concat();
+    assert_refused(root.path(), &with_ongoing, "coordinated", 1, "transactional id b is Ongoing");
+
     // The coordinator's directory may belong to a running broker.
-    let lock = hold(one.path());
+    let lock = hold(completed.path());
     let run =
-        abort(root.path(), &[&by(others[0])[..], &["--dry-run", "--format", "json"]].concat()).expect(0);
-    assert!(run.stderr.contains("a running broker holds the directory"), "{}", run.stderr);
+        abort(root.path(), &[&with_completed[..], &["--dry-run", "--format", "json"]].concat()).expect(0);
+    assert_contains(&run.stderr, "a running broker holds the directory");
     assert_eq!(run.json()["transactionalId"], "a");
     drop(lock);
-    abort(root.path(), &[&by(others[0])[..], &["--in-place"]].concat()).expect(0);
+    abort(root.path(), &[&with_completed[..], &["--in-place"]].concat()).expect(0);
 
+    // The user can overrule the refusal. The marker then follows the three batches, at offset 3.
     let root = make();
     let run =
         abort(root.path(), &[&args[..], &["--even-if-undecided", "--in-place", "--format", "json"]].concat());
@@ -191,7 +239,8 @@ fn an_abort_without_the_coordinators_log_is_undecided() {
     assert!(
         document["reason"].as_str().is_some_and(|reason| reason.starts_with("unknown whether it hangs: "))
     );
-    assert_eq!((&document["transactionalId"], &document["lastStableOffset"]), (&Value::Null, &json!(4)));
+    assert_eq!(document["transactionalId"], Value::Null);
+    assert_eq!(document["lastStableOffset"], 4);
 }
 
 #[test]
@@ -200,22 +249,23 @@ fn a_replicated_or_unrecovered_log_is_refused() {
     let (_dir, root) = hanging();
     let (_other_dir, other) = hanging();
     let with_other = [&args[..], &["--coordinator", other.to_str().expect("text")]].concat();
-    refused(&root, &with_other, "other-replica", 1, "hang-0 has other replicas, one of them in ");
+    assert_refused(&root, &with_other, "other-replica", 1, "hang-0 has other replicas, one of them in ");
 
     let log = root.join("hang-0/00000000000000000000.log");
     let whole = fs::read(&log).expect("a log");
     fs::write(&log, &whole[..whole.len() - 1]).expect("written");
-    refused(
+    assert_refused(
         &root,
         &args,
         "needs-recovery",
         1,
         "hang-0 has to be recovered first: its last batches cannot be read",
     );
+
     fs::write(&log, &whole).expect("written");
 
     fs::remove_file(root.join(".kafka_cleanshutdown")).expect("removed");
-    refused(&root, &args, "needs-recovery", 1, "was not cleanly shut down");
+    assert_refused(&root, &args, "needs-recovery", 1, "was not cleanly shut down");
     redrive(["recover", root.to_str().expect("text"), "--in-place"]).expect(0);
     abort(&root, &[&args[..], &["--in-place"]].concat()).expect(0);
 }
@@ -224,9 +274,14 @@ fn a_replicated_or_unrecovered_log_is_refused() {
 #[test]
 fn replicas_in_the_metadata_log_rule_out_an_offline_abort() {
     let (_dir, root) = hanging();
+
+    // The same topic id, in hex and in base64.
     let id = "0102030405060708090a0b0c0d0e0f10";
     fs::write(root.join("hang-0/partition.metadata"), "version: 0\ntopic_id: AQIDBAUGBwgJCgsMDQ4PEA")
         .expect("written");
+
+    // A PartitionRecord with the replicas 1 and 2. Then two PartitionChangeRecords: one moves the partition to broker
+    // 300, and the other sets only the leader and the in-sync replicas.
     let on_two = format!("01030000000000{id}0300000001000000020200000001010100000001000000040000000500");
     let on_one = format!("01050200000000{id}040005020000012c0205020000012c030101040101");
     let in_sync = format!("01050200000000{id}0200050200000001010400000001");
@@ -237,33 +292,40 @@ fn replicas_in_the_metadata_log_rule_out_an_offline_abort() {
         };
         (first..).zip(messages).flat_map(|one| batch(one).encode()).collect()
     };
+
     let metadata = root.join("__cluster_metadata-0");
     fs::create_dir(&metadata).expect("made");
-    let [log, snapshot] = ["00000000000000000000.log", "00000000000000000002-0000000001.checkpoint"];
+    let log = "00000000000000000000.log";
+    let snapshot = "00000000000000000002-0000000001.checkpoint";
+
     let args = ["hang-0", "--producer-id", "8"];
     let advises = |part: &str| {
         ["find-hanging", "verify"]
             .map(|name| redrive([name, root.to_str().expect("text")]).text().contains(part))
     };
-    let is_refused = || {
-        refused(&root, &args, "other-replica", 1, "other replicas, on brokers 1, 2: a marker");
+    let assert_ruled_out = || {
+        assert_refused(&root, &args, "other-replica", 1, "other replicas, on brokers 1, 2: a marker");
         assert_eq!(advises("redrive abort"), [false; 2]);
     };
-    let is_fine = || {
+
+    let assert_allowed = || {
         assert_eq!(advises("or, as it has no other replica, after"), [true; 2]);
         let run = abort(&root, &[&args[..], &["--dry-run", "--format", "json"]].concat()).expect(0);
         assert_eq!(run.json()["replicas"], json!([300]));
         assert_eq!(run.stderr, "redrive: this was a dry run: nothing was changed\n");
     };
+
     fs::write(metadata.join(log), batches(0, &[&on_two, &in_sync])).expect("written");
-    is_refused();
+    assert_ruled_out();
     fs::write(metadata.join(log), batches(0, &[&on_two, &on_one, &in_sync])).expect("written");
-    is_fine();
+    assert_allowed();
+
     // A snapshot overrides the log below its end offset.
     fs::write(metadata.join(snapshot), batches(0, &[&on_two])).expect("written");
-    is_refused();
+    assert_ruled_out();
+
     fs::write(metadata.join(log), batches(0, &[&on_two, &in_sync, &on_one])).expect("written");
-    is_fine();
+    assert_allowed();
 }
 
 #[test]
@@ -274,10 +336,13 @@ fn a_running_brokers_directory_is_refused() {
     for mode in ["--in-place", "--dry-run"] {
         let run = abort(&root, &["hang-0", "--start-offset", "33", mode, "--format", "json"]).expect(3);
         assert_eq!(run.text(), "");
+
         let hint = "abort --topic hang --partition 0 --start-offset 33\n";
         assert!(run.stderr.starts_with("redrive: a running broker holds ") && run.stderr.ends_with(hint));
     }
     drop(lock);
+
+    // Without the lock, bad usage and missing inputs change nothing either.
     for (args, code) in [
         (&["hang-0", "--producer-id", "8"][..], 2),
         (&["hang-0", "--in-place"], 2),
@@ -331,6 +396,7 @@ fn a_metadata_log_that_cannot_be_read_in_full_prevents_an_abort() {
     }
 }
 
+/// Adds the journal of an unrelated store.
 fn add_mismatched_journal(root: &Path) {
     let journal = "redrive-journal-0";
     fs::copy(corpus::fixtures().join("journal-v1").join(journal), root.join(journal)).expect("a copy");
@@ -340,9 +406,9 @@ fn add_mismatched_journal(root: &Path) {
 fn a_journal_that_the_logs_do_not_match_prevents_an_abort() {
     let root = scratch_dir().unwrap();
     write_topic(root.path(), "orders-0", &late_data(7));
-    close(root.path());
+    mark_clean_shutdown(root.path());
     let coordinator = scratch_dir().unwrap();
-    write_log(coordinator.path(), 0, &batches(&[(b"billing", Some(transaction(5, 7, None)))]));
+    write_log(coordinator.path(), 0, &batches(&[(b"billing", Some(transaction(COMPLETE_ABORT, 7, None)))]));
     let args = ["orders-0", "--producer-id", "7", "--coordinator", coordinator.path().to_str().unwrap()];
     abort(root.path(), &[&args[..], &["--dry-run"]].concat()).expect(0);
 
@@ -350,27 +416,27 @@ fn a_journal_that_the_logs_do_not_match_prevents_an_abort() {
     let write = [&args[..], &["--in-place"]].concat();
     let before = files(&root.path().join("orders-0"));
     let run = abort(root.path(), &write).expect(3);
-    assert!(run.stderr.contains("may not hang"), "{}", run.stderr);
+    assert_contains(&run.stderr, "may not hang");
 
     add_mismatched_journal(root.path());
     fs::remove_file(root.path().join(".kafka_cleanshutdown")).unwrap();
     let run = abort(root.path(), &[&write[..], &["--even-if-undecided"]].concat()).expect(1);
-    assert!(run.stderr.contains("not cleanly shut down"), "{}", run.stderr);
+    assert_contains(&run.stderr, "not cleanly shut down");
     assert!(before == files(&root.path().join("orders-0")), "the partition was changed");
 }
 
 #[test]
 fn a_journal_that_the_logs_do_not_match_keeps_verify_from_advising_an_abort() {
     let root = scratch_dir().unwrap();
-    write_log(root.path(), 0, &batches(&[(b"billing", Some(transaction(4, 7, None)))]));
+    write_log(root.path(), 0, &batches(&[(b"billing", Some(transaction(COMPLETE_COMMIT, 7, None)))]));
     write_topic(root.path(), "orders-0", &late_data(7));
     let verify = || redrive(["verify", root.path().to_str().unwrap(), "--format", "json"]).expect(1);
     let before = verify();
     add_mismatched_journal(root.path());
     let after = verify();
     for part in ["hanging-transaction", "abort --topic"] {
-        assert!(before.text().contains(part), "{}", before.text());
+        assert_contains(before.text(), part);
         assert!(!after.text().contains(part), "{}", after.text());
     }
-    assert!(after.text().contains("do not match its journal"), "{}", after.text());
+    assert_contains(after.text(), "do not match its journal");
 }

@@ -1,4 +1,6 @@
 //! `redrive profile --broker-log`: layouts, ways to pass files, and loads that do not finish.
+//!
+//! The tests write a broker's text log from [`Entry`] lists. Most take a slice of the four messages of [`load`].
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -8,7 +10,7 @@ use flate2::write::GzEncoder;
 use redrive_tests::corpus;
 use serde_json::{Value, json};
 
-use crate::common::{batches, command, finish, value, write_log};
+use crate::common::{COMPLETE_COMMIT, assert_contains, batches, command, finish, value, write_log};
 use crate::profile_kafka::{column, profile};
 use crate::profile_progress::unwrapped;
 
@@ -32,7 +34,14 @@ fn startup() -> Vec<Entry> {
     vec![(0, "[GroupCoordinator id=1] Starting up.".to_owned()), coordinator(0, "Starting up.")]
 }
 
-/// The four messages of a load that reads for `seconds` and then installs its map for four more.
+/// The messages of a load that starts at second `at`, reads for `seconds`, and installs its map for four more.
+///
+/// | index | message | second |
+/// |---|---|---|
+/// | 0 | Elected | `at` |
+/// | 1 | Loading | `at` |
+/// | 2 | Finished loading | `at + seconds` |
+/// | 3 | Completed loading | `at + seconds + 4` |
 fn load(at: u32, epoch: u32, seconds: u32) -> Vec<Entry> {
     let source = "transaction metadata from __transaction_state-0";
     let times = format!("in {seconds}000 milliseconds, of which 0 milliseconds was spent in the scheduler.");
@@ -47,7 +56,9 @@ fn load(at: u32, epoch: u32, seconds: u32) -> Vec<Entry> {
 /// Writes entries in a layout, in which `%t` is the time of day, `%u` the Unix time and `%m` the message.
 fn render(layout: &str, entries: &[Entry]) -> String {
     let line = |(at, message): &Entry| {
-        let clock = format!("{}:{:02}:{:02}", 19 + (1800 + at) / 3600, (30 + at / 60) % 60, at % 60);
+        let since_midnight = START % 86_400 + at;
+        let clock =
+            format!("{}:{:02}:{:02}", since_midnight / 3600, since_midnight / 60 % 60, since_midnight % 60);
         layout.replace("%t", &clock).replace("%u", &(START + at).to_string()).replace("%m", message)
     };
     entries.iter().map(line).collect()
@@ -66,6 +77,7 @@ fn windows(entries: &[&[Entry]], exit_code: i32) -> Value {
         .expect(exit_code)
         .json();
     assert_eq!(found["unparsedLines"], 0);
+
     let windows = found["observedWindows"].as_array().unwrap().iter();
     windows.map(|window| json!([window["seconds"], column(&window["partitions"], "outcome")])).collect()
 }
@@ -96,6 +108,7 @@ fn every_layout_gives_the_same_window() {
             "{\n  \"message\" : \"%m\",\n  \"instant\" : {\n    \"epochSecond\" : %u,\n    \"nanoOfSecond\" : 0\n  }\n}\n",
         ),
     ];
+
     let texts = layouts.map(|(name, layout)| (name, render(layout, &load(0, 1, 20))));
     let utf16 = format!("\u{feff}{}", texts[0].1).encode_utf16().flat_map(u16::to_le_bytes).collect();
     for (name, bytes) in
@@ -111,7 +124,8 @@ fn every_layout_gives_the_same_window() {
 
 #[test]
 fn a_load_that_outlasts_the_log_fails_the_limit_however_short_it_is_so_far() {
-    let (done, hung) = (load(0, 1, 1), load(3600, 3, 1));
+    let done = load(0, 1, 1);
+    let hung = load(3600, 3, 1);
     let heartbeat = [(4200, HEARTBEAT.to_owned())];
     let expected = json!([[5.0, ["finished"]], [600.0, ["unfinished"]]]);
     for messages in 1..=3 {
@@ -128,6 +142,7 @@ fn a_load_that_outlasts_the_log_fails_the_limit_however_short_it_is_so_far() {
 fn a_load_ends_with_the_last_line_of_a_crashed_process() {
     let crash = [
         (8, HEARTBEAT.to_owned()),
+        // The first line of the next process.
         (900, "Registered `kafka:type=kafka.Log4jController` MBean".to_owned()),
         coordinator(950, "Starting up."),
     ];
@@ -137,7 +152,8 @@ fn a_load_ends_with_the_last_line_of_a_crashed_process() {
 
 #[test]
 fn a_load_that_is_given_up_counts_until_then_and_confirms_no_limit() {
-    let (begun, later) = (&load(0, 1, 5), [(5000, HEARTBEAT.to_owned())]);
+    let begun = &load(0, 1, 5);
+    let later = [(5000, HEARTBEAT.to_owned())];
     for message in ["Shutting down.", "Resigned as the txn coordinator for partition 0 at epoch Some(2)"] {
         assert_eq!(
             windows(&[&begun[..2], &[coordinator(5, message)], &later], 1),
@@ -152,6 +168,7 @@ fn a_load_that_is_given_up_counts_until_then_and_confirms_no_limit() {
             json!([[5.0, ["interrupted"]]])
         );
     }
+
     // A second election restarts the load, and clients wait for both.
     let again = load(5, 2, 22);
     let found = windows(&[&begun[..2], &again[..1], &begun[2..3], &again[1..], &later], 1);
@@ -166,10 +183,12 @@ fn a_clock_that_steps_back_during_a_load_does_not_leave_it_unfinished() {
 
 #[test]
 fn the_time_to_install_a_map_counts_however_the_load_ends_except_for_a_change_to_summer_time() {
-    let (done, stuck) = (load(0, 1, 1), load(100, 2, 1));
+    let done = load(0, 1, 1);
+    let stuck = load(100, 2, 1);
     for (end, exit_code, expected) in [
         (coordinator(600, "Shutting down."), 1, json!([500.0, ["interrupted"]])),
         ((800, stuck[3].1.clone()), 1, json!([700.0, ["finished"]])),
+        // An hour and two seconds after the election: the hour is taken for a clock change.
         ((3702, stuck[3].1.clone()), 0, json!([2.0, ["finished"]])),
     ] {
         assert_eq!(windows(&[&done, &stuck[..3], &[end]], exit_code)[1], expected);
@@ -196,13 +215,13 @@ fn the_downtime_between_two_files_is_not_load_time() {
     write(dir.path(), "new", &start);
     let run = profile(dir.path(), "--broker-log=new --broker-log=old --format=ndjson").expect(0);
     assert_eq!(run.lines()[0]["seconds"], 2.0);
-    assert!(run.stderr.contains("1 load had not finished"), "{}", run.stderr);
+    assert_contains(&run.stderr, "1 load had not finished");
 }
 
 #[test]
 fn an_unfinished_load_fails_the_limit_beside_a_short_estimate() {
     let dir = tempfile::tempdir().unwrap();
-    write_log(&dir.path().join("data"), 0, &batches(&[(b"a", Some(value(4)))]));
+    write_log(&dir.path().join("data"), 0, &batches(&[(b"a", Some(value(COMPLETE_COMMIT)))]));
     write(dir.path(), "server.log", &load(0, 1, 20)[..2]);
     let run = profile(dir.path(), "data --broker-log server.log --max-window=30s").expect(1);
     assert!(
@@ -210,7 +229,8 @@ fn an_unfinished_load_fails_the_limit_beside_a_short_estimate() {
         "{}",
         run.text()
     );
-    assert!(run.stderr.contains("cannot be confirmed"), "{}", run.stderr);
+    assert_contains(&run.stderr, "cannot be confirmed");
+
     write(dir.path(), "server.log", &[(0, HEARTBEAT.to_owned())]);
     let run = profile(dir.path(), "data --broker-log server.log").expect(0);
     assert!(run.text().contains("shows no load") && !run.text().contains("healthy"), "{}", run.text());
@@ -225,12 +245,15 @@ fn damaged_lines_about_a_load_are_counted_and_other_lines_are_not() {
         "Finished loading offsets and group metadata from __consumer_offsets-0 in 1 milliseconds for epoch 0, of \
          which 0 milliseconds was spent in the scheduler.",
     ];
+
+    // Five truncations of the message, and two malformed durations. They follow seven good lines.
     let finished = load(0, 1, 20).remove(2).1;
     let damaged = [40, 70, 102, 104, 135].map(|length| finished[..length].to_owned());
     let damaged =
         damaged.into_iter().chain([finished.replace("20000", "20,000"), finished.replace("20000", "-5")]);
     let entries = [load(0, 1, 1), others.map(|text| (9, text.to_owned())).to_vec()].concat();
     write(dir.path(), "log", &[entries, damaged.map(|text| (9, text)).collect()].concat());
+
     let found = profile(dir.path(), "--broker-log=log --format=json").expect(0).json();
     let summary = json!([found["unparsedLines"], found["firstUnparsedLine"], found["verdict"]["level"]]);
     assert_eq!(summary, json!([7, "log:8", "warning"]));
@@ -240,6 +263,7 @@ fn damaged_lines_about_a_load_are_counted_and_other_lines_are_not() {
             .text()
             .contains("7 lines about a load")
     );
+
     write(dir.path(), "log", &[(0, finished[..70].to_owned())]);
     assert!(profile(dir.path(), "--broker-log=log").expect(3).stderr.contains("1 line about a load"));
 }
@@ -247,8 +271,9 @@ fn damaged_lines_about_a_load_are_counted_and_other_lines_are_not() {
 #[test]
 fn rotated_files_come_from_a_glob_or_standard_input() {
     let dir = tempfile::tempdir().unwrap();
-    let (dir, entries) = (dir.path(), load(0, 1, 20));
-    write_log(&dir.join("data"), 0, &batches(&[(b"a", Some(value(4)))]));
+    let dir = dir.path();
+    let entries = load(0, 1, 20);
+    write_log(&dir.join("data"), 0, &batches(&[(b"a", Some(value(COMPLETE_COMMIT)))]));
     fs::write(dir.join("kafka.conf"), "log.dirs=data").unwrap();
     write(
         dir,
@@ -262,15 +287,21 @@ fn rotated_files_come_from_a_glob_or_standard_input() {
             .json();
         assert_eq!([&column(&found["observedWindows"], "seconds"), &found["ids"]], [&json!([24.0]), &ids]);
     }
+
+    // Standard input has only the second half of the load.
     let mut piped = command();
     piped
         .args(["profile", "--broker-log", "-", "--max-window=23s"])
         .stdin(File::open(dir.join("server.log")).unwrap());
     assert!(unwrapped(&finish(&mut piped).expect(1)).contains("longest load window was at least 24 s"));
+
+    // The load never finishes, and the log ends ten minutes later.
     write(dir, "server.log", &[(600, HEARTBEAT.to_owned())]);
     assert!(
         profile(dir, "--broker-log server.log server.log.1").expect(0).text().contains("at least 10 min")
     );
+
+    // A file with the magic number of zstd is refused, with the command that unpacks it.
     fs::write(dir.join("server.log.zst"), b"\x28\xb5\x2f\xfd").unwrap();
     assert!(
         profile(dir, "--broker-log server.log.1 server.log.zst").expect(3).stderr.contains("zstdcat FILE |")
@@ -290,6 +321,7 @@ fn logs_of_real_brokers_are_read_plain_or_gzipped() {
     {
         fs::write(dir.path().join(name), bytes).unwrap();
     }
+
     let all = "--broker-log=new --broker-log=old --broker-log=new --format=json --out=out";
     let windows = &profile(dir.path(), all).expect(0).json()["observedWindows"];
     assert_eq!(column(windows, "start"), json!(["2026-11-30 19:32:13.612", "2026-11-30 19:43:30.476"]));
@@ -301,10 +333,11 @@ fn logs_of_real_brokers_are_read_plain_or_gzipped() {
     assert!(
         fs::read_to_string(dir.path().join("out/report.html")).unwrap().contains("window was at least 42 ms")
     );
+
     // These excerpts lack the elections.
     for (limit, result) in [("42ms", "cannot be confirmed"), ("41ms", "is exceeded")] {
         let run = profile(dir.path(), &format!("--broker-log=old --max-window={limit}")).expect(1);
-        assert!(run.stderr.contains(result), "{}", run.stderr);
+        assert_contains(&run.stderr, result);
     }
     for (name, error) in [
         ("truncated", "cannot read truncated"),
@@ -313,6 +346,8 @@ fn logs_of_real_brokers_are_read_plain_or_gzipped() {
     ] {
         assert!(profile(dir.path(), &format!("--broker-log={name}")).expect(3).stderr.contains(error));
     }
+
+    // An error before the same excerpt marks the load of partition 0 as failed.
     let error = "ERROR [Transaction State Manager 1]: Error loading transactions from transaction log \
                  __transaction_state-0\njava.lang.OutOfMemoryError: Java heap space\n";
     fs::write(dir.path().join("failed"), format!("{error}{new}")).unwrap();
@@ -326,7 +361,7 @@ fn logs_of_real_brokers_are_read_plain_or_gzipped() {
 #[test]
 fn a_broker_log_needs_no_flag() {
     let dir = tempfile::tempdir().unwrap();
-    write_log(&dir.path().join("data"), 0, &batches(&[(b"a", Some(value(4)))]));
+    write_log(&dir.path().join("data"), 0, &batches(&[(b"a", Some(value(COMPLETE_COMMIT)))]));
     let settings = vec![(0, "KafkaConfig values:\n\tlog.dirs = /absent\n".to_owned())];
     write(dir.path(), "server.log", &[settings, load(0, 1, 20)].concat());
 

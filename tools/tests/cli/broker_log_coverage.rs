@@ -3,6 +3,9 @@
 //! The logs in `tests/fixtures/broker-logs` have the lines that Kafka 4.4.0 wrote about its lifecycle and coordinators.
 //! In `huge-partition`, a lone broker loads 50 partitions of each topic, of which one has 1 GB. `failover` and `failback`
 //! are from brokers 1 and 2 of one cluster, in which broker 2 restarts.
+//!
+//! In the comparisons, `claim` is one coordinator's section of the profile of a part, and `truth` is that of the whole
+//! log. `covered` is an entry of `brokerLogCoverage.brokers`: a broker, and the period for which the profile answers.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -73,6 +76,7 @@ fn detail(profile: &Value) -> &str {
     profile["verdict"]["detail"].as_str().unwrap()
 }
 
+/// The sections of the transaction coordinator, which is the top level, and of the group coordinator.
 fn sections(profile: &Value) -> [&Value; 2] {
     [profile, &profile["consumerOffsets"]]
 }
@@ -115,6 +119,7 @@ impl Outage {
         outages
     }
 
+    /// Whether one of `others` is of the same partition, and spans this outage.
     fn is_among(&self, others: &[Self]) -> bool {
         let includes = |other: &Self| {
             other.ms.start - TOLERANCE_MS <= self.ms.start && self.ms.end <= other.ms.end + TOLERANCE_MS
@@ -164,6 +169,7 @@ fn assert_pass_has_evidence(part: &[String], excerpt: Excerpt, found: &Value, wh
             continue;
         }
         assert_eq!(coverage["hasLoadEnds"], true, "{case}: a pass without a finished load");
+
         for broker in [1, 2] {
             let has_lines = part.iter().any(|line| line.contains(&format!("Coordinator id={broker}]")));
             let is_covered = items(&coverage["brokers"]).any(|covered| covered["broker"] == broker);
@@ -276,7 +282,9 @@ fn chunks_in_any_order_give_the_windows_of_the_whole_log() {
         let expected = windows(&profile(&[&lines]).expect(0).json());
         for round in 0..scaled(4, 100) {
             let mut chunks: Vec<_> = lines.chunks(5 + rng.below(150) as usize).collect();
-            (1..chunks.len()).for_each(|at| chunks.swap(at, rng.below(at as u64 + 1) as usize));
+            for at in 1..chunks.len() {
+                chunks.swap(at, rng.below(at as u64 + 1) as usize);
+            }
             assert_eq!(windows(&profile(&[&chunks.concat()]).expect(0).json()), expected, "round {round}");
         }
     }
@@ -343,6 +351,8 @@ fn no_range_from_an_election_to_just_before_the_end_of_a_load_contradicts_the_wh
 fn no_filter_of_a_broker_coordinator_or_partition_contradicts_the_whole_log() {
     let lines = merged();
     let whole = profile(&[&lines]).expect(0).json();
+
+    // The case, the phrases whose lines are removed, and the exit status.
     let filters: [(&str, &[&str], i32); 8] = [
         ("one coordinator of a broker is gone", &["GroupCoordinator id=1"], 1),
         ("a broker has only other lines", &["Coordinator id=1", "Manager 1]"], 1),

@@ -92,10 +92,12 @@ fn windows(export: &str) -> Value {
     windows.into()
 }
 
+/// A JSON array with one record for each line.
 fn each(lines: &[Line], record: impl Fn(&Line) -> Value) -> Value {
     lines.iter().map(record).collect()
 }
 
+/// A text with a header, and one row for each line.
 fn rows(header: &str, lines: &[Line], row: impl Fn(&Line) -> String) -> String {
     lines.iter().fold(header.to_owned(), |text, line| text + &row(line) + "\n")
 }
@@ -130,6 +132,7 @@ fn exports(lines: &[Line], content: Content) -> Vec<(&'static str, String)> {
     let fields =
         each(lines, |line| json!({"fields": {"message": [content(line)], "@timestamp": [line.iso()]}}));
     let kibana_time = |line: &Line| format!("\"Nov 30, 2026 @ {}.{:03}\"", line.clock(19), line.ms % 1000);
+
     vec![
         ("CloudWatch", format!("{:#}", json!({"events": events, "searchedLogStreams": []}))),
         ("CloudWatch on one line", json!({"events": events}).to_string()),
@@ -194,7 +197,9 @@ fn every_export_in_any_order_gives_the_windows_of_the_file() {
     ties_oldest_first.sort_by_key(|line| std::cmp::Reverse(line.ms));
     let mut shuffled = oldest_first.clone();
     let mut rng = Rng::new(1);
-    (1..shuffled.len()).for_each(|at| shuffled.swap(at, rng.below(at as u64 + 1) as usize));
+    for at in 1..shuffled.len() {
+        shuffled.swap(at, rng.below(at as u64 + 1) as usize);
+    }
 
     let bare: Content = |line| line.message.clone();
     let cases: [(&str, &[Line], Content); 5] = [
@@ -206,6 +211,7 @@ fn every_export_in_any_order_gives_the_windows_of_the_file() {
     ];
     for (order, lines, content) in cases {
         assert_eq!(windows(&plain(lines)), expected, "text, {order}");
+
         for (format, export) in exports(lines, content) {
             assert_eq!(windows(&export), expected, "{format}, {order}");
         }
@@ -216,6 +222,8 @@ fn every_export_in_any_order_gives_the_windows_of_the_file() {
 fn text_between_json_lines_and_a_log_inside_one_string_are_read() {
     let lines = broker_log();
     let expected = windows(&plain(&lines));
+
+    // Lines at even seconds start a JSON object that never ends. The others are plain text.
     let mixed = rows("{\n[\n", &lines, |line| match line.ms % 2000 {
         0 => format!("{{\"log\":\"{}", line.text().replace('"', "'")),
         _ => line.text(),
@@ -244,9 +252,11 @@ fn an_export_that_is_partial_undated_or_nested_too_deeply_is_refused() {
     let stream_page = |events: &Value, backward: &str| {
         json!({"events": events, "nextForwardToken": "f/2", "nextBackwardToken": backward}).to_string() + "\n"
     };
+
     let split_times = rows("", &lines, |line| {
         json!({"date": "2026-11-30", "time": line.clock(20), "message": line.message}).to_string()
     });
+
     for (export, reason) in [
         (first_page.clone(), "its last page has a nextToken"),
         (stream_page(&events, "b/1"), "lacks the empty page"),
@@ -270,15 +280,18 @@ fn an_export_that_is_partial_undated_or_nested_too_deeply_is_refused() {
             each(&lines, |line| json!({"time": "11/30/2026", "message": line.message})).to_string(),
             "the order of its lines is unknown",
         ),
+        // The array of events and its objects add two levels.
         ("[".repeat(63) + &events.to_string(), "more than 64 levels deep"),
     ] {
         let refusal = run(&export).expect(3).stderr;
         assert!(refusal.contains(reason), "{reason}: {refusal}");
     }
 
+    // These exports resemble the refused ones, but are complete.
     let expected = windows(&plain(&lines));
     let log4j = each(&lines, |line| json!({"timeMillis": line.unix_ms(), "message": line.message}));
     assert_eq!(windows(log4j.to_string().trim_end_matches(']')), expected);
+
     let message_first = rows("Line,Time\n", &lines, |line| format!("{},{}", line.text(), line.unix_ms()));
     assert_eq!(windows(&message_first), expected);
     assert_eq!(windows(&(first_page + "\n{\"events\": []}")), expected);
@@ -314,6 +327,8 @@ fn an_export_that_says_it_was_cut_gives_a_lower_bound_unless_its_last_page_follo
     let lines = &[&startup, &broker_log()[..18]].concat();
     let events = each(lines, |line| json!({"message": line.text()}));
     let hits = |hits: &Value| json!({"hits": {"total": {"value": 20, "relation": "gte"}, "hits": hits}});
+
+    // Each pair has a first page, which announces more, and an empty last page.
     let pages = [
         (hits(&events), hits(&json!([]))),
         (json!({"rows": events, "cursor": "a"}), json!({"rows": []})),

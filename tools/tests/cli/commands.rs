@@ -1,16 +1,29 @@
-//! The output and exit status of the commands, on the corpus and on small logs.
+//! The output of `replay`, `list` and `describe`, on the corpus and on small logs. Also the exit statuses that all
+//! commands share, and the generated completions and man pages.
 
 use std::fs;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::common::{batches, command, finish, listing, redrive, value, write_log};
+use crate::common::{
+    COMPLETE_ABORT, COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, assert_contains, batches,
+    command, finish, listing, redrive, value, write_log,
+};
 use redrive_tests::corpus::{self, Case, MapEntry};
 use redrive_tests::logs::TransactionValue;
 use serde_json::{Value, json};
 
 fn first_dir(case: &Case) -> &Path {
     &case.data_dirs[0]
+}
+
+/// The log directory of the corpus's plain case: 5,000 ids in 50 partitions.
+fn plain() -> String {
+    corpus::plain_data_dir().to_string_lossy().into_owned()
+}
+
+fn ids(rows: &[Value]) -> Vec<&str> {
+    rows.iter().map(|row| row["transactionalId"].as_str().expect("an id")).collect()
 }
 
 /// The expected row of `list`, with Kafka's field names in place of the oracle's.
@@ -47,12 +60,14 @@ fn list_equals_kafkas_map_for_every_corpus_case() {
         let run =
             redrive(["list".as_ref(), first_dir(&case).as_os_str(), "--format".as_ref(), "ndjson".as_ref()]);
         let Some(mut map) = case.map() else {
+            // The case has no transaction log to list.
             run.expect(3);
             continue;
         };
         map.sort_by(|a, b| (a.partition, a.id.as_bytes()).cmp(&(b.partition, b.id.as_bytes())));
         let rows = run.expect(0).lines();
         assert_eq!(rows.len(), map.len(), "{}", case.name);
+
         for (row, entry) in rows.iter().zip(&map) {
             assert_eq!(*row, expected_row(entry), "{}", case.name);
         }
@@ -78,7 +93,7 @@ fn replay_counts_equal_those_of_the_corpus() {
         let partitions = document["partitions"].as_array().expect("a list of partitions");
         let sum =
             |member: &str| partitions.iter().map(|p| p[member].as_u64().expect("a number")).sum::<u64>();
-        for (theirs, ours) in [
+        for (corpus_field, field) in [
             ("segments", "segments"),
             ("batches", "batches"),
             ("emptyBatches", "emptyBatches"),
@@ -88,19 +103,20 @@ fn replay_counts_equal_those_of_the_corpus() {
             ("idsInMap", "ids"),
         ] {
             // The corpus counts gaps between records, the engine those between batches.
-            if theirs == "offsetGaps" && counts["batches"] != counts["records"] {
+            if corpus_field == "offsetGaps" && counts["batches"] != counts["records"] {
                 continue;
             }
-            if let Some(expected) = counts.get(theirs).and_then(Value::as_u64) {
-                assert_eq!(sum(ours), expected, "{theirs} of {}", case.name);
-                if document.get(ours).is_some() {
-                    assert_eq!(document[ours], expected, "{theirs} of {}", case.name);
+            if let Some(expected) = counts.get(corpus_field).and_then(Value::as_u64) {
+                assert_eq!(sum(field), expected, "{corpus_field} of {}", case.name);
+                if document.get(field).is_some() {
+                    assert_eq!(document[field], expected, "{corpus_field} of {}", case.name);
                 }
                 compared += 1;
             }
         }
         let by_state = document["byState"].as_object().expect("counts by state");
-        assert_eq!(by_state.len(), 8);
+        assert_eq!(by_state.len(), 8, "every state is listed, even without ids");
+
         let mut expected = counts["idsPerState"].as_object().expect("ids per state").clone();
         for (state, ids) in by_state {
             assert_eq!(*ids, expected.remove(state).unwrap_or(json!(0)), "{state} of {}", case.name);
@@ -140,10 +156,6 @@ fn json_fields_keep_their_order() {
     assert!(positions.iter().all(Option::is_some) && positions.is_sorted(), "{}", run.text());
 }
 
-fn plain() -> String {
-    corpus::plain_data_dir().to_string_lossy().into_owned()
-}
-
 #[test]
 fn the_summary_shows_state_counts_and_the_next_command() {
     let run = redrive(["replay", &plain()]).expect(0);
@@ -154,19 +166,22 @@ fn the_summary_shows_state_counts_and_the_next_command() {
         "pending completion  none",
         "Ongoing 16 · oldest ",
     ] {
-        assert!(run.text().contains(part), "{part:?} in {}", run.text());
+        assert_contains(run.text(), part);
     }
+
     let prepared = corpus::case("txn-state-prepared");
     let dir = first_dir(&prepared).to_string_lossy().into_owned();
     let run = redrive(["replay", &dir]).expect(0);
-    assert!(run.text().contains("PrepareCommit 12 · PrepareAbort 18"), "{}", run.text());
+    assert_contains(run.text(), "PrepareCommit 12 · PrepareAbort 18");
+
     let command = run.text().lines().find(|line| line.contains("redrive list")).expect("the next command");
     assert!(command.contains("--state PrepareCommit --state PrepareAbort"), "{command}");
     let list =
         redrive(["list", "--state", "PrepareCommit", "--state", "PrepareAbort", "--format", "ndjson", &dir]);
-    assert_eq!(list.expect(0).lines().len(), 30);
+    assert_eq!(list.expect(0).lines().len(), 12 + 18);
+
     let run = redrive(["replay", "--format", "ndjson", &plain()]).expect(0);
-    assert_eq!(run.lines().len(), 50);
+    assert_eq!(run.lines().len(), 50, "a line for each partition");
 }
 
 #[test]
@@ -174,22 +189,37 @@ fn a_tolerated_torn_tail_is_reported_and_is_not_an_error() {
     let case = corpus::case("unclean-torn-txn-state");
     let dir = first_dir(&case).to_string_lossy().into_owned();
     let run = redrive(["replay", &dir]).expect(0);
-    assert!(run.text().contains("torn tail") && run.text().contains("byte 137,005"), "{}", run.text());
+    assert_contains(run.text(), "torn tail");
+    assert_contains(run.text(), "byte 137,005");
+
     let tail =
         redrive(["replay", "--format", "json", &dir]).expect(0).json()["partitions"][0]["tail"].clone();
-    assert_eq!(
-        (&tail["offset"], &tail["position"], &tail["bytes"]),
-        (&json!(1074), &json!(137_005), &json!(70))
-    );
+    assert_eq!(tail["offset"], 1074);
+    assert_eq!(tail["position"], 137_005);
+    assert_eq!(tail["bytes"], 70);
+
     let run = redrive(["describe", &dir, "id-0", "--history", "--format", "ndjson"]).expect(0);
-    assert!(run.stderr.contains("torn append"), "{}", run.stderr);
+    assert_contains(&run.stderr, "torn append");
     assert!(!run.lines().is_empty());
 }
 
 /// Three ids in partition 0; in partition 1 the second of three batches has a wrong CRC.
-fn damaged(root: &Path) -> u64 {
-    write_log(root, 0, &batches(&[(b"a", Some(value(1))), (b"b", Some(value(2))), (b"c", Some(value(4)))]));
-    let mut second = batches(&[(b"d", Some(value(0))), (b"e", Some(value(3))), (b"f", Some(value(5)))]);
+/// Returns the byte position of that batch.
+fn write_damaged_log(root: &Path) -> u64 {
+    write_log(
+        root,
+        0,
+        &batches(&[
+            (b"a", Some(value(ONGOING))),
+            (b"b", Some(value(PREPARE_COMMIT))),
+            (b"c", Some(value(COMPLETE_COMMIT))),
+        ]),
+    );
+    let mut second = batches(&[
+        (b"d", Some(value(EMPTY))),
+        (b"e", Some(value(PREPARE_ABORT))),
+        (b"f", Some(value(COMPLETE_ABORT))),
+    ]);
     let position = second[0].encode().len() as u64;
     second[1].crc_flip = 1;
     write_log(root, 1, &second);
@@ -199,28 +229,43 @@ fn damaged(root: &Path) -> u64 {
 #[test]
 fn a_refused_partition_is_reported_with_its_offset_and_position() {
     let root = tempfile::tempdir().unwrap();
-    let position = damaged(root.path());
+    let position = write_damaged_log(root.path());
     let dir = root.path().to_str().unwrap();
     let path = root.path().join("__transaction_state-1/00000000000000000000.log");
     let path = fs::canonicalize(path).unwrap().to_str().unwrap().to_owned();
 
     let document = redrive(["replay", "--format", "json", dir]).expect(1).json();
-    assert_eq!((&document["partitionsLoaded"], &document["partitionsRefused"]), (&json!(1), &json!(1)));
+    assert_eq!(document["partitionsLoaded"], 1);
+    assert_eq!(document["partitionsRefused"], 1);
     assert_eq!(document["ids"], 3, "a refused partition gives none");
+
     let refused = &document["partitions"][1];
-    assert_eq!((&refused["partition"], &refused["outcome"]), (&json!(1), &json!("refused")));
+    assert_eq!(refused["partition"], 1);
+    assert_eq!(refused["outcome"], "refused");
+
     let error = &refused["error"];
-    assert_eq!((&error["kind"], &error["path"]), (&json!("corrupt"), &json!(path)));
-    assert_eq!((&error["offset"], &error["position"]), (&json!(1), &json!(position)));
+    assert_eq!(error["kind"], "corrupt");
+    assert_eq!(error["path"], json!(path));
+    assert_eq!(error["offset"], 1);
+    assert_eq!(error["position"], json!(position));
     assert_eq!(error["transactionalId"], "e");
     assert!(error["reason"].as_str().unwrap().starts_with("CRC does not match: stored 0x"), "{error}");
     assert!(error["broker"].as_str().unwrap().contains("a broker"), "{error}");
 
     let text = redrive(["replay", dir]).expect(1);
     for part in ["loaded 1 of 2", "__transaction_state-1  CRC does not match", &path, "transactional id e"] {
-        assert!(text.text().contains(part), "{part:?} in {}", text.text());
+        assert_contains(text.text(), part);
     }
-    assert!(text.text().contains(&format!("offset 1  byte {position}")), "{}", text.text());
+    assert_contains(text.text(), &format!("offset 1  byte {position}"));
+}
+
+#[test]
+fn list_and_describe_report_a_refused_partition_and_show_the_others() {
+    let root = tempfile::tempdir().unwrap();
+    let position = write_damaged_log(root.path());
+    let dir = root.path().to_str().unwrap();
+    let path = root.path().join("__transaction_state-1/00000000000000000000.log");
+    let path = fs::canonicalize(path).unwrap().to_str().unwrap().to_owned();
 
     let list = redrive(["list", "--format", "ndjson", dir]).expect(1);
     assert_eq!(ids(&list.lines()), ["a", "b", "c"]);
@@ -229,28 +274,36 @@ fn a_refused_partition_is_reported_with_its_offset_and_position() {
         list.stderr.starts_with("redrive: __transaction_state-1 was refused: ")
             && list.stderr.contains(&path)
     );
+
     let list = redrive(["list", "--format", "json", dir]).expect(1).json();
     assert_eq!(list["refused"][0]["error"]["position"], position);
 
     let run = redrive(["describe", dir, "d"]).expect(1);
-    assert!(run.stderr.contains("partitions were refused that may hold it"), "{}", run.stderr);
+    assert_contains(&run.stderr, "partitions were refused that may hold it");
     let run = redrive(["describe", dir, "a"]).expect(1);
     assert!(run.text().contains("Ongoing"));
+
     let run = redrive(["describe", dir, "d", "f", "--history", "--format", "ndjson"]).expect(1);
     assert_eq!(ids(&run.lines()), ["d"], "a history ends where the log is damaged");
+}
+
+#[test]
+fn a_lenient_replay_skips_only_the_corrupt_batch() {
+    let root = tempfile::tempdir().unwrap();
+    let position = write_damaged_log(root.path());
+    let dir = root.path().to_str().unwrap();
 
     let lenient = redrive(["replay", "--lenient", "--format", "json", dir]).expect(1).json();
-    assert_eq!((&lenient["lenient"], &lenient["ids"]), (&json!(true), &json!(5)));
+    assert_eq!(lenient["lenient"], true);
+    assert_eq!(lenient["ids"], 5);
     assert_eq!(lenient["partitions"][1]["skipped"]["batches"], 1);
     assert_eq!(lenient["partitions"][1]["skipped"]["places"][0]["position"], position);
     assert!(
         redrive(["replay", "--lenient", dir]).expect(1).text().contains("skipped      __transaction_state-1")
     );
-    redrive(["replay", "--partition", "0", dir]).expect(0);
-}
 
-fn ids(rows: &[Value]) -> Vec<&str> {
-    rows.iter().map(|row| row["transactionalId"].as_str().expect("an id")).collect()
+    // The intact partition needs no leniency.
+    redrive(["replay", "--partition", "0", dir]).expect(0);
 }
 
 #[test]
@@ -264,24 +317,27 @@ fn filters_select_the_matching_ids() {
         last_update_timestamp_ms: now_ms,
         ..value(status)
     };
-    let never = TransactionValue { last_update_timestamp_ms: now_ms - 5 * HOUR_MS, ..value(0) };
+
+    let never_started = TransactionValue { last_update_timestamp_ms: now_ms - 5 * HOUR_MS, ..value(0) };
     write_log(
         root.path(),
         0,
         &batches(&[
-            (b"pay-2", Some(started(1, 7, now_ms - 3 * HOUR_MS))),
-            (b"pay-1", Some(started(2, 8, now_ms - HOUR_MS))),
-            (b"etl", Some(started(4, 9, now_ms + HOUR_MS))),
-            (b"gone", Some(value(1))),
+            (b"pay-2", Some(started(ONGOING, 7, now_ms - 3 * HOUR_MS))),
+            (b"pay-1", Some(started(PREPARE_COMMIT, 8, now_ms - HOUR_MS))),
+            (b"etl", Some(started(COMPLETE_COMMIT, 9, now_ms + HOUR_MS))),
+            (b"gone", Some(value(ONGOING))),
             (b"gone", None),
         ]),
     );
-    write_log(root.path(), 1, &batches(&[(b"idle", Some(never))]));
+    write_log(root.path(), 1, &batches(&[(b"idle", Some(never_started))]));
+
     let dir = root.path().to_str().unwrap();
     let listed = |filters: &[&str]| {
         let run = redrive(["list", "--format", "ndjson", dir].iter().chain(filters)).expect(0);
         ids(&run.lines()).join(" ")
     };
+
     assert_eq!(listed(&[]), "etl pay-1 pay-2 idle");
     assert_eq!(listed(&["--state", "ONGOING"]), "pay-2");
     assert_eq!(listed(&["--state", "Empty", "--state", "PrepareCommit"]), "pay-1 idle");
@@ -296,6 +352,8 @@ fn filters_select_the_matching_ids() {
     assert_eq!(listed(&["--limit", "2"]), "etl pay-1");
     assert_eq!(listed(&["--limit", "0"]), "");
     assert_eq!(listed(&["--state", "ongoing", "--older-than", "4h"]), "");
+
+    // The first row is `etl`: partition, offset, state, producer id, epoch, and a time in the future ("in ...").
     let table = redrive(["list", dir]).expect(0);
     let first = table.text().lines().nth(1).unwrap();
     assert_eq!(
@@ -308,12 +366,20 @@ fn filters_select_the_matching_ids() {
 #[test]
 fn describe_shows_every_field_and_the_history() {
     let root = tempfile::tempdir().unwrap();
+
+    // Tag 4 is the last producer epoch, which the JSON also lists as a raw tag. Tag 9 is unknown.
     let tagged = TransactionValue { tags: vec![(4, vec![0, 7]), (9, b"new".to_vec())], ..value(1) };
     let path = write_log(
         root.path(),
         0,
-        &batches(&[(b"a", Some(value(0))), (b"gone", Some(value(0))), (b"a", Some(tagged)), (b"gone", None)]),
+        &batches(&[
+            (b"a", Some(value(EMPTY))),
+            (b"gone", Some(value(EMPTY))),
+            (b"a", Some(tagged)),
+            (b"gone", None),
+        ]),
     );
+
     let dir = root.path().to_str().unwrap();
     let run = redrive(["describe", dir, "a"]).expect(0);
     for part in [
@@ -324,14 +390,16 @@ fn describe_shows_every_field_and_the_history() {
         "last producer epoch         7",
         "tag 9, base64 bmV3",
     ] {
-        assert!(run.text().contains(part), "{part:?} in {}", run.text());
+        assert_contains(run.text(), part);
     }
-    let document = redrive(["describe", dir, "a", "b", "--format", "json"]).expect(1).json();
     assert!(!run.text().contains("tag 4"));
+
+    let document = redrive(["describe", dir, "a", "b", "--format", "json"]).expect(1).json();
     assert_eq!(document["transactions"][0]["lastProducerEpoch"], 7);
     let unknown = json!([{ "tag": 4, "data": "AAc=" }, { "tag": 9, "data": "bmV3" }]);
     assert_eq!(document["transactions"][0]["unknownTaggedFields"], unknown);
     assert_eq!(document["missing"], json!([{ "transactionalId": "b" }]));
+
     let run = redrive(["describe", dir, "b"]).expect(1);
     assert!(
         run.stderr.starts_with("redrive: there is no transactional id b: it never existed"),
@@ -357,10 +425,14 @@ fn describe_shows_every_field_and_the_history() {
     assert_eq!(history[0]["path"], fs::canonicalize(path).unwrap().to_str().unwrap());
     assert_eq!(history[0]["position"], 0);
     assert_eq!(history[0]["timestamp"], 1_700_000_000_000_i64);
+
     let text = redrive(["describe", dir, "gone", "--history"]).expect(0);
-    assert!(text.text().contains("tombstone") && text.text().contains("not in the map"), "{}", text.text());
+    assert_contains(text.text(), "tombstone");
+    assert_contains(text.text(), "not in the map");
+
     let document = redrive(["describe", dir, "gone", "--history", "--format", "json"]).expect(0).json();
-    assert_eq!((document["history"].as_array().unwrap().len(), &document["transactions"]), (2, &json!([])));
+    assert_eq!(document["history"].as_array().unwrap().len(), 2);
+    assert_eq!(document["transactions"], json!([]));
 }
 
 #[test]
@@ -400,6 +472,10 @@ fn bad_usage_exits_with_2() {
         let run = redrive(&args).expect(2);
         assert!(run.stdout.is_empty() && !run.stderr.is_empty(), "{args:?}");
     }
+}
+
+#[test]
+fn help_and_version_go_to_standard_output_and_exit_with_0() {
     for args in [vec!["--help"], vec!["--version"], vec!["list", "--help"], vec!["help", "replay"]] {
         let run = redrive(&args).expect(0);
         assert!(!run.stdout.is_empty() && run.stderr.is_empty(), "{args:?}");
@@ -413,7 +489,9 @@ fn unreadable_input_exits_with_3() {
     let missing = root.path().join("missing");
     let file = root.path().join("file");
     fs::write(&file, "text").unwrap();
-    let (missing, file, dir) = (missing.to_str().unwrap(), file.to_str().unwrap(), plain());
+    let missing = missing.to_str().unwrap();
+    let file = file.to_str().unwrap();
+    let dir = plain();
     for (args, part) in [
         (vec!["replay", missing], "missing"),
         (vec!["replay", empty], "is not a Kafka log directory"),
@@ -428,9 +506,11 @@ fn unreadable_input_exits_with_3() {
         (vec!["dump", "--files", missing], "missing"),
     ] {
         let run = redrive(&args).expect(3);
-        assert!(run.stderr.contains(part), "{part:?} in {}", run.stderr);
-        assert!(args[0] == "dump" || run.stderr.starts_with("redrive: ") && run.stderr.lines().count() == 1);
-        assert!(args[0] == "dump" || run.stdout.is_empty(), "{args:?}");
+        assert_contains(&run.stderr, part);
+        if args[0] != "dump" {
+            assert!(run.stderr.starts_with("redrive: ") && run.stderr.lines().count() == 1);
+            assert!(run.stdout.is_empty(), "{args:?}");
+        }
     }
 }
 
@@ -445,6 +525,7 @@ fn unwritable_output_exits_with_3() {
         assert!(stderr.starts_with("redrive: cannot write to standard output: "), "{stderr}");
         assert!(stderr.ends_with("; free some space\n"), "{stderr}");
     }
+
     let parent = tempfile::tempdir().unwrap();
     let run = redrive(["profile", &dir, "--out", parent.path().join("no/such").to_str().unwrap()]).expect(3);
     assert!(run.stderr.ends_with("; create the missing directory\n"), "{}", run.stderr);
@@ -453,12 +534,15 @@ fn unwritable_output_exits_with_3() {
 #[test]
 fn several_directories_and_single_partitions_are_read() {
     let root = tempfile::tempdir().unwrap();
-    let (one, two) = (root.path().join("one"), root.path().join("two"));
-    write_log(&one, 0, &batches(&[(b"a", Some(value(1)))]));
-    write_log(&two, 1, &batches(&[(b"b", Some(value(1)))]));
-    let (one, two) = (one.to_str().unwrap(), two.to_str().unwrap());
+    let one = root.path().join("one");
+    let two = root.path().join("two");
+    write_log(&one, 0, &batches(&[(b"a", Some(value(ONGOING)))]));
+    write_log(&two, 1, &batches(&[(b"b", Some(value(ONGOING)))]));
+    let one = one.to_str().unwrap();
+    let two = two.to_str().unwrap();
     let rows = redrive(["list", "--format", "ndjson", one, two, one]).expect(0).lines();
     assert_eq!(ids(&rows), ["a", "b"]);
+
     let rows = redrive(["describe", "--log-dir", two, "--format", "ndjson", one, "b", "a"]).expect(0).lines();
     assert_eq!(ids(&rows), ["b", "a"]);
     let single = format!("{two}/__transaction_state-1");
@@ -472,7 +556,8 @@ fn read_only_commands_leave_the_directory_unchanged() {
     let dir = case.copy_to(root.path()).unwrap().remove(0);
     let log = dir.join("__transaction_state-0/00000000000000000000.log");
     let before = listing(root.path());
-    let (dir, log) = (dir.to_str().unwrap(), log.to_str().unwrap());
+    let dir = dir.to_str().unwrap();
+    let log = log.to_str().unwrap();
     for args in [
         vec!["replay", dir],
         vec!["replay", "--lenient", "--io", "pread", dir],
@@ -488,17 +573,22 @@ fn read_only_commands_leave_the_directory_unchanged() {
 }
 
 #[test]
-fn completions_and_man_pages_are_generated() {
+fn completions_are_generated_for_every_shell() {
     for shell in ["bash", "elvish", "fish", "powershell", "zsh"] {
         let run = redrive(["completions", shell]).expect(0);
         assert!(run.text().contains("older-than"), "{shell}");
     }
+}
+
+#[test]
+fn man_pages_are_generated_for_every_command() {
     let page = redrive(["man", "list"]).expect(0);
     assert!(page.text().contains(".TH") && page.text().contains("older\\-than"));
     let root = tempfile::tempdir().unwrap();
     let out = root.path().join("man");
     let run = redrive(["man", "--out", out.to_str().unwrap()]).expect(0);
     assert!(run.stdout.is_empty());
+
     let names: Vec<_> = listing(&out).into_iter().map(|(path, ..)| path).collect();
     let expected = [
         "abort",

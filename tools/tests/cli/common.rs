@@ -20,6 +20,21 @@ use serde_json::Value;
 /// A command that runs this long is considered hung.
 const HANGS_AFTER: Duration = Duration::from_secs(60);
 
+// The states of a transaction, as the transaction log stores them.
+pub(crate) const EMPTY: i8 = 0;
+pub(crate) const ONGOING: i8 = 1;
+pub(crate) const PREPARE_COMMIT: i8 = 2;
+pub(crate) const PREPARE_ABORT: i8 = 3;
+pub(crate) const COMPLETE_COMMIT: i8 = 4;
+pub(crate) const COMPLETE_ABORT: i8 = 5;
+
+// The outcomes that `BatchSpec::marker` takes.
+pub(crate) const COMMIT: bool = true;
+pub(crate) const ABORT: bool = false;
+
+/// The bytes of a batch that its length field does not count: the base offset and the length itself.
+pub(crate) const LOG_OVERHEAD: usize = 12;
+
 /// The command, without the environment variables that affect it.
 pub(crate) fn command() -> Command {
     // Under `nohup` the command would inherit an ignored SIGHUP. It inherits a handled signal with the default action.
@@ -62,6 +77,12 @@ impl Run {
         assert!(!self.stderr.contains("panicked"), "{}", self.stderr);
         self
     }
+}
+
+/// Asserts that `output` contains `part` exactly, including its white space.
+#[track_caller]
+pub(crate) fn assert_contains(output: &str, part: &str) {
+    assert!(output.contains(part), "{part:?} is not in:\n{output}");
 }
 
 /// Runs the command to its end.
@@ -114,7 +135,7 @@ pub(crate) fn handles_interrupt(pid: u32) -> bool {
     })
 }
 
-/// Locks a root as a running broker does (FileChannel.tryLock).
+/// Locks a log directory as a running broker does (`FileChannel.tryLock`), until the result is dropped.
 pub(crate) fn hold(root: &Path) -> File {
     let lock = File::create(root.join(".lock")).unwrap();
     let whole = libc::flock {
@@ -128,10 +149,10 @@ pub(crate) fn hold(root: &Path) -> File {
     lock
 }
 
-/// A value in a state, with the partitions orders-0 and orders-3 if it holds any.
+/// A value of the transaction log. An ongoing or prepared transaction has the partitions orders-0 and orders-3.
 pub(crate) fn value(status: i8) -> TransactionValue {
-    let partitions = (status != 0).then(|| {
-        if status >= 4 {
+    let partitions = (status != EMPTY).then(|| {
+        if status >= COMPLETE_COMMIT {
             return Vec::new();
         }
         vec![TopicPartitions { topic: b"orders".to_vec(), partition_ids: vec![3, 0], tags: Vec::new() }]
@@ -168,7 +189,7 @@ pub(crate) fn data(base_offset: i64, producer_id: i64, values: &[&str]) -> Batch
     }
 }
 
-/// Writes a partition of the transaction log under a root, of one segment; returns the path of that.
+/// Like [`write_topic`], for a partition of `__transaction_state`.
 pub(crate) fn write_log(root: &Path, partition: i32, batches: &[BatchSpec]) -> PathBuf {
     write_topic(root, &format!("__transaction_state-{partition}"), batches)
 }

@@ -26,17 +26,22 @@ fn config(partitions: i32) -> TopicConfig {
 fn write_store(root: &Path) {
     let store = Store::open(root).unwrap();
     let producer = store.producer("writer").unwrap();
-    for (partitions, value) in [(1, Some("value")), (4, None)] {
-        let topic = store.topic("users", config(partitions)).unwrap();
-        let mut transaction = producer.begin().unwrap();
-        for key in (0..KEYS).map(|number| format!("key-{number}")) {
-            match value {
-                Some(value) => transaction.send(&topic, topic.partition_for(&key), &key, value).unwrap(),
-                None => transaction.delete(&topic, topic.partition_for(&key), &key).unwrap(),
-            }
-        }
-        transaction.commit().unwrap();
+    let keys = || (0..KEYS).map(|number| format!("key-{number}"));
+
+    let topic = store.topic("users", config(1)).unwrap();
+    let mut transaction = producer.begin().unwrap();
+    for key in keys() {
+        transaction.send(&topic, topic.partition_for(&key), &key, "value").unwrap();
     }
+    transaction.commit().unwrap();
+
+    let topic = store.topic("users", config(4)).unwrap();
+    let mut transaction = producer.begin().unwrap();
+    for key in keys() {
+        transaction.delete(&topic, topic.partition_for(&key), &key).unwrap();
+    }
+    transaction.commit().unwrap();
+
     store.get_topic("users").unwrap().compact().unwrap();
     store.close().unwrap();
     assert_eq!(live_keys(root), 0);
@@ -67,6 +72,8 @@ fn a_compacted_copy_keeps_only_the_tombstones_that_hide_a_value_in_another_parti
     let before = tombstones(&root);
     let run =
         redrive(["compact", root.to_str().unwrap(), "--topic", "users", "--out", copy.to_str().unwrap()]);
+
+    // All values are in partition 0, so only its own tombstones can be removed.
     let moved: usize = before[1..].iter().sum();
     assert!(moved > KEYS / 2, "{before:?}");
     assert_says(&run.expect(0), &[&format!("keeping {moved} expired tombstones, because they hide values")]);
@@ -80,6 +87,7 @@ fn a_copy_keeps_the_expired_tombstones_if_a_partition_of_the_topic_is_elsewhere(
     let [root, copy, elsewhere] = ["store", "copy", "users-0"].map(|name| dir.path().join(name));
     write_store(&root);
     std::fs::rename(root.join("users-0"), &elsewhere).unwrap();
+
     let run =
         redrive(["compact", root.to_str().unwrap(), "--topic", "users", "--out", copy.to_str().unwrap()]);
     assert_says(&run.expect(0), &["they may hide values in partitions that cannot be read in full here: 0"]);
@@ -101,7 +109,9 @@ fn a_cleaner_without_a_store_brings_no_deleted_key_back() {
         now_ms,
         progress: None,
     };
+
     let (root, _) = LogManager::open(Arc::new(FileSystem), dir.path(), &options).unwrap();
+
     for number in 0..4 {
         let log = root.log(&TopicPartition::new("users", number)).unwrap();
         let end = log.update_high_watermark(log.log_end_offset()).unwrap();
@@ -126,8 +136,10 @@ fn a_topic_that_is_too_large_to_check_is_compacted_and_keeps_its_expired_tombsto
         records: vec![RecordSpec::new(0, offset.to_be_bytes().repeat(50_000), None)],
         ..BatchSpec::default()
     };
+
     write_topic(&root, "users-0", &Vec::from_iter((0..120).map(expired)));
     write_topic(&root, "users-1", &[BatchSpec::single(0, b"key".to_vec(), Some(b"value".to_vec()))]);
+
     let run = redrive([
         "compact",
         root.to_str().unwrap(),
@@ -137,6 +149,7 @@ fn a_topic_that_is_too_large_to_check_is_compacted_and_keeps_its_expired_tombsto
         copy.to_str().unwrap(),
     ]);
     assert_says(&run.expect(0), &["checking them needs more --memory: 0"]);
+
     let segment = copy.join(format!("users-0/{:020}.log", 0));
     assert!(segment.metadata().unwrap().len() > 48_000_000);
 }

@@ -7,20 +7,21 @@ use redrive_tests::logs::BatchSpec;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::{Run, batches, redrive, value, write_log, write_topic};
+use crate::common::{EMPTY, Run, assert_contains, batches, redrive, value, write_log, write_topic};
 use crate::read::offsets;
 use crate::read_latest::{batch, run};
 
 const LOG_STARTS: &str = "log-start-offset-checkpoint";
 
-/// Whether it is complete, the offsets that were seen, and the reason and offsets of each gap.
+/// A coverage as `[complete, start, end, gaps]`, in which each gap is `[reason, start, end]`.
 fn brief(coverage: &Value) -> Value {
     let gaps = coverage["gaps"].as_array().unwrap().iter();
     let gaps: Value = gaps.map(|gap| json!([gap["reason"], gap["startOffset"], gap["endOffset"]])).collect();
     json!([coverage["complete"], coverage["startOffset"], coverage["endOffset"], gaps])
 }
 
-fn other(command: &str, path: &Path) -> Run {
+/// Runs any command on a path. [`run`] runs only `read`.
+fn run_command(command: &str, path: &Path) -> Run {
     redrive(command.split(' ').chain(path.to_str()))
 }
 
@@ -46,6 +47,7 @@ fn remote_offsets_are_told_from_deleted_ones() {
         ("one whose checkpoint was old at a crash", Some(40), 100, 0, json!([["deleted", 0, 100]])),
     ] {
         let root = late_start(checkpoint, first_epoch);
+        let has_remote_offsets = code == 3;
         for options in ["orders-0", "orders-0 --from 0", "orders-0 --latest", "orders-0 --latest --summary"] {
             let read = run(root.path(), &format!("{options} --format json")).expect(code);
             assert_eq!(
@@ -55,13 +57,13 @@ fn remote_offsets_are_told_from_deleted_ones() {
             );
             assert_eq!(
                 read.stderr.contains("to 99 are before the first local"),
-                code == 3,
+                has_remote_offsets,
                 "{case}: {options}"
             );
         }
         assert_eq!(
-            other("verify", root.path()).text().contains("remote storage is not read"),
-            code == 3,
+            run_command("verify", root.path()).text().contains("remote storage is not read"),
+            has_remote_offsets,
             "{case}"
         );
     }
@@ -73,9 +75,10 @@ fn an_answer_that_needs_no_remote_record_is_complete() {
     run(root.path(), "orders-0 --from 100").expect(0);
     run(root.path(), "orders-0 --latest --key local").expect(0);
     assert!(run(root.path(), "orders-0 --latest --key gone").expect(1).stderr.ends_with("has no value\n"));
+
     let unknown = run(root.path(), "orders-0 --latest --key remote").expect(3);
     assert!(unknown.stderr.ends_with("in the part that could be read\n"), "{}", unknown.stderr);
-    let producers = other("describe-producers --format json", &root.path().join("orders-0")).expect(0);
+    let producers = run_command("describe-producers --format json", &root.path().join("orders-0")).expect(0);
     assert_eq!(brief(&producers.json()["coverage"]), json!([true, 100, 102, []]));
 }
 
@@ -95,21 +98,25 @@ fn a_whole_topic_names_each_partition_that_is_limited_at_either_end() {
     let read = |options: &str| {
         run(root.path(), &format!("--topic orders --latest --isolation read-committed {options}"))
     };
+
     let all = read("--format json").expect(0);
     assert_eq!(
         brief(&all.json()["partitions"][1]["coverage"]),
         json!([false, 0, 1, [["open-transaction", 1, 4]]])
     );
+
     for part in [
         "orders-0: the records before the log start offset, 100,",
         "orders-1: an open transaction hides offsets 1 to 3",
     ] {
-        assert!(all.stderr.contains(part), "{}", all.stderr);
+        assert_contains(&all.stderr, part);
     }
+
     // Only `b` has a value that waits for another producer's transaction.
     for (key, code) in [("a", 0), ("b", 3), ("open", 1), ("unknown", 1)] {
         run(root.path(), &format!("orders-1 --latest --isolation read-committed --key {key}")).expect(code);
     }
+
     // Nothing shows that the topic has only these partitions.
     read("--key unknown").expect(3);
 }
@@ -121,6 +128,7 @@ fn a_read_covers_only_the_offsets_that_it_reached() {
     write_topic(root.path(), "orders-0", &[batch(0, None, "a=1 b=1 c=1"), corrupt]);
     let part = run(root.path(), "orders-0 --from 1 --max-records 1 --format json").expect(0).json();
     assert_eq!(brief(&part["coverage"]), json!([true, 1, 2, []]));
+
     let whole = run(root.path(), "orders-0 --format json").expect(1).json();
     assert_eq!(brief(&whole["coverage"]), json!([false, 0, 3, [["unreadable", 3, null]]]));
 }
@@ -137,13 +145,15 @@ fn a_loose_segment_does_not_show_that_a_key_has_no_value() {
 #[test]
 fn every_load_of_the_transaction_log_has_the_same_coverage() {
     let root = tempfile::tempdir().unwrap();
-    let mut log = batches(&[(b"a", Some(value(0))), (b"b", Some(value(0))), (b"c", Some(value(0)))]);
+    let mut log =
+        batches(&[(b"a", Some(value(EMPTY))), (b"b", Some(value(EMPTY))), (b"c", Some(value(EMPTY)))]);
     write_log(root.path(), 0, &log);
     log[1].crc_flip = 1;
     write_log(root.path(), 2, &log);
     for command in ["replay", "list", "describe --transactional-id z", "profile --runs 0"] {
         for (option, start, end) in [("", None, None), (" --lenient", Some(0), Some(3))] {
-            let found = other(&format!("{command} --format json{option}"), root.path()).expect(1).json();
+            let found =
+                run_command(&format!("{command} --format json{option}"), root.path()).expect(1).json();
             assert_eq!(brief(&found["coverage"][0]), json!([true, 0, 3, []]), "{command}");
             assert_eq!(
                 brief(&found["coverage"][1]),
@@ -152,19 +162,23 @@ fn every_load_of_the_transaction_log_has_the_same_coverage() {
             );
         }
     }
-    let list = other("list --format json", root.path());
+
+    let list = run_command("list --format json", root.path());
     assert_eq!(list.json()["missingPartitions"], json!([1]));
-    assert!(list.stderr.contains("of __transaction_state are missing: 1;"), "{}", list.stderr);
+    assert_contains(&list.stderr, "of __transaction_state are missing: 1;");
 }
 
 #[test]
 fn a_key_in_several_partitions_is_pointed_out_unless_all_have_deleted_it() {
     let root = tempfile::tempdir().unwrap();
+
+    // The records of partitions 0, 1 and 2. A key without a value is a tombstone.
     for (number, records) in
         ["reset moved=1 gone own=1 own=2", "gone moved=2", "reset=1 moved"].into_iter().enumerate()
     {
         write_topic(root.path(), &format!("orders-{number}"), &[batch(0, None, records)]);
     }
+
     let read = |options: &str| run(root.path(), &format!("--topic orders --latest {options}")).expect(0);
     let place = |partition, tombstone| json!({ "partition": partition, "timestamp": 1_700_000_000_000_i64, "tombstone": tombstone });
     let moved = json!({ "key": "bW92ZWQ=", "records": [place(0, false), place(1, false), place(2, true)] });
@@ -178,11 +192,7 @@ fn a_key_in_several_partitions_is_pointed_out_unless_all_have_deleted_it() {
 
     let lookup = read("--key reset --format ndjson");
     assert_eq!(offsets(&lookup), [0]);
-    assert!(
-        lookup.stderr.contains("the key \"reset\" has a tombstone in partition 0 ("),
-        "{}",
-        lookup.stderr
-    );
+    assert_contains(&lookup.stderr, "the key \"reset\" has a tombstone in partition 0 (");
     assert!(!read("--key own").stderr.contains("several partitions"));
 }
 
@@ -195,13 +205,15 @@ fn offsets_that_a_mirror_missed_put_only_earlier_values_in_doubt() {
     let orders = json!({ "version": 1, "clusterId": "c", "topicId": "t", "partitions": [state] });
     let manifest = json!({ "version": 1, "topics": { "orders": orders } });
     fs::write(root.path().join("redrive-mirror-topics.json"), manifest.to_string()).unwrap();
+
     let look_up = |key: &str| run(root.path(), &format!("orders-0 --latest --format json --key {key}"));
     let early = look_up("early").expect(0);
     assert_eq!(brief(&early.json()["coverage"]), json!([false, 0, 4, [["missed-by-mirror", 1, 3]]]));
-    assert!(early.stderr.contains("a deleted key may remain"), "{}", early.stderr);
+    assert_contains(&early.stderr, "a deleted key may remain");
     assert_eq!(brief(&look_up("late").expect(0).json()["coverage"]), json!([true, 0, 4, []]));
     look_up("absent").expect(1);
 
+    // A gap that arose during a copy makes the earlier value unreliable.
     let likely = manifest.to_string().replace("between-runs", "during-copy");
     fs::write(root.path().join("redrive-mirror-topics.json"), likely).unwrap();
     look_up("early").expect(3);
@@ -223,6 +235,8 @@ fn a_bare_copy_of_later_segments_does_not_show_that_earlier_ones_were_deleted() 
     fs::remove_file(root.path().join("orders-0/leader-epoch-checkpoint")).unwrap();
     let read = run(root.path(), "orders-0 --latest --format json").expect(0).json();
     assert_eq!(brief(&read["coverage"]), json!([false, 100, 102, [["unknown-start", null, 100]]]));
-    assert!(other("find-hanging", root.path()).expect(3).text().contains("1 partition not fully checked"));
+    assert!(
+        run_command("find-hanging", root.path()).expect(3).text().contains("1 partition not fully checked")
+    );
     run(root.path(), "orders-0 --latest --key other").expect(3);
 }

@@ -8,7 +8,10 @@ use redrive_tests::logs::{BatchSpec, TransactionValue, encode_key};
 use redrive_tests::scale::scratch_dir;
 use serde_json::{Value, json};
 
-use crate::common::{Run, batches, data, finish, hold, redrive, write_log, write_topic};
+use crate::common::{
+    ABORT, COMPLETE_ABORT, EMPTY, PREPARE_ABORT, PREPARE_COMMIT, Run, batches, data, finish, hold, redrive,
+    write_log, write_topic,
+};
 use crate::find_hanging::{late_data, transaction};
 
 const TIME: i64 = 1_700_000_000_000;
@@ -17,6 +20,7 @@ fn run(command: &str, roots: &[impl AsRef<Path>]) -> Run {
     redrive(command.split(' ').chain(roots.iter().map(|root| root.as_ref().to_str().unwrap())))
 }
 
+/// Copies a corpus case to a path with a quote and spaces, which printed commands must escape.
 fn copy(case: &str) -> (tempfile::TempDir, PathBuf) {
     let dir = tempfile::Builder::new().prefix("it's a ").tempdir().unwrap();
     let root = corpus::case(case).copy_to(dir.path()).unwrap().remove(0);
@@ -43,6 +47,8 @@ fn verify_predicts_startup() {
     let corrupt =
         [BatchSpec { crc_flip: 1, ..BatchSpec::single(0, vec![], None) }, BatchSpec::single(1, vec![], None)];
     let corrupt: Vec<u8> = corrupt.iter().flat_map(BatchSpec::encode).collect();
+
+    // The file, its new content (`None` deletes it), the kind of the finding, and the predicted startup.
     let cases: [(&str, Option<&[u8]>, &str, &str); 9] = [
         ("lost+found/x", Some(b""), "foreign-name", "fails"),
         ("meta.properties", Some(b""), "identity", "fails"),
@@ -63,7 +69,11 @@ fn verify_predicts_startup() {
         let (_dir, root) = copy("data-mixed");
         let path = root.join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        bytes.map_or_else(|| fs::remove_file(&path), |bytes| fs::write(&path, bytes)).unwrap();
+        match bytes {
+            Some(bytes) => fs::write(&path, bytes).unwrap(),
+            None => fs::remove_file(&path).unwrap(),
+        }
+
         assert_eq!(run("verify --format json", &[&root]).expect(1).json()["startup"], startup, "{name}");
         let errors = errors(&[&root]);
         let is_expected = |error: &Value| error["kind"] == kind && error["remedy"][0]["command"].is_string();
@@ -77,8 +87,11 @@ fn partial_copies_pass_without_an_all_clear() {
     assert!(
         run("verify", &[&root]).expect(0).text().contains("checkpointed partitions are absent (6 in total")
     );
+
     fs::remove_file(root.join("meta.properties")).unwrap();
     assert!(run("verify", &[&root]).expect(0).text().contains("has no meta.properties"));
+
+    // With this file, the directory is taken for a broker's own, so the absent files are errors.
     fs::write(root.join("bootstrap.checkpoint"), "").unwrap();
     let count = |kind: &str| errors(&[&root]).iter().filter(|error| error["kind"] == kind).count();
     assert_eq!((count("missing-file"), count("missing-records")), (1, 6));
@@ -100,12 +113,15 @@ fn checking_nothing_is_a_failure() {
 #[test]
 fn corruption_is_reported_under_a_broker_and_rules_out_a_rebuild() {
     let (_dir, root) = copy("txn-state-v0");
+
+    // One bit flips in the first batch's record, and one in the first index entry's position.
     for (extension, at) in [("log", 70), ("index", 7)] {
         let path = root.join("__transaction_state-0/00000000000000000000").with_extension(extension);
         let mut bytes = fs::read(&path).unwrap();
         bytes[at] ^= 1;
         fs::write(path, bytes).unwrap();
     }
+
     let stopped = errors(&[&root]);
     let _lock = hold(&root);
 
@@ -116,7 +132,8 @@ fn corruption_is_reported_under_a_broker_and_rules_out_a_rebuild() {
         assert!(saving[0]["action"].as_str().unwrap().ends_with("skip to the step that stops this broker"));
     }
     assert_eq!(running, stopped);
-    assert_eq!((stopped.len(), &stopped[0]["remedy"]), (2, &stopped[1]["remedy"]));
+    assert_eq!(stopped.len(), 2);
+    assert_eq!(stopped[0]["remedy"], stopped[1]["remedy"]);
     follow(&stopped[0], "mv ");
     run("verify", &[&root]).expect(0);
 }
@@ -138,20 +155,28 @@ fn replicas_form_one_cluster() {
         )
         .unwrap();
     };
+
     for (number, root) in roots.iter().enumerate() {
         identify(number, number, "one");
-        write_topic(root.path(), "orders-0", &late_data(7)[..if number == 0 { 1 } else { 2 }]);
-        write_log(root.path(), 0, &batches(&[(b"a", Some(transaction(5, 7, None)))]));
+        // The first replica lags: it lacks the marker.
+        let replicated_batches = if number == 0 { 1 } else { 2 };
+        write_topic(root.path(), "orders-0", &late_data(7)[..replicated_batches]);
+        write_log(root.path(), 0, &batches(&[(b"a", Some(transaction(COMPLETE_ABORT, 7, None)))]));
     }
     assert!(run("verify", &roots).expect(0).text().contains("[replica-lags]"));
     run("find-hanging", &roots).expect(0);
+
     // The longest replica is a deposed leader. Its extra record will be truncated, so it does not hang.
     write_topic(roots[0].path(), "orders-0", &late_data(7));
     fs::write(roots[1].path().join("orders-0/leader-epoch-checkpoint"), "0\n2\n0 0\n1 2\n").unwrap();
     assert!(run("find-hanging", &roots).expect(0).stderr.contains("diverges at offset 2"));
     assert_eq!(errors(&roots).iter().map(|error| &error["kind"]).collect::<Vec<_>>(), ["replica-diverges"]);
+
+    // Two directories claim the same broker id.
     identify(2, 1, "one");
     assert_eq!(errors(&roots)[0]["kind"], "duplicate-partition");
+
+    // One directory belongs to another cluster.
     identify(2, 2, "two");
     for command in ["verify", "find-hanging"] {
         assert!(run(command, &roots).expect(3).stderr.contains("cluster"));
@@ -163,7 +188,9 @@ fn lost_records_decide_nothing() {
     for topic in ["orders", "__transaction_state"] {
         let root = scratch_dir().unwrap();
         write_topic(root.path(), "orders-0", &late_data(7));
-        write_log(root.path(), 0, &batches(&[(b"a", Some(transaction(5, 7, None)))]));
+        write_log(root.path(), 0, &batches(&[(b"a", Some(transaction(COMPLETE_ABORT, 7, None)))]));
+
+        // The recovery point, 9, is past the end of the log.
         fs::write(root.path().join("recovery-point-offset-checkpoint"), format!("0\n1\n{topic} 0 9\n"))
             .unwrap();
         assert!(
@@ -186,29 +213,48 @@ fn committed_transactions_are_recognised() {
     let committed = findings.iter().find(|finding| finding["committed"] == true).unwrap();
     assert_eq!(committed["records"], follow(committed, "redrive read").lines().len());
     assert!(run("verify", dirs).text().contains("this transaction was committed"));
+}
 
+#[test]
+fn only_a_commit_after_the_partitions_last_marker_makes_a_transaction_committed() {
     // Before transaction version 2, only the time of the previous marker tells a lost marker from late data.
     let root = scratch_dir().unwrap();
     write_topic(root.path(), "orders-0", &late_data(7));
-    for (status, partition, time, expected) in
-        [(2, 0, TIME + 1, true), (2, 0, TIME, false), (3, 0, TIME + 1, false), (2, 1, TIME + 1, false)]
-    {
+    for (status, partition, time, is_committed) in [
+        (PREPARE_COMMIT, 0, TIME + 1, true),
+        (PREPARE_COMMIT, 0, TIME, false),
+        (PREPARE_ABORT, 0, TIME + 1, false),
+        (PREPARE_COMMIT, 1, TIME + 1, false),
+    ] {
         let decision = TransactionValue {
             last_update_timestamp_ms: time,
             ..transaction(status, 7, Some(("orders", partition)))
         };
-        write_log(root.path(), 0, &batches(&[(b"a", Some(decision)), (b"a", Some(transaction(0, 7, None)))]));
-        assert_eq!(run("find-hanging --format ndjson", &[&root]).expect(1).lines()[0]["committed"], expected);
+        write_log(
+            root.path(),
+            0,
+            &batches(&[(b"a", Some(decision)), (b"a", Some(transaction(EMPTY, 7, None)))]),
+        );
+        assert_eq!(
+            run("find-hanging --format ndjson", &[&root]).expect(1).lines()[0]["committed"],
+            is_committed
+        );
     }
 }
 
 #[test]
 fn printed_commands_run() {
-    let ((_one, a), (_two, b)) = (copy("data-hanging"), copy("data-hanging"));
-    for path in [a.join("hang-0"), a.join("hang-1"), b.join("__transaction_state-0")] {
+    // One broker keeps the coordinator, and the other the data.
+    let (_coordinator_dir, coordinator) = copy("data-hanging");
+    let (_leader_dir, leader) = copy("data-hanging");
+    for path in [coordinator.join("hang-0"), coordinator.join("hang-1"), leader.join("__transaction_state-0")]
+    {
         fs::remove_dir_all(path).unwrap();
     }
-    let findings = run("find-hanging --format ndjson --now 2030-01-01T00:00:00Z", &[a, b]).expect(1).lines();
+
+    let findings = run("find-hanging --format ndjson --now 2030-01-01T00:00:00Z", &[coordinator, leader])
+        .expect(1)
+        .lines();
     assert_eq!(findings[0]["committed"], json!(false), "this record arrived after the commit");
     follow(&findings[0], "redrive abort");
     assert!(follow(&findings[1], "redrive describe").text().contains("Ongoing"));
@@ -226,9 +272,11 @@ fn compaction_just_before_a_snapshot_is_no_error() {
     let root = scratch_dir().unwrap();
     let log = [BatchSpec::single(0, b"k".to_vec(), None), data(1, 5, &["a"])];
     let path = write_topic(root.path(), "kv-0", &log);
-    fs::write(path.with_file_name("00000000000000000002.log"), BatchSpec::marker(2, 5, 0, false, 0).encode())
+    fs::write(path.with_file_name("00000000000000000002.log"), BatchSpec::marker(2, 5, 0, ABORT, 0).encode())
         .unwrap();
     run("recover --in-place", &[&root]).expect(0);
+
+    // Compaction removes the aborted batch, after recovery has written the snapshots.
     fs::write(path, log[0].encode()).unwrap();
     run("verify", &[&root]).expect(0);
 }

@@ -47,6 +47,7 @@ fn manual() -> impl Iterator<Item = PathBuf> {
     [".", "docs/operating", "docs/embedding", "docs/reference", "docs/design"].into_iter().flat_map(pages)
 }
 
+/// The commands of a page, with the sample directories filled in.
 fn commands(page: &str) -> Vec<String> {
     let mut block = "";
     let mut sample = "kafka-logs";
@@ -71,6 +72,7 @@ fn commands(page: &str) -> Vec<String> {
     commands
 }
 
+/// Runs the commands in one shell, which fails at the first unexpected exit status.
 fn run(commands: &[String], directory: &Path) -> Output {
     let mut script = "exec 2>&1; set -x\n".to_owned();
     for command in commands {
@@ -88,15 +90,18 @@ fn run(commands: &[String], directory: &Path) -> Output {
         .expect("bash")
 }
 
+/// Runs `setup` and then the commands of the pages, next to a copy of the fixtures.
 fn check(setup: &[&str], pages: &[PathBuf]) {
     let setup = setup.iter().map(|command| (*command).to_owned());
     let commands: Vec<_> = setup.chain(pages.iter().flat_map(|page| commands(&read(page)))).collect();
     assert!(commands.iter().any(|command| command.starts_with("redrive ")), "{commands:?}");
+
     let scratch = scratch_dir().expect("a directory");
     let tests = scratch.path().join("tests");
     fs::create_dir(&tests).expect("a directory");
     let copy = Command::new("cp").arg("-r").arg(redrive_tests::corpus::fixtures()).arg(tests).status();
     assert!(copy.expect("cp").success());
+
     let output = run(&commands, scratch.path());
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::common::{Run, batches, redrive, value, write_log};
+use crate::common::{ONGOING, PREPARE_COMMIT, Run, assert_contains, batches, redrive, value, write_log};
 use serde_json::json;
 
 const OWN_FORMATS: [&str; 3] = ["text", "json", "ndjson"];
@@ -34,16 +34,17 @@ fn a_missing_file_exits_with_3_under_any_name() {
             assert_eq!(run.stderr.lines().count(), 1, "{}", run.stderr);
         }
     }
+
     // Kafka's tool fails at the name before it looks for the file.
     let path = root.path().join("nope.log").to_str().unwrap().to_owned();
     let run = dump(&path, "kafka").expect(1);
-    assert!(run.stderr.contains("\"nope\" is not an offset"), "{}", run.stderr);
+    assert_contains(&run.stderr, "\"nope\" is not an offset");
 }
 
 #[test]
 fn a_copied_log_is_dumped_under_any_name() {
     let root = tempfile::tempdir().unwrap();
-    let mut batches = batches(&[(b"a", Some(value(1))), (b"b", Some(value(2)))]);
+    let mut batches = batches(&[(b"a", Some(value(ONGOING))), (b"b", Some(value(PREPARE_COMMIT)))]);
     batches[0].base_offset = 41;
     batches[1].base_offset = 42;
     let log = write_log(root.path(), 0, &batches);
@@ -57,12 +58,14 @@ fn a_copied_log_is_dumped_under_any_name() {
     let items = |path: &std::path::Path| {
         dump(path.to_str().unwrap(), "json").expect(0).json()["files"][0]["items"].as_array().unwrap().clone()
     };
-    let (named, copied) = (items(&log), items(&copy));
+    let named = items(&log);
+    let copied = items(&copy);
     assert_eq!(named[0], json!({ "kind": "log", "logStartingOffset": 0 }), "the offset in the name");
     assert_eq!(copied[0], json!({ "kind": "log", "logStartingOffset": 41 }), "the offset of the first batch");
     assert_eq!((&named[1..], named.len()), (&copied[1..], 3));
     assert_eq!(items(&empty), [json!({ "kind": "log", "logStartingOffset": 0 })]);
     assert_eq!(items(&snapshot), named[1..], "the name does not tell the end");
+
     let text = dump(copy.to_str().unwrap(), "text").expect(0);
     assert_eq!(text.text().lines().filter(|line| line.starts_with("batch ")).count(), 2, "{}", text.text());
 
@@ -74,16 +77,19 @@ fn a_copied_log_is_dumped_under_any_name() {
 fn an_index_without_a_base_offset_in_its_name_is_refused() {
     let root = tempfile::tempdir().unwrap();
     let path = |name: &str| root.path().join(name).to_str().unwrap().to_owned();
+
+    // Each index has one entry, whose offset is relative to the base offset.
     fs::write(path("copy.index"), [0, 0, 0, 1, 0, 0, 0, 9]).unwrap();
     fs::write(path("copy.timeindex"), [0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 1]).unwrap();
     for name in ["copy.index", "copy.timeindex"] {
         for format in OWN_FORMATS {
             let run = dump(&path(name), format).expect(3);
-            assert!(run.stderr.contains("its name is not an offset"), "{}", run.stderr);
+            assert_contains(&run.stderr, "its name is not an offset");
         }
         assert!(dump(&path(name), "kafka").expect(1).stderr.contains("\"copy\" is not an offset"));
     }
-    // A transaction index stores absolute offsets.
+
+    // A transaction index stores absolute offsets. An entry starts with its version, 0.
     let entry: Vec<u8> = [&[0, 0][..], &[7_i64, 3, 5, 6].map(i64::to_be_bytes).concat()].concat();
     fs::write(path("copy.txnindex"), entry).unwrap();
     let document = dump(&path("copy.txnindex"), "json").expect(0).json();
@@ -99,13 +105,15 @@ fn an_index_without_a_base_offset_in_its_name_is_refused() {
 #[test]
 fn an_empty_file_name_is_bad_usage_except_in_the_kafka_format() {
     let root = tempfile::tempdir().unwrap();
-    let log = write_log(root.path(), 0, &batches(&[(b"a", Some(value(1)))])).to_str().unwrap().to_owned();
+    let log =
+        write_log(root.path(), 0, &batches(&[(b"a", Some(value(ONGOING)))])).to_str().unwrap().to_owned();
     for files in ["", ",", ",,", &format!("{log},"), &format!(",{log}"), &format!("{log},,{log}")] {
         for format in OWN_FORMATS {
             let run = dump(files, format).expect(2);
             assert!(run.stdout.is_empty() && run.stderr.contains("empty name"), "{files:?}: {}", run.stderr);
         }
     }
+
     // As in Kafka's tool, where `String.split` drops trailing empty names.
     let ignored = "Ignoring unknown file \n";
     for (files, dumped, stderr) in [
@@ -126,8 +134,9 @@ fn directories_lists_and_server_properties_expand_to_segments() {
     let top = tempfile::tempdir().unwrap();
     let path = |name: &str| top.path().join(name).to_str().unwrap().to_owned();
     let logs =
-        [0, 1].map(|n| write_log(path("volume/data").as_ref(), n, &batches(&[(b"a", Some(value(1)))])));
+        [0, 1].map(|n| write_log(path("volume/data").as_ref(), n, &batches(&[(b"a", Some(value(ONGOING)))])));
     fs::write(path("server.properties"), format!("log.dirs={}", path("volume/data"))).unwrap();
+
     let expected = dump(&format!("{},{}", logs[0].display(), logs[1].display()), "json").expect(0).json();
     let mixed = format!("{},{}", logs[0].display(), logs[1].parent().unwrap().display());
     for input in [path("volume"), path("volume/data"), path("server.properties"), mixed] {
@@ -136,13 +145,17 @@ fn directories_lists_and_server_properties_expand_to_segments() {
             expected
         );
     }
+
+    // The comma in the name of an existing file is no separator.
     fs::copy(&logs[0], path("a,b.log")).unwrap();
     assert!(redrive(["dump", &path("a,b.log")]).expect(0).text().contains("batch baseOffset=0"));
+
     for decoder in
         ["--cluster-metadata-decoder", "--remote-log-metadata-decoder", "--share-group-state-decoder"]
     {
         assert!(redrive(["dump", &path("volume"), decoder]).expect(2).stderr.contains("use kafka-dump-log"));
     }
+
     logs.iter().for_each(|log| fs::remove_file(log).unwrap());
     fs::write(path("volume/data/meta.properties"), "version=1").unwrap();
     assert!(redrive(["dump", &path("volume/data")]).expect(3).stderr.contains("no segments"));

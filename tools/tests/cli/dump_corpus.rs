@@ -13,8 +13,9 @@ use crate::dump_vectors::{Answer, dump, sorted};
 /// A partition's file, and the directory with the output of Kafka's tool for it.
 struct Dumped {
     path: PathBuf,
-    /// Log directory as this test and as Kafka's tool saw it.
+    /// The path of the log directory in this test.
     data_dir: String,
+    /// The path of the log directory in the output of Kafka's tool.
     data_name: &'static str,
     oracle: PathBuf,
     partition: String,
@@ -57,15 +58,18 @@ fn files(case: &Case) -> Vec<Dumped> {
             for entry in fs::read_dir(data_dir.join(&partition)).expect("a partition that was dumped") {
                 let path = entry.expect("a readable directory").path();
                 let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-                let (data_dir, partition) = (data_dir.display().to_string(), partition.clone());
+                let data_dir = data_dir.display().to_string();
+                let partition = partition.clone();
                 files.push(Dumped { path, data_dir, data_name, oracle: oracle.clone(), partition, name });
             }
         }
     }
+
     files.retain(|file| ["log", "index", "timeindex", "snapshot", "txnindex"].contains(&file.suffix()));
     files.sort_by(|a, b| a.path.cmp(&b.path));
     let all = files.len();
     files.retain(|file| corpus::has_text(&file.oracle.join(format!("{}.txt", file.name))));
+
     // For two partitions of one case, only the logs were dumped; see its `case.json`.
     assert_eq!(all - files.len(), if case.name == "txn-state-50" { 48 } else { 0 }, "{}", case.name);
     files
@@ -94,7 +98,8 @@ fn assert_lines(what: &str, found: &str, expected: &str) {
 
 #[test]
 fn the_kafka_format_equals_kafka_dump_log_for_every_file() {
-    let (mut compared, mut bytes) = (0, 0);
+    let mut compared = 0;
+    let mut bytes = 0;
     for case in corpus::cases() {
         for file in files(&case) {
             let what = format!("{} {}/{}", case.name, file.partition, file.name);
@@ -110,13 +115,16 @@ fn the_kafka_format_equals_kafka_dump_log_for_every_file() {
             bytes += expected.len();
         }
     }
+
+    // The totals of the corpus, so that no file is skipped unnoticed.
     assert_eq!(compared, 857);
     assert!(bytes > 20_000_000, "{bytes} bytes compared");
 }
 
 #[test]
 fn index_checks_fail_exactly_where_kafkas_do() {
-    let (mut failed_sanity, mut mismatched) = (0, 0);
+    let mut failed_sanity = 0;
+    let mut mismatched = 0;
     for case in corpus::cases() {
         for file in files(&case).iter().filter(|file| ["index", "timeindex"].contains(&file.suffix())) {
             let what = format!("{} {}/{}", case.name, file.partition, file.name);
@@ -144,6 +152,8 @@ fn index_checks_fail_exactly_where_kafkas_do() {
             mismatched += usize::from(!expected.is_empty());
         }
     }
+
+    // The numbers of files for which Kafka's tool printed each error.
     assert_eq!((failed_sanity, mismatched), (14, 35));
 }
 
@@ -161,6 +171,7 @@ fn ndjson_has_every_item_and_reports_only_the_torn_logs() {
                     serde_json::from_str(line).unwrap_or_else(|e| panic!("{what}: {e}: {line}"));
                 kinds.push(item["kind"].as_str().expect("every item has a kind").to_owned());
             }
+
             let count = |kind: &str| kinds.iter().filter(|found| *found == kind).count();
             let kafka = file.oracle_text(".txt").expect("only such files are listed");
             let lines = |start: &str| kafka.lines().filter(|line| line.starts_with(start)).count();
@@ -186,6 +197,7 @@ fn ndjson_has_every_item_and_reports_only_the_torn_logs() {
                     "{what}"
                 ),
             }
+
             if answer.status != DumpStatus::Clean {
                 assert_eq!(answer.status, DumpStatus::FoundWrong, "{what}");
                 assert_eq!(answer.err.lines().count(), count("error"), "{what}");
@@ -193,6 +205,7 @@ fn ndjson_has_every_item_and_reports_only_the_torn_logs() {
             }
         }
     }
+
     // Both end within a batch.
     assert_eq!(
         wrong,
@@ -219,11 +232,14 @@ fn checkpoint_files_are_shown_in_our_formats_and_ignored_in_kafkas() {
                     paths.push(path);
                 }
             }
+
             for path in paths.iter().filter(|path| path.is_file()) {
                 let what = path.display();
                 let answer = dump(path, &["--format", "ndjson"]);
                 assert_eq!((answer.status, &answer.err[..]), (DumpStatus::Clean, ""), "{what}");
+                // The first line only names the file.
                 items += answer.out.lines().count() - 1;
+
                 let answer = dump(path, &["--format", "kafka"]);
                 assert_eq!(answer.out, format!("Dumping {what}\n"));
                 assert_eq!(answer.err, format!("Ignoring unknown file {what}\n"));

@@ -6,10 +6,13 @@ use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Parser;
+use redrive_tests::logs::{TopicPartitions, TransactionValue};
 use redrive_tests::scale::{scaled, scratch_dir};
 use redrive_tests::vectors;
 use redrive_tools::dump::{self, DumpArgs, DumpStatus};
 use serde_json::Value;
+
+use crate::common::ONGOING;
 
 #[derive(Parser)]
 struct Cli {
@@ -17,24 +20,33 @@ struct Cli {
     args: DumpArgs,
 }
 
+/// The result of a dump, which these tests run in their own process.
 pub(crate) struct Answer {
     pub(crate) status: DumpStatus,
     pub(crate) out: String,
     pub(crate) err: String,
 }
 
-fn dump_as(files: OsString, options: &[&str], escape_control: bool) -> Answer {
+/// Where the output goes. Kafka's format escapes control characters only on a terminal.
+#[derive(PartialEq)]
+enum Sink {
+    Pipe,
+    Terminal,
+}
+
+fn dump_to(files: OsString, options: &[&str], sink: Sink) -> Answer {
     let mut words: Vec<OsString> = vec!["dump".into(), "--files".into(), files];
     words.extend(options.iter().map(OsString::from));
     let args = Cli::try_parse_from(words).expect("options of dump").args;
-    let (mut out, mut err) = (Vec::new(), Vec::new());
-    let status = dump::run(&args, escape_control, &mut out, &mut err).expect("output to memory");
+    let mut out = Vec::new();
+    let mut err = Vec::new();
+    let status = dump::run(&args, sink == Sink::Terminal, &mut out, &mut err).expect("output to memory");
     let text = |bytes| String::from_utf8(bytes).expect("dumps are UTF-8");
     Answer { status, out: text(out), err: text(err) }
 }
 
 pub(crate) fn dump(path: &Path, options: &[&str]) -> Answer {
-    dump_as(path.into(), options, false)
+    dump_to(path.into(), options, Sink::Pipe)
 }
 
 fn dump_as_kafka(path: &Path, options: &[&str]) -> Answer {
@@ -76,7 +88,8 @@ fn compare(dir: &Path, path: &str, run: &Value) {
     let what = format!("{path} {:?}", options(run));
     let answer = dump_as_kafka(&dir.join(path), &options(run));
     let relative = |text: &str| text.replace(&format!("{}/", dir.display()), "");
-    let (out, err) = (relative(&answer.out), relative(&answer.err));
+    let out = relative(&answer.out);
+    let err = relative(&answer.err);
     let expected = text(run, "stdout");
     for (number, (found, expected)) in out.split('\n').zip(expected.split('\n')).enumerate() {
         assert_eq!(without_reason(found), without_reason(expected), "{what}, line {}", number + 1);
@@ -95,14 +108,15 @@ fn compare(dir: &Path, path: &str, run: &Value) {
     }
 }
 
-#[test]
-fn the_test_vectors_dump_as_in_kafka() {
+/// Writes the files, and repeats each run of Kafka's tool on them. Returns the number of runs.
+fn compare_all(files: &[Value]) -> usize {
+    // All files come first, because the dump of an index reads its log.
     let dir = scratch_dir().unwrap();
-    let files = vectors::list("dump_files");
     for file in files {
         let bytes = vectors::bytes(file, "hex").expect("every file has bytes");
         write(dir.path(), text(file, "path"), &bytes);
     }
+
     let mut runs = 0;
     for file in files {
         for run in file["runs"].as_array().expect("a list of runs") {
@@ -110,7 +124,12 @@ fn the_test_vectors_dump_as_in_kafka() {
             runs += 1;
         }
     }
-    assert_eq!(runs, 27);
+    runs
+}
+
+#[test]
+fn the_test_vectors_dump_as_in_kafka() {
+    assert_eq!(compare_all(vectors::list("dump_files")), 27);
 }
 
 /// Files that no broker writes; `fixtures/dump/make_cases.py` says how they and the answers were made.
@@ -119,18 +138,7 @@ fn crafted_files_dump_as_in_kafka() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/dump/cases.json");
     let cases: Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
     let cases = cases.as_array().expect("a list of files");
-    let dir = scratch_dir().unwrap();
-    for file in cases {
-        write(dir.path(), text(file, "path"), &vectors::bytes(file, "hex").expect("every file has bytes"));
-    }
-    let mut runs = 0;
-    for file in cases {
-        for run in file["runs"].as_array().expect("a list of runs") {
-            compare(dir.path(), text(file, "path"), run);
-            runs += 1;
-        }
-    }
-    assert_eq!(runs, 136);
+    assert_eq!(compare_all(cases), 136);
 }
 
 #[test]
@@ -141,6 +149,7 @@ fn a_directory_written_by_kafkas_log_classes_dumps_as_in_kafka() {
     for (name, hex) in files {
         write(dir.path(), name, &vectors::hex(hex.as_str().expect("hex")));
     }
+
     let dumps = golden["dumps"].as_array().expect("a list of dumps");
     assert_eq!(dumps.len(), 11);
     for run in dumps {
@@ -156,6 +165,8 @@ fn output_differs_from_kafka_4_1_to_4_3_only_in_naming_states() {
     let bytes = vectors::bytes(newer, "hex").expect("the file has bytes");
     let path = write(dir.path(), text(older, "path"), &bytes);
     let answer = dump_as_kafka(&path, &options(older));
+
+    // The names by state number. The unknown states 8 and 9 keep their numbers, as strings.
     let names = [
         "Empty",
         "Ongoing",
@@ -173,6 +184,7 @@ fn output_differs_from_kafka_4_1_to_4_3_only_in_naming_states() {
         let member = "\"transactionStatus\":";
         expected = expected.replace(&format!("{member}{number},"), &format!("{member}\"{name}\","));
     }
+
     let found = answer.out.replace(&format!("{}/", dir.path().display()), "");
     let without_reasons = |text: &str| text.lines().map(without_reason).collect::<Vec<_>>().join("\n");
     assert_eq!(without_reasons(&found), without_reasons(&expected));
@@ -212,12 +224,13 @@ fn json_is_one_document_over_all_files() {
     let log = write(dir.path(), "a-0/00000000000000000000.log", &hostile_log());
     let meta = write(dir.path(), "a-0/partition.metadata", b"version: 0\ntopic_id: AAAAAAAAAAEAAAAAAAAAAg");
     let files = [&log, &meta, &log].map(|path| path.to_str().unwrap()).join(",");
-    let answer = dump_as(files.into(), &["--format", "json", "--transaction-log-decoder"], false);
+    let answer = dump_to(files.into(), &["--format", "json", "--transaction-log-decoder"], Sink::Pipe);
     let document: Value = serde_json::from_str(&answer.out).unwrap();
     let files = document["files"].as_array().unwrap();
     assert_eq!(files.len(), 3);
     assert_eq!(files[0]["items"], files[2]["items"]);
     assert_eq!(files[1]["items"][0]["topicId"], "AAAAAAAAAAEAAAAAAAAAAg");
+
     let record = &files[0]["items"][2];
     assert_eq!(record["decodedKey"]["data"]["transactionalId"], HOSTILE[0]);
 }
@@ -248,18 +261,18 @@ fn hostile_log() -> Vec<u8> {
     for (offset, id) in (0..).zip(hostile_ids()) {
         let mut key = Vec::new();
         redrive::transaction_log::encode_key(&id, &mut key).unwrap();
-        let mut value = Vec::new();
-        value.extend_from_slice(&0i16.to_be_bytes());
-        value.extend_from_slice(&1000i64.to_be_bytes());
-        value.extend_from_slice(&5i16.to_be_bytes());
-        value.extend_from_slice(&60_000i32.to_be_bytes());
-        value.push(1);
-        value.extend_from_slice(&1i32.to_be_bytes());
-        value.extend_from_slice(&i16::try_from(id.len()).unwrap().to_be_bytes());
-        value.extend_from_slice(&id);
-        value.extend_from_slice(&1i32.to_be_bytes());
-        value.extend_from_slice(&3i32.to_be_bytes());
-        value.extend_from_slice(&[0; 16]);
+        let topic = TopicPartitions { topic: id.clone(), partition_ids: vec![3], tags: Vec::new() };
+        let transaction = TransactionValue {
+            version: 0,
+            producer_epoch: 5,
+            status: ONGOING,
+            partitions: Some(vec![topic]),
+            last_update_timestamp_ms: 0,
+            start_timestamp_ms: 0,
+            ..TransactionValue::default()
+        };
+        let value = transaction.encode();
+
         let mut builder = BatchBuilder::new(Offset(offset));
         let header = (&id[..], Some(&id[..]));
         builder
@@ -291,9 +304,11 @@ fn hostile_text_is_escaped_and_round_trips_through_json() {
             assert_eq!(answer.out.chars().find(|&c| is_hostile(c)), None, "{format} {decoder}");
             assert_eq!(answer.err.chars().find(|&c| is_hostile(c)), None, "{format} {decoder}");
         }
-        let answer = dump_as(log.clone().into(), &["--format", "kafka", decoder], true);
+        let answer = dump_to(log.clone().into(), &["--format", "kafka", decoder], Sink::Terminal);
         assert_eq!(answer.out.chars().find(|&c| is_hostile(c)), None, "kafka {decoder}");
+        // Two lines of heading, then one for each batch and one for its record.
         assert_eq!(answer.out.lines().count(), 2 + 2 * ids.len(), "an id cannot add lines");
+
         let raw = dump_as_kafka(&log, &[decoder]);
         assert!(raw.out.contains("\u{1b}]0;x\u{7}"), "unescaped, as in Kafka, unless on a terminal");
     }
@@ -303,6 +318,7 @@ fn hostile_text_is_escaped_and_round_trips_through_json() {
     let items: Vec<Value> = answer.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let records: Vec<&Value> = items.iter().filter(|item| item["kind"] == "record").collect();
     assert_eq!(records.len(), ids.len());
+
     for (record, id) in records.into_iter().zip(&ids) {
         let key = &record["decodedKey"]["data"];
         let topic = &record["decodedValue"]["data"]["transactionPartitions"][0];
@@ -323,12 +339,15 @@ fn hostile_text_is_escaped_and_round_trips_through_json() {
     }
 }
 
+/// A full run damages every byte of a file below this size, and every seventh of a larger one.
+const SMALL_FILE_BYTES: usize = 400;
+
 /// The smaller files of every kind, to be damaged.
 fn samples() -> Vec<(String, Vec<u8>)> {
     let mut files: Vec<(String, Vec<u8>)> = vectors::list("dump_files")
         .iter()
         .map(|file| (text(file, "path").to_owned(), vectors::bytes(file, "hex").expect("bytes")))
-        .filter(|(path, bytes)| path.starts_with("orders-0/") || bytes.len() < 400)
+        .filter(|(path, bytes)| path.starts_with("orders-0/") || bytes.len() < SMALL_FILE_BYTES)
         .collect();
     for (path, text) in [
         ("r/recovery-point-offset-checkpoint", "0\n2\na 0 1\nb 1 2\n"),
@@ -339,6 +358,7 @@ fn samples() -> Vec<(String, Vec<u8>)> {
     ] {
         files.push((path.to_owned(), text.as_bytes().to_vec()));
     }
+
     for snapshot in vectors::list("producer_snapshots") {
         let path = format!("{}-0/00000000000000000100.snapshot", text(snapshot, "name"));
         files.push((path, vectors::bytes(snapshot, "hex").expect("bytes")));
@@ -372,16 +392,18 @@ fn corrupt_files_of_every_kind_are_reported_without_a_panic() {
     let mut dumps = 0;
     for (path, bytes) in samples {
         let file = dir.path().join(&path);
-        let step = if bytes.len() < 400 { 1 } else { 7 } * scaled(5, 1);
+        let step = if bytes.len() < SMALL_FILE_BYTES { 1 } else { 7 } * scaled(5, 1);
         for at in (0..bytes.len()).step_by(step) {
             fs::write(&file, &bytes[..at]).unwrap();
             dump_in_every_format(&file);
+
             let mut damaged = bytes.clone();
             damaged[at] ^= 1 << (at % 8);
             fs::write(&file, &damaged).unwrap();
             dump_in_every_format(&file);
             dumps += 2;
         }
+
         // Later files in this directory are checked against the original.
         fs::write(&file, &bytes).unwrap();
     }

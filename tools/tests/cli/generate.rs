@@ -7,7 +7,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use redrive_tests::scale::scratch_dir;
 
-use crate::common::{command, redrive, wait_for};
+use crate::common::{assert_contains, command, redrive, wait_for};
 
 #[test]
 fn the_summary_equals_the_counts_of_a_replay() {
@@ -26,13 +26,18 @@ fn the_summary_equals_the_counts_of_a_replay() {
         "--now",
         "1700000000000",
     ];
+
     let run = redrive(args.into_iter().chain(["--gaps", "0.2", "--format", "json"])).expect(0);
-    let (summary, found) = (run.json(), redrive(["replay", out, "--format", "json"]).expect(0).json());
+    let summary = run.json();
+    let found = redrive(["replay", out, "--format", "json"]).expect(0).json();
     assert!(run.stderr.is_empty(), "{}", run.stderr);
+
     for field in ["topic", "bytes", "batches", "records", "ids", "tombstones", "byState"] {
         assert_eq!(summary[field], found[field], "{field}");
     }
-    assert_eq!((&summary["seed"], &summary["nowMs"]), (&1.into(), &1_700_000_000_000u64.into()));
+    assert_eq!(summary["seed"], 1);
+    assert_eq!(summary["nowMs"], 1_700_000_000_000u64);
+
     for (summary, found) in
         summary["partitions"].as_array().unwrap().iter().zip(found["partitions"].as_array().unwrap())
     {
@@ -40,12 +45,14 @@ fn the_summary_equals_the_counts_of_a_replay() {
             assert_eq!(summary[field], found[field], "{field}");
         }
     }
+
     // `--into` detects the partition count.
     let into = ["generate", "flink", "--into", out, "--ids", "50", "--seed", "9", "--format", "ndjson"];
     let lines = redrive(into).expect(0).lines();
     assert_eq!(lines.len(), 4);
+
     let text = redrive(["generate", "streams", "--into", out, "--ids", "5", "--transactions", "3"]).expect(0);
-    assert!(text.text().contains("streams · seed 1 · 4 partitions"), "{}", text.text());
+    assert_contains(text.text(), "streams · seed 1 · 4 partitions");
 }
 
 #[test]
@@ -66,6 +73,7 @@ fn bad_usage_exits_with_2_and_an_unusable_directory_with_3() {
         assert!(run.stdout.is_empty() && !run.stderr.is_empty(), "{args:?}");
     }
     assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
+
     let absent = root.path().join("absent");
     redrive(["generate", "streams", "--into", absent.to_str().unwrap()]).expect(3);
     redrive(["generate", "streams", "--into", here]).expect(3);
@@ -86,6 +94,7 @@ fn an_interrupt_removes_the_partial_output() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
+
     wait_for("work in progress", || fs::read_dir(root.path()).unwrap().count() > 0);
     kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGINT).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(130));
@@ -112,6 +121,7 @@ fn generated_offsets_verify_and_equal_the_counts_of_a_replay() {
             generate_offsets(&format!("{options} --partitions=3"), ["--out", out.to_str().unwrap()]);
         assert_eq!(summary["topic"], "__consumer_offsets");
         assert_eq!(summary["ids"].as_u64().unwrap() + summary["tombstones"].as_u64().unwrap(), keys);
+
         let loaded = redrive::replay(&out).unwrap().run_offsets().unwrap();
         for (number, (found, written)) in
             (0..).zip(loaded.partitions.iter().zip(summary["partitions"].as_array().unwrap()))
@@ -166,6 +176,8 @@ fn generating_offsets_into_a_broker_replaces_its_groups_and_keeps_a_backup() {
         loaded.maps().map(|map| map.counts().offsets).sum()
     };
     generate_offsets("streams --ids=500", ["--into", data.to_str().unwrap()]);
+
+    // The backup has the 286 offsets of the corpus case.
     assert_eq!([data, root.path().join("data.redrive-backup.1")].map(offsets), [500, 286]);
 }
 
@@ -181,6 +193,6 @@ fn an_option_of_the_other_log_is_refused() {
     ] {
         let common = ["generate", "streams", "--out", root.path().to_str().unwrap()];
         let run = redrive(common.into_iter().chain(options.split(' '))).expect(2);
-        assert!(run.stderr.contains(message), "{}", run.stderr);
+        assert_contains(&run.stderr, message);
     }
 }

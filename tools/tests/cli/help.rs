@@ -3,26 +3,37 @@
 use clap::CommandFactory;
 use redrive_tools::cli::Cli;
 
-use crate::common::{batches, command, finish, redrive, value, write_log};
+use crate::common::{ONGOING, batches, command, finish, redrive, value, write_log};
 
 #[test]
 fn every_help_has_examples_and_the_short_one_fits_a_screen() {
+    const SCREEN_COLUMNS: usize = 100;
+    const SCREEN_ROWS: usize = 40;
+
     let cli = Cli::command();
     let names = cli.get_subcommands().map(clap::Command::get_name).chain(["checkpoint", "mirror", "probe"]);
+
+    // `None` is the top-level help, whose first example is `replay`.
     for name in names.map(Some).chain([None]) {
-        let help = |flag| finish(command().args(name).arg(flag).env("COLUMNS", "100")).expect(0);
-        let (short, long) = (help("-h"), help("--help"));
-        let (short, example) = (short.text(), format!("Examples:\n  redrive {}", name.unwrap_or("replay")));
+        let help = |flag| {
+            finish(command().args(name).arg(flag).env("COLUMNS", SCREEN_COLUMNS.to_string())).expect(0)
+        };
+        let short = help("-h");
+        let long = help("--help");
+        let short = short.text();
+        let example = format!("Examples:\n  redrive {}", name.unwrap_or("replay"));
         assert!(short.contains(&example) && long.text().contains(&example), "{short}");
-        let rows: usize = short.lines().map(|line| line.chars().count().div_ceil(100).max(1)).sum();
-        assert!(rows <= 40, "{rows} rows:\n{short}");
+
+        let rows: usize =
+            short.lines().map(|line| line.chars().count().div_ceil(SCREEN_COLUMNS).max(1)).sum();
+        assert!(rows <= SCREEN_ROWS, "{rows} rows:\n{short}");
     }
 }
 
 #[test]
 fn logging_is_off_until_requested() {
     let root = tempfile::tempdir().unwrap();
-    write_log(root.path(), 0, &batches(&[(b"a", Some(value(1)))]));
+    write_log(root.path(), 0, &batches(&[(b"a", Some(value(ONGOING)))]));
     let plain = redrive(["list", root.path().to_str().unwrap()]).expect(0);
     let log = |args: &[&str], filter| {
         let run = finish(command().args(args).arg(root.path()).env("RUST_LOG", filter)).expect(0);
@@ -30,6 +41,7 @@ fn logging_is_off_until_requested() {
         assert!(!run.stderr.contains("[0m"), "colour codes in {}", run.stderr);
         run.stderr
     };
+
     let event = "resolved the input paths";
     assert_eq!(log(&["list"], ""), "");
     assert_eq!(log(&["list"], "another_crate=trace"), "");

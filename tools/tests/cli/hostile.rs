@@ -13,7 +13,7 @@ use nix::unistd::mkfifo;
 use redrive_tests::logs::{TopicPartitions, TransactionValue};
 use serde_json::{Value, json};
 
-use crate::common::{Run, batches, redrive, value, write_log};
+use crate::common::{ONGOING, PREPARE_COMMIT, Run, assert_contains, batches, redrive, value, write_log};
 
 /// Longest id that a key can hold.
 const ID_BYTES_MAX: usize = 32_767;
@@ -63,19 +63,20 @@ fn write_hostile(root: &Path) -> Vec<Vec<u8>> {
     ids
 }
 
-/// Fails if anything that was printed could move a cursor, break a line, or reorder or hide text.
+/// Whether a character could move a cursor, break a line, or reorder or hide text.
+fn is_harmful(c: char) -> bool {
+    let is_control = c.is_control() && c != '\n';
+    let is_separator = matches!(c, '\u{2028}' | '\u{2029}');
+    let sets_direction =
+        matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let is_invisible = matches!(c, '\u{200b}'..='\u{200d}' | '\u{feff}' | '\u{e0000}'..='\u{e007f}');
+    is_control || is_separator || sets_direction || is_invisible
+}
+
+/// Asserts that neither output stream has a harmful character.
 fn assert_harmless(run: &Run) {
     for text in [run.text(), &run.stderr] {
-        let bad = text.chars().find(|&c| {
-            let n = u32::from(c);
-            n < 0x20 && c != '\n'
-                || (0x7f..0xa0).contains(&n)
-                || (0x200b..=0x200f).contains(&n)
-                || (0x2028..=0x202e).contains(&n)
-                || (0x2066..=0x2069).contains(&n)
-                || [0x61c, 0xfeff].contains(&n)
-                || (0xe0000..=0xe007f).contains(&n)
-        });
+        let bad = text.chars().find(|&c| is_harmful(c));
         assert_eq!(bad, None, "{:?}", text.chars().take(2000).collect::<String>());
     }
 }
@@ -101,11 +102,13 @@ fn hostile_ids_round_trip_through_list() {
     let dir = root.path().to_str().unwrap();
     let lines = redrive(["list", "--format", "ndjson", dir]).expect(0);
     assert_harmless(&lines);
+
     let rows = lines.lines();
     let mut listed: Vec<_> = rows.iter().map(|row| stored(row, "transactionalId")).collect();
     listed.sort();
     ids.sort();
     assert_eq!(listed, ids);
+
     for row in &rows {
         let topic = &row["transactionPartitions"][0];
         assert_eq!(stored(topic, "topic"), stored(row, "transactionalId"));
@@ -119,6 +122,7 @@ fn hostile_ids_round_trip_through_list() {
     let lines: Vec<_> = table.text().lines().collect();
     assert_eq!(lines.len(), 1 + ids.len() + 2, "a heading, a line for each id, a blank one and the count");
     assert!(lines.iter().all(|line| line.chars().count() < 300), "long ids are truncated");
+
     for part in [
         "x… (32,767 bytes)",
         r"right\u{202e}tfel",
@@ -128,7 +132,7 @@ fn hostile_ids_round_trip_through_list() {
         "<script>alert(1)</script>",
         "=cmd|",
     ] {
-        assert!(table.text().contains(part), "{part:?} in {}", table.text());
+        assert_contains(table.text(), part);
     }
 }
 
@@ -141,10 +145,13 @@ fn hostile_ids_are_escaped_in_every_command() {
     for format in ["text", "json", "ndjson"] {
         let format = OsStr::new(format);
         assert_harmless(&redrive([OsStr::new("replay"), "--format".as_ref(), format, dir]).expect(0));
+
         let dump = ["dump", "--transaction-log-decoder", "--files"].map(OsStr::new);
         assert_harmless(
             &redrive(dump.into_iter().chain([log.as_os_str(), "--format".as_ref(), format])).expect(0),
         );
+
+        // An argument cannot contain a NUL byte.
         for id in ids.iter().filter(|id| !id.contains(&0)) {
             for history in [None, Some(OsStr::new("--history"))] {
                 let id = OsStr::from_bytes(id);
@@ -154,6 +161,7 @@ fn hostile_ids_are_escaped_in_every_command() {
                 assert_harmless(&run);
                 assert!(!run.stdout.is_empty() && run.stderr.is_empty(), "{id:?}: {}", run.stderr);
             }
+
             let mut missing = id.clone();
             missing.truncate(1000);
             missing.insert(0, b'\x1b');
@@ -168,13 +176,14 @@ fn hostile_ids_are_escaped_in_every_command() {
 fn a_hostile_id_in_a_corrupt_record_is_escaped() {
     for id in hostile_ids() {
         let root = tempfile::tempdir().unwrap();
-        let mut batches = batches(&[(&id, Some(value(1))), (b"next", Some(value(1)))]);
+        let mut batches = batches(&[(&id, Some(value(ONGOING))), (b"next", Some(value(ONGOING)))]);
         batches[0].crc_flip = 1;
         write_log(root.path(), 0, &batches);
         let dir = root.path().to_str().unwrap();
         let text = redrive(["replay", dir]).expect(1);
         assert_harmless(&text);
-        assert!(text.text().contains("transactional id "), "{}", text.text());
+        assert_contains(text.text(), "transactional id ");
+
         let document = redrive(["replay", "--format", "json", dir]).expect(1);
         assert_harmless(&document);
         let error = &document.json()["partitions"][0]["error"];
@@ -189,17 +198,21 @@ fn a_hostile_id_in_a_corrupt_record_is_escaped() {
 fn hostile_file_names_are_escaped() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("\u{1b}[2J\n\u{202e}logs");
-    write_log(&dir, 0, &batches(&[(b"a", Some(value(2)))]));
+    write_log(&dir, 0, &batches(&[(b"a", Some(value(PREPARE_COMMIT)))]));
     fs::create_dir(dir.join("\u{1b}]0;x\u{7}\n")).unwrap();
     fs::write(dir.join("__transaction_state-0/\u{9b}31m"), "").unwrap();
-    for args in
-        [vec!["replay"], vec!["replay", "--format", "json"], vec!["list"], vec!["list", "--partition", "9"]]
-    {
-        let code = if args.contains(&"9") { 3 } else { 0 };
+
+    for (args, code) in [
+        (vec!["replay"], 0),
+        (vec!["replay", "--format", "json"], 0),
+        (vec!["list"], 0),
+        (vec!["list", "--partition", "9"], 3),
+    ] {
         let args = args.iter().map(OsStr::new).chain([dir.as_os_str()]);
         assert_harmless(&redrive(args).expect(code));
     }
     assert_harmless(&redrive(["list", "--state", "\u{1b}[31m\u{202e}", "."]).expect(2));
+
     let missing = dir.join("missing\n\u{1b}[31m");
     let run = redrive([OsStr::new("replay"), missing.as_os_str()]).expect(3);
     assert_harmless(&run);
@@ -213,14 +226,18 @@ fn assert_not_read(dir: &Path, path: &Path) {
         let run = redrive(["replay", "--format", "json", "--io", io, dir]).expect(1);
         assert_harmless(&run);
         let document = run.json();
-        assert_eq!((&document["partitionsLoaded"], &document["partitionsRefused"]), (&json!(1), &json!(1)));
+        assert_eq!(document["partitionsLoaded"], 1);
+        assert_eq!(document["partitionsRefused"], 1);
+
         let error = &document["partitions"][0]["error"];
-        assert_eq!((&error["kind"], &error["path"]), (&json!("not-read"), &json!(path.to_str().unwrap())));
+        assert_eq!(error["kind"], "not-read");
+        assert_eq!(error["path"], json!(path.to_str().unwrap()));
         let reason = error["reason"].as_str().unwrap();
         assert!(reason.starts_with("is part of the log but cannot be read: "), "{reason}");
     }
+
     let text = redrive(["replay", dir]).expect(1);
-    assert!(text.text().contains(path.to_str().unwrap()), "{}", text.text());
+    assert_contains(text.text(), path.to_str().unwrap());
     redrive(["describe", "--history", dir, "a"]).expect(1);
 }
 
@@ -228,11 +245,12 @@ fn assert_not_read(dir: &Path, path: &Path) {
 fn pipes_and_devices_are_never_opened() {
     let temp = tempfile::tempdir().unwrap();
     let root = fs::canonicalize(temp.path()).unwrap();
-    write_log(&root, 0, &batches(&[(b"a", Some(value(1)))]));
-    write_log(&root, 1, &batches(&[(b"b", Some(value(1)))]));
+    write_log(&root, 0, &batches(&[(b"a", Some(value(ONGOING)))]));
+    write_log(&root, 1, &batches(&[(b"b", Some(value(ONGOING)))]));
     let mode = Mode::S_IRUSR | Mode::S_IWUSR;
     let partition = root.join("__transaction_state-0");
-    // Without them the log loads.
+
+    // A load needs none of these files, so it succeeds.
     for pipe in [
         partition.join("00000000000000000500.index"),
         partition.join("00000000000000000500.log.deleted"),
@@ -241,13 +259,16 @@ fn pipes_and_devices_are_never_opened() {
     ] {
         mkfifo(&pipe, mode).unwrap();
     }
+
     let dir = root.to_str().unwrap();
     let document = redrive(["replay", "--format", "json", dir]).expect(0).json();
     assert_eq!(document["ids"], 2);
+
     let notices = document["partitions"][0]["notices"].as_array().unwrap();
     assert_eq!(notices.len(), 2, "{notices:?}");
     redrive(["describe", "--history", dir, "a"]).expect(0);
 
+    // A pipe or a device in place of a segment makes the load refuse its partition.
     for name in ["00000000000000000500.log", "00000000000000000600.log.swap"] {
         let pipe = partition.join(name);
         mkfifo(&pipe, mode).unwrap();
@@ -256,33 +277,42 @@ fn pipes_and_devices_are_never_opened() {
         redrive([OsStr::new("dump"), "--files".as_ref(), pipe.as_os_str()]).expect(3);
         fs::remove_file(pipe).unwrap();
     }
+
     let device = partition.join("00000000000000000700.log");
     symlink("/dev/zero", &device).unwrap();
     assert_not_read(&root, &device);
+
     fs::remove_file(device).unwrap();
     redrive(["replay", "/dev/zero"]).expect(3);
 
     let checkpoint = root.join("recovery-point-offset-checkpoint");
     mkfifo(&checkpoint, mode).unwrap();
     let run = redrive(["replay", dir]).expect(3);
-    assert!(run.stderr.contains(checkpoint.to_str().unwrap()), "{}", run.stderr);
+    assert_contains(&run.stderr, checkpoint.to_str().unwrap());
 }
 
 #[test]
 fn linked_partitions_are_read_but_segments_linked_from_outside_are_not() {
     let temp = tempfile::tempdir().unwrap();
     let root = fs::canonicalize(temp.path()).unwrap();
-    let (inside, outside) = (root.join("inside"), root.join("outside"));
-    write_log(&inside, 0, &batches(&[(b"mine", Some(value(1)))]));
-    let foreign = write_log(&outside, 1, &batches(&[(b"foreign", Some(value(1)))]));
+    let inside = root.join("inside");
+    let outside = root.join("outside");
+
+    // Partition 0 has a segment that links to another directory.
+    write_log(&inside, 0, &batches(&[(b"mine", Some(value(ONGOING)))]));
+    let foreign = write_log(&outside, 1, &batches(&[(b"foreign", Some(value(ONGOING)))]));
     symlink(&foreign, inside.join("__transaction_state-0/00000000000000000900.log")).unwrap();
-    write_log(&outside, 4, &batches(&[(b"moved", Some(value(1)))]));
+
+    // Partition 1 is itself a link.
+    write_log(&outside, 4, &batches(&[(b"moved", Some(value(ONGOING)))]));
     symlink(outside.join("__transaction_state-4"), inside.join("__transaction_state-1")).unwrap();
+
     // A link to a file in the same log directory is followed.
-    let own = write_log(&inside, 3, &batches(&[(b"mine", Some(value(1)))]));
+    let own = write_log(&inside, 3, &batches(&[(b"mine", Some(value(ONGOING)))]));
     fs::create_dir(inside.join("__transaction_state-2")).unwrap();
     let name = "00000000000000000000.log";
     symlink(&own, inside.join("__transaction_state-2").join(name)).unwrap();
+
     let link = root.join("link");
     symlink(&inside, &link).unwrap();
     for dir in [&inside, &link] {

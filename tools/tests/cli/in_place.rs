@@ -11,10 +11,17 @@ use tempfile::TempDir;
 
 use crate::common::{Run, data, files, finish, listing, redrive, write_topic};
 
-const MARKER: &str = ".kafka_cleanshutdown";
+const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
+
+// Command lines, in which `DIR` stands for the log directory.
 const RECOVER: &str = "recover --in-place DIR";
 const ABORT: &str = "abort --in-place DIR hang-0 --producer-id 8";
 const GENERATE: &str = "generate flink --ids 10 --into DIR";
+
+// Arbitrary user and group ids.
+const OWNER: u32 = 4711;
+const GROUP: u32 = 4712;
+const OTHER_USER: u32 = 4712;
 
 fn copy_of(case: &str) -> (TempDir, PathBuf) {
     let temp = tempfile::tempdir().unwrap();
@@ -30,6 +37,7 @@ fn run(line: &str, root: &Path) -> Run {
     redrive(words(line, root))
 }
 
+/// A directory and every path below it.
 fn tree(root: &Path) -> impl Iterator<Item = PathBuf> {
     listing(root).into_iter().map(|(path, ..)| path).chain([root.to_path_buf()])
 }
@@ -50,8 +58,9 @@ fn owner_and_mode_are_preserved() {
         for path in tree(temp.path()) {
             fs::set_permissions(&path, Permissions::from_mode(mode(&path))).unwrap();
             // Without root, the test checks only the modes.
-            let _ = chown(&path, Some(4711), Some(4712));
+            let _ = chown(&path, Some(OWNER), Some(GROUP));
         }
+
         let (user, group, _) = ownership(&root);
         run(line, &root).expect(code);
         for path in tree(temp.path()) {
@@ -65,23 +74,27 @@ fn owner_and_mode_are_preserved() {
 fn only_the_owner_or_root_may_write() {
     let (temp, root) = copy_of("data-hanging");
     for path in tree(&root) {
-        chown(path, Some(4711), None).expect("this test needs root");
+        chown(path, Some(OWNER), None).expect("this test needs root");
     }
+
     // The build directory may be private. A copy made by a child process cannot be busy in another test's fork.
     let binary = temp.path().join("redrive");
     finish(Command::new("cp").arg(env!("CARGO_BIN_EXE_redrive")).arg(&binary)).expect(0);
-    tree(temp.path()).for_each(|path| fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap());
+    for path in tree(temp.path()) {
+        fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
+    }
+
     let run_as = |user, line: &str| finish(Command::new(&binary).args(words(line, &root)).uid(user));
     let before = (files(&root), listing(&root));
     for line in [RECOVER, ABORT, GENERATE] {
-        let message = run_as(4712, line).expect(3).stderr;
+        let message = run_as(OTHER_USER, line).expect(3).stderr;
         assert!(message.ends_with("belongs to the user with id 4711: run this as that user\n"), "{message}");
     }
-    run_as(4712, &ABORT.replace("--in-place", "--dry-run")).expect(0);
+    run_as(OTHER_USER, &ABORT.replace("--in-place", "--dry-run")).expect(0);
     assert!(before == (files(&root), listing(&root)));
 
     // The owner cannot write to the parent directory.
-    let message = run_as(4711, GENERATE).expect(0).stderr;
+    let message = run_as(OWNER, GENERATE).expect(0).stderr;
     assert!(message.ends_with("/__transaction_state-0/redrive-backup.1\n"), "{message}");
     run("describe DIR/__transaction_state-0/redrive-backup.1 late", &root).expect(0);
     run("compact DIR --out DIR.compacted", &root).expect(0);
@@ -94,12 +107,16 @@ fn generate_keeps_every_previous_log() {
         let rows = run("list DIR --format ndjson", root).expect(0).lines();
         rows.iter().map(|row| row["transactionalId"].as_str().unwrap().to_owned()).collect()
     };
-    let replace = |_| {
+
+    let mut backups = Vec::new();
+    for _ in 0..2 {
         let before = ids(&root);
         let message = run(GENERATE, &root).expect(0).stderr;
-        (before, PathBuf::from(message.trim_end().rsplit_once(": ").unwrap().1))
-    };
-    for (before, backup) in [1, 2].map(replace) {
+        let (_, backup) = message.trim_end().rsplit_once(": ").unwrap();
+        backups.push((before, PathBuf::from(backup)));
+    }
+
+    for (before, backup) in backups {
         assert!(!backup.starts_with(&root) && !before.is_empty());
         assert_eq!(ids(&backup), before);
     }
@@ -108,10 +125,17 @@ fn generate_keeps_every_previous_log() {
 #[test]
 fn nothing_is_written_without_a_log() {
     let (temp, root) = copy_of("data-hanging");
+
+    // `parent` is one level above a log directory, `formatted` has only `meta.properties`, and `hollow` has only an
+    // empty subdirectory.
     let [parent, formatted, hollow] = ["parent", "formatted", "hollow"].map(|name| temp.path().join(name));
-    [&parent, &formatted, &hollow.join("broker-1")].iter().for_each(|path| fs::create_dir_all(path).unwrap());
+    for path in [&parent, &formatted, &hollow.join("broker-1")] {
+        fs::create_dir_all(path).unwrap();
+    }
+
     fs::copy(root.join("meta.properties"), formatted.join("meta.properties")).unwrap();
     fs::rename(root, parent.join("broker-1")).unwrap();
+
     let before = listing(temp.path());
     for line in [RECOVER, "recover --dry-run DIR", ABORT, GENERATE] {
         for path in [&parent, &formatted, &hollow] {
@@ -130,6 +154,7 @@ fn nothing_is_written_through_a_symlink() {
         let moved = temp.path().join("moved");
         fs::rename(root.join(partition), &moved).unwrap();
         symlink(&moved, root.join(partition)).unwrap();
+
         let before = listing(&moved);
         let result = run(line, &root).expect(code);
         assert!((result.text().to_owned() + &result.stderr).contains("bind mount"), "{line}");
@@ -141,17 +166,22 @@ fn nothing_is_written_through_a_symlink() {
 fn the_marker_is_written_only_if_inactive_logs_were_recovered() {
     for suffix in ["future", "stray", "delete"] {
         let (_temp, root) = copy_of("data-hanging");
-        fs::remove_file(root.join(MARKER)).unwrap();
-        let segment = write_topic(&root, &format!("moving-0.{:a<32}-{suffix}", ""), &[data(0, 7, &["a"])]);
+        fs::remove_file(root.join(CLEAN_SHUTDOWN)).unwrap();
+
+        // An inactive log with a torn tail.
+        let unique_id = "a".repeat(32);
+        let segment = write_topic(&root, &format!("moving-0.{unique_id}-{suffix}"), &[data(0, 7, &["a"])]);
         let whole = fs::read(&segment).unwrap();
         fs::write(&segment, [&whole, &whole[..30]].concat()).unwrap();
+
+        // An unreadable epoch file keeps it from being recovered.
         let epochs = segment.with_file_name("leader-epoch-checkpoint");
         fs::write(&epochs, "garbage").unwrap();
         assert!(run(RECOVER, &root).expect(1).text().contains("not marked as clean"));
-        assert!(!root.join(MARKER).exists());
+        assert!(!root.join(CLEAN_SHUTDOWN).exists());
         fs::remove_file(epochs).unwrap();
         assert!(run(RECOVER, &root).expect(0).text().contains("ends at offset 1 after truncation"));
-        assert!(root.join(MARKER).exists() && fs::read(&segment).unwrap() == whole);
+        assert!(root.join(CLEAN_SHUTDOWN).exists() && fs::read(&segment).unwrap() == whole);
     }
 }
 
@@ -164,8 +194,12 @@ fn tiered_log_start_offsets_and_epochs_are_preserved() {
         ("log-start-offset-checkpoint", "0\n3\nabsent 0 5\nhang 0 0\ntiered 0 40\n"),
         ("tiered-0/leader-epoch-checkpoint", "0\n1\n0 40\n"),
     ];
-    kept.iter().for_each(|(name, text)| fs::write(root.join(name), text).unwrap());
-    fs::remove_file(root.join(MARKER)).unwrap();
+    for (name, text) in kept {
+        fs::write(root.join(name), text).unwrap();
+    }
+
+    fs::remove_file(root.join(CLEAN_SHUTDOWN)).unwrap();
+
     for line in [RECOVER, RECOVER, ABORT, GENERATE] {
         run(line, &root).expect(0);
         for (name, text) in kept {
@@ -190,7 +224,7 @@ fn evidence_of_lost_records_is_kept_until_the_loss_is_accepted() {
             .text()
             .contains("1 log left incomplete")
     );
-    assert!(fs::read_to_string(root.join(MARKER)).unwrap().contains("\"brokerEpoch\":-1"));
+    assert!(fs::read_to_string(root.join(CLEAN_SHUTDOWN)).unwrap().contains("\"brokerEpoch\":-1"));
     run(RECOVER, &root).expect(0);
 }
 
@@ -202,6 +236,7 @@ fn a_committed_transaction_is_aborted_only_on_request() {
     for more in ["", " --even-if-undecided"] {
         assert_eq!(run(&format!("{line}{more}"), &root).expect(1).json()["kind"], "committed");
     }
+
     let aborted = run(&format!("{line} --even-if-committed"), &root).expect(0).json();
     assert!(aborted["reason"].as_str().unwrap().contains("was committed"), "{aborted}");
 }
@@ -212,6 +247,7 @@ fn abort_checks_kafkas_epoch_options() {
     assert!(
         run(&format!("{ABORT} --producer-epoch 1"), &root).expect(1).stderr.contains("has producer epoch 0")
     );
+
     let line = format!("{ABORT} --producer-epoch 0 --coordinator-epoch");
     run(&format!("{line} 9"), &root).expect(1);
     run(&format!("{line} 0"), &root).expect(0);

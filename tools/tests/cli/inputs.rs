@@ -1,4 +1,5 @@
-//! Paths, spellings and clusters as operators have them.
+//! The forms of input that the commands accept: volumes, lists, configuration files, single segments, the replicas of a
+//! cluster, and the option names of Kafka's tools.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -8,7 +9,7 @@ use redrive_tests::corpus;
 use redrive_tests::logs::{Codec, TransactionValue};
 
 use crate::common::{
-    Run, batches, command, data, files, finish, hold, listing, value, write_log, write_topic,
+    ONGOING, Run, batches, command, data, files, finish, hold, listing, value, write_log, write_topic,
 };
 
 const SEGMENT: &str = "00000000000000000000.log";
@@ -31,7 +32,7 @@ impl Sandbox {
 
     /// Writes a partition of the transaction log with ongoing transactions.
     fn log(&self, dir: &str, partition: i32, ids: &[&str]) -> PathBuf {
-        let records: Vec<_> = ids.iter().map(|id| (id.as_bytes(), Some(value(1)))).collect();
+        let records: Vec<_> = ids.iter().map(|id| (id.as_bytes(), Some(value(ONGOING)))).collect();
         write_log(&self.path(dir), partition, &batches(&records))
     }
 
@@ -45,6 +46,7 @@ impl Sandbox {
         finish(command().args(line.split(' ')).current_dir(self.0.path()))
     }
 
+    /// The transactional ids that a command prints, separated by spaces.
     fn ids(&self, line: &str) -> String {
         let rows = self.run(&format!("{line} --format ndjson")).expect(0).lines();
         rows.iter().map(|row| row["transactionalId"].as_str().unwrap()).collect::<Vec<_>>().join(" ")
@@ -69,6 +71,9 @@ const READERS: [&str; 9] = [
     "verify",
     "compact --dry-run",
 ];
+/// The readers that show or measure a log, from `replay` to `profile`.
+const VIEWERS: &[&str] = READERS.split_at(6).0;
+/// The commands that change a log directory.
 const WRITERS: [&str; 3] = [
     "recover --in-place",
     "abort --topic hang --partition 0 --start-offset 33 --in-place",
@@ -88,12 +93,16 @@ fn lists_volumes_and_configuration_files_resolve() {
         "server.properties",
         "#log.dirs=x\\\r\nlog.dirs : pod/data-0/kafka-log0, \\\r\n  pod/data-1/kafka-log0\r\nlog.dir=y",
     );
+
     for input in ["pod", "pod/data-0/kafka-log0,pod/data-1,", "server.properties", "pod pod/data-1"] {
         assert_eq!(sandbox.ids(&format!("list {input}")), "a b", "{input}");
     }
     sandbox.assert_says("recover server.properties --in-place", 2, "one log directory at a time");
+
+    // The comma in the name of an existing directory is no separator.
     sandbox.log("x,y", 0, &["c"]);
     assert_eq!(sandbox.ids("list x,y"), "c");
+
     sandbox.log("pod", 2, &["d"]);
     assert_eq!(
         sandbox.ids("list pod"),
@@ -108,9 +117,11 @@ fn a_path_one_level_too_high_is_read_but_never_written() {
     sandbox.copy("data-hanging", "backup/broker-1");
     let before = files(sandbox.0.path());
     for reader in READERS {
+        // These two find the hanging transaction.
         let code = i32::from(["find-hanging", "verify"].contains(&reader));
         sandbox.assert_says(&format!("{reader} backup"), code, "reading backup/broker-1");
     }
+
     for writer in WRITERS {
         sandbox.assert_says(&format!("{writer} backup"), 2, "name the directory itself: backup/broker-1");
     }
@@ -127,6 +138,7 @@ fn unusable_input_gets_advice_from_every_command() {
     sandbox.write("client.properties", "acks=all");
     sandbox.write("server.properties", "log.dirs=elsewhere");
     let before = listing(sandbox.0.path());
+
     for (input, advice) in [
         ("empty", "found no segments"),
         ("empty/broker-1", "found no segments"),
@@ -159,6 +171,7 @@ fn a_single_segment_is_read() {
     sandbox.assert_says(&format!("replay {SEGMENT}"), 0, "only the given segments");
     sandbox.assert_says(&format!("replay {SEGMENT} d"), 2, "cannot combine");
     sandbox.assert_says(&format!("find-hanging {SEGMENT}"), 3, "redrive dump");
+
     let second = "d/__transaction_state-3/00000000000000000002.log";
     fs::write(sandbox.path(second), data(2, 7, &["v"]).encode()).unwrap();
     assert_eq!(sandbox.run(&format!("read {second} --format ndjson")).expect(0).json()["offset"], 2);
@@ -188,8 +201,8 @@ fn other_spellings_give_the_same_output() {
             &format!("d/hang-0/{SEGMENT} d/hang-1/{SEGMENT}"),
         ),
     ] {
-        let (expected, run) =
-            (sandbox.run(&format!("{command} {usual}")), sandbox.run(&format!("{command} {other}")));
+        let expected = sandbox.run(&format!("{command} {usual}"));
+        let run = sandbox.run(&format!("{command} {other}"));
         assert!(
             matches!(expected.code, Some(0 | 1)) && !expected.stdout.is_empty(),
             "{usual}: {}",
@@ -197,6 +210,7 @@ fn other_spellings_give_the_same_output() {
         );
         assert_eq!((run.code, run.text()), (expected.code, expected.text()), "{other}: {}", run.stderr);
     }
+
     sandbox.assert_says("abort d --topic hang --partition 0 --start-offset 33 --dry-run", 0, "hang-0");
     for bad in ["read d --topic hang", "read d hang-0 --partition 1", "list d --partition 3-1", "dump"] {
         sandbox.run(bad).expect(2);
@@ -208,6 +222,7 @@ fn printed_ids_and_commands_are_accepted() {
     let sandbox = Sandbox::new();
     sandbox.log("-d", 0, &["a", "b", "b,a", "tab\t\\"]);
     assert_eq!(sandbox.ids(r"describe ./-d tab\u{9}\\ a,b b,a"), "tab\t\\ a b b,a");
+
     let summary = sandbox.run("replay -- -d").expect(0);
     let suggested = summary.text().lines().find_map(|line| line.trim().strip_prefix("redrive ")).unwrap();
     sandbox.assert_says(suggested, 0, "4 of 4 ids");
@@ -219,19 +234,23 @@ fn ages_count_from_the_last_write_unless_a_broker_runs() {
     let sandbox = Sandbox::new();
     let at = |ms| Some(TransactionValue { start_timestamp_ms: ms, last_update_timestamp_ms: ms, ..value(1) });
     write_log(&sandbox.path("d"), 0, &batches(&[(b"b", at(WRITTEN_MS))]));
+
     // The last write is a large batch in another partition, followed by preallocated space.
     let last = write_log(&sandbox.path("d"), 1, &batches(&[(&[b'x'; 9000], at(WRITTEN_MS + 7_200_000))]));
     fs::File::options().write(true).open(last).unwrap().set_len(5 << 20).unwrap();
+
     for command in ["replay d", "list d --partition 0", "describe d b"] {
         sandbox.assert_says(command, 0, " 2 h");
         sandbox.assert_says(&format!("{command} --now 2023-11-17T22:13:20Z"), 0, " 3 d");
     }
     assert_eq!(sandbox.ids("list d --partition 0 --older-than 1d --now 1700007200000"), "");
+
     for filter in ["--older-than 1d", "--duration-filter 86400000"] {
         assert_eq!(sandbox.ids(&format!("list d --partition 0 {filter}")), "b");
         sandbox.assert_says(&format!("list d {filter}"), 0, "the current time");
     }
     assert_eq!(sandbox.ids("list d --partition 0 --older-than 1d --now now"), "b");
+
     let _lock = hold(&sandbox.path("d"));
     sandbox.assert_says("replay d", 0, "the current time");
     assert_eq!(sandbox.ids("list d --partition 0 --older-than 1d"), "b");
@@ -246,6 +265,8 @@ fn replicas_are_one_cluster() {
             &format!("version=1\nnode.id={node}\ncluster.id={cluster}\n"),
         );
     };
+
+    // Broker 2 has the longest replicas.
     for (node, records) in [(1, 1), (2, 3), (3, 2)] {
         let dir = format!("c/b{node}");
         sandbox.log(&dir, 0, &["a", "b", "late"][..records]);
@@ -253,20 +274,24 @@ fn replicas_are_one_cluster() {
         write_topic(&sandbox.path(&dir), "hang-0", &log);
         identify(node, "first");
     }
+
     assert_eq!(sandbox.ids("list c/b1 c/b2 c/b3"), "a b late");
     assert_eq!(sandbox.ids("describe c late --history"), "late");
     assert_eq!(sandbox.run("read c hang-0 --format ndjson").expect(0).lines().len(), 3);
-    for reader in &READERS[..6] {
+
+    for reader in VIEWERS {
         identify(3, "first");
         sandbox.assert_says(&format!("{reader} c"), 0, "lag");
         identify(3, "second");
         sandbox.assert_says(&format!("{reader} c"), 3, "cluster.id");
     }
+
     // A higher leader epoch wins over a longer log.
-    let mut newer = batches(&[(b"a", Some(value(1))), (b"new", Some(value(1)))]);
+    let mut newer = batches(&[(b"a", Some(value(ONGOING))), (b"new", Some(value(ONGOING)))]);
     newer[1].partition_leader_epoch = 99;
     write_log(&sandbox.path("c/b1"), 0, &newer);
     assert_eq!(sandbox.ids("list c/b1,c/b2"), "a new");
+
     for command in ["replay c/b1,c/b2", "list c/b1,c/b2", "read c/b1,c/b2 __transaction_state-0"] {
         sandbox.assert_says(command, 0, "diverge");
     }
@@ -279,7 +304,7 @@ fn lost_segments_are_reported() {
     write_topic(&sandbox.path("d"), "hang-0", &[data(0, 7, &["v"])]);
     sandbox.write("d/.kafka_cleanshutdown", "");
     sandbox.write("d/recovery-point-offset-checkpoint", "0\n2\n__transaction_state 0 9\nhang 0 9\n");
-    for reader in &READERS[..6] {
+    for reader in VIEWERS {
         sandbox.assert_says(&format!("{reader} d"), 1, "recovery-point-offset-checkpoint");
     }
 }
@@ -291,11 +316,13 @@ fn describe_loads_only_the_partition_of_the_id() {
     sandbox.log("d", 47, &["a"]);
     sandbox.log("d", 49, &["c"]);
     sandbox.assert_says("describe d b", 1, "__transaction_state-48, which was not loaded");
-    let mut corrupt = batches(&[(b"b", Some(value(1))), (b"b", None)]);
+
+    let mut corrupt = batches(&[(b"b", Some(value(ONGOING))), (b"b", None)]);
     corrupt[0].crc_flip = 1;
     write_log(&sandbox.path("d"), 48, &corrupt);
     assert_eq!(sandbox.ids("describe d c a"), "c a");
     sandbox.assert_says("describe d b", 1, "refused");
+
     sandbox.log("d", 48, &["misplaced"]);
     assert_eq!(sandbox.ids("describe d a misplaced"), "a misplaced");
 }
@@ -304,9 +331,10 @@ fn describe_loads_only_the_partition_of_the_id() {
 fn the_decompression_limit_is_configurable() {
     let sandbox = Sandbox::new();
     let id = "x".repeat(5000);
-    let mut log = batches(&[(id.as_bytes(), Some(value(1)))]);
+    let mut log = batches(&[(id.as_bytes(), Some(value(ONGOING)))]);
     log[0].codec = Codec::Gzip;
     write_log(&sandbox.path("d"), 0, &log);
+
     let describe = format!("describe d {id} --history");
     for (command, code) in [
         ("replay d", 1),

@@ -4,14 +4,15 @@ use std::fs;
 
 use redrive_tests::logs::Codec;
 
-use crate::common::{batches, redrive, value, write_log};
+use crate::common::{EMPTY, batches, redrive, value, write_log};
 
 #[test]
 fn a_batch_over_the_limit_is_not_corruption() {
     let root = tempfile::tempdir().unwrap();
-    let mut log = batches(&[(b"a", Some(value(0))), (&[b'b'; 2000], Some(value(0)))]);
+    let mut log = batches(&[(b"a", Some(value(EMPTY))), (&[b'b'; 2000], Some(value(EMPTY)))]);
     log[1].codec = Codec::Gzip;
     write_log(root.path(), 0, &log);
+
     let mut wrong = Vec::new();
     for command in [
         "replay",
@@ -24,12 +25,13 @@ fn a_batch_over_the_limit_is_not_corruption() {
         "dump --deep-iteration",
         "dump --deep-iteration --format kafka",
     ] {
-        for limit in ["1K", "4K"] {
+        // The large batch decompresses to a little over 2,000 bytes.
+        for (limit, is_over) in [("1K", true), ("4K", false)] {
             let mut args = Vec::from_iter(command.split(' '));
             args.insert(1, root.path().to_str().unwrap());
             let run = redrive([&args[..], &["--max-decompressed-message-bytes", limit]].concat());
             let text = format!("{}{}", run.text(), run.stderr).to_lowercase();
-            let is_over = limit == "1K";
+
             // `verify` reports unchecked batches as notes, and withholds its verdict.
             let is_incomplete = match command {
                 "verify" => {
@@ -39,11 +41,15 @@ fn a_batch_over_the_limit_is_not_corruption() {
                 }
                 _ => run.code != Some(0),
             };
-            if text.contains("raise max.decompressed.message.bytes") != is_over
-                || is_incomplete != is_over
-                || !is_over && run.code != Some(0)
-                || ["corrupt", "damage", "torn"].iter().any(|word| text.contains(word))
-            {
+
+            let advises_raising = text.contains("raise max.decompressed.message.bytes");
+            let blames_the_log = ["corrupt", "damage", "torn"].iter().any(|word| text.contains(word));
+            let is_expected = if is_over {
+                advises_raising && is_incomplete
+            } else {
+                !advises_raising && run.code == Some(0)
+            };
+            if !is_expected || blames_the_log {
                 wrong.push(format!("{command}, {limit}: exit {:?}\n{text}", run.code));
             }
         }
@@ -54,9 +60,10 @@ fn a_batch_over_the_limit_is_not_corruption() {
 #[test]
 fn recovery_keeps_a_batch_over_the_default_limit() {
     let root = tempfile::tempdir().unwrap();
-    let mut log = batches(&[(b"a", Some(value(0))), (b"b", Some(value(0)))]);
+    let mut log = batches(&[(b"a", Some(value(EMPTY))), (b"b", Some(value(EMPTY)))]);
     // Concatenated frames that decompress to 257 MiB.
-    (log[0].codec, log[0].payload) = (Codec::Zstd, Some(Codec::Zstd.compress(&vec![0; 1 << 20]).repeat(257)));
+    log[0].codec = Codec::Zstd;
+    log[0].payload = Some(Codec::Zstd.compress(&vec![0; 1 << 20]).repeat(257));
     let segment = write_log(root.path(), 0, &log);
     let before = fs::read(&segment).unwrap();
     redrive(["recover", root.path().to_str().unwrap(), "--in-place"]).expect(0);

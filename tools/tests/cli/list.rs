@@ -11,7 +11,10 @@ use redrive_tests::scale::scaled;
 use redrive_tools::json::write_line;
 use redrive_tools::row::Row;
 
-use crate::common::{batches, command, hold, redrive, value, write_log};
+use crate::common::{
+    COMPLETE_ABORT, COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, assert_contains, batches,
+    command, hold, redrive, value, write_log,
+};
 
 fn topic(name: &[u8], ids: &[i32]) -> TopicPartitions {
     TopicPartitions { topic: name.to_vec(), partition_ids: ids.to_vec(), tags: Vec::new() }
@@ -22,23 +25,35 @@ fn record(n: usize) -> (Vec<u8>, TransactionValue) {
     let names: [&[u8]; 7] = [b"z", b"a,", b"", b"\"\\", "é\u{202e}".as_bytes(), b"\x7f", b"\xff"];
     let numbers = [-1, 0, 9, 10, -2, 99, 100_000_000, i64::MIN, i64::MAX, 1_700_000_000_000, 32_767];
     let number = |step: usize| numbers[n / step % numbers.len()];
-    let ids = [7, 0, 7, i32::MAX, -1];
+    let partition_ids = [7, 0, 7, i32::MAX, -1];
+
+    // Up to four topics, of which the fourth repeats the name of the first. Each has a prefix of the partition ids.
+    let topics = (0..n % 5).map(|index| {
+        let name = names[(n / names.len() + index % 3) % names.len()];
+        let partitions = (n / 5 + index) % (partition_ids.len() + 1);
+        topic(name, &partition_ids[..partitions])
+    });
+
+    // Up to three tags: the previous and next producer ids, and for one record in 13 an unknown tag.
+    let tag_count = n % 13 / 4;
+    let tags =
+        [0, 1, 9].into_iter().take(tag_count).map(|tag| (tag, number(3 + tag as usize).to_be_bytes().into()));
+
+    let states = [EMPTY, ONGOING, PREPARE_COMMIT, PREPARE_ABORT, COMPLETE_COMMIT, COMPLETE_ABORT];
     let value = TransactionValue {
         producer_id: number(1),
         producer_epoch: number(2) as i16,
         start_timestamp_ms: number(5),
         last_update_timestamp_ms: number(6),
-        partitions: Some(
-            (0..n % 5).map(|i| topic(names[(n / 7 + i % 3) % 7], &ids[..(n / 5 + i) % 6])).collect(),
-        ),
-        // The previous and next producer ids, and sometimes an unknown tag.
-        tags: [0, 1, 9][..n % 13 / 4]
-            .iter()
-            .map(|tag| (*tag, number(3 + *tag as usize).to_be_bytes().into()))
-            .collect(),
-        ..value((n % 6) as i8)
+        partitions: Some(topics.collect()),
+        tags: tags.collect(),
+        ..value(states[n % states.len()])
     };
-    ([names[n % 7], n.to_string().as_bytes(), &[b'0' + (n % 3) as u8, (n % 127) as u8]].concat(), value)
+
+    // `n` makes the id unique. The last byte cycles through ASCII, including the control characters.
+    let suffix = [b'0' + (n % 3) as u8, (n % 127) as u8];
+    let id = [names[n % names.len()], n.to_string().as_bytes(), &suffix].concat();
+    (id, value)
 }
 
 #[test]
@@ -49,14 +64,17 @@ fn rows_match_serde_json_across_pages_threads_and_limits() {
         let records: Vec<_> = records.iter().map(|(id, value)| (&id[..], Some(value.clone()))).collect();
         write_log(root.path(), partition, &batches(&records));
     }
+
+    // The expected rows come from serde_json, in the order of partition and id.
     let mut expected = Vec::new();
     for (partition, map) in (0..).zip(redrive::replay(root.path()).unwrap().run().unwrap().maps()) {
         let mut entries: Vec<_> = map.iter().map(Result::unwrap).collect();
         entries.sort_by_cached_key(|entry| entry.id().into_owned());
-        entries
-            .iter()
-            .for_each(|entry| write_line(&mut expected, &Row::new(partition, entry).unwrap()).unwrap());
+        for entry in &entries {
+            write_line(&mut expected, &Row::new(partition, entry).unwrap()).unwrap();
+        }
     }
+
     let expected: Vec<_> = str::from_utf8(&expected).unwrap().lines().collect();
     assert_eq!(expected.len(), 10_200);
     for (threads, limit) in
@@ -76,6 +94,8 @@ fn rows_match_serde_json_across_pages_threads_and_limits() {
         assert_eq!(lines.text().lines().count(), limit);
         lines.text().lines().zip(&expected).for_each(|(line, expected)| assert_eq!(line, *expected));
         assert!(list("json").text().ends_with(&format!(":[{}]}}\n", expected[..limit].join(","))));
+
+        // Each page of 1,000 rows adds a heading and a blank line. The last line has the count.
         assert_eq!(list("text").text().lines().count(), limit + 2 * limit.div_ceil(1000) + 1);
     }
 }
@@ -91,6 +111,8 @@ fn a_printed_range_of_partitions_is_a_filter() {
         (b"d", on(b"t-1", &[5])),
     ];
     write_log(root.path(), 0, &batches(&records));
+
+    // The expected ids are one letter each. `t-1-5` is partition 5 of the topic `t-1`.
     for (filter, expected) in [("t-0-2,7", "ac"), ("t-1,3-5", "ab"), ("t-1-5", "d"), ("t-7 t-1-5", "cd")] {
         let run =
             redrive(["list", root.path().to_str().unwrap(), "--format=ndjson", "--topic-partition", filter]);
@@ -104,7 +126,7 @@ fn a_printed_range_of_partitions_is_a_filter() {
 fn a_previous_producer_id_points_to_its_transactional_id() {
     let case = corpus::case("txn-state-rotation");
     let run = redrive(["list", case.data_dirs[0].to_str().unwrap(), "--producer-id", "6"]).expect(0);
-    assert!(run.stderr.contains("6 is the previous producer id of rot-commit-done"), "{}", run.stderr);
+    assert_contains(&run.stderr, "6 is the previous producer id of rot-commit-done");
 }
 
 #[test]
@@ -133,14 +155,16 @@ fn a_partition_that_is_compacted_during_the_output_is_loaded_again() {
     write_log(
         root.path(),
         0,
-        &batches(&ids.iter().map(|id| (id.as_bytes(), Some(value(4)))).collect::<Vec<_>>()),
+        &batches(&ids.iter().map(|id| (id.as_bytes(), Some(value(COMPLETE_COMMIT)))).collect::<Vec<_>>()),
     );
-    let log = batches(&[(b"last", Some(value(1))), (b"last", Some(value(4)))]);
+    let log = batches(&[(b"last", Some(value(ONGOING))), (b"last", Some(value(COMPLETE_COMMIT)))]);
     let segment = write_log(root.path(), 1, &log);
     let _lock = hold(root.path());
+
     let args = ["list", root.path().to_str().unwrap(), "--threads=1", "--format=ndjson"];
     let mut child = command().args(args).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+
     // The full pipe now blocks the command in partition 0.
     lines.next();
     fs::write(segment.with_extension("log.cleaned"), log[1].encode()).unwrap();

@@ -1,4 +1,19 @@
 //! The built `redrive` command from the outside: streams, exit status, signals.
+//!
+//! A module is named after the command that it tests (`compact`, `compact_refusals`), or after a rule that holds for
+//! many commands (`hostile`, `signals`). [`common`] runs the command and writes small logs. The corpus
+//! ([`redrive_tests::corpus`]) has the directories of real brokers, with Kafka's own answers as the oracle. A variable
+//! named `root` is a log directory.
+//!
+//! On a [`common::Run`], `expect(n)` asserts the exit status:
+//!
+//! | status | meaning |
+//! |---|---|
+//! | 0 | no problem was found |
+//! | 1 | the input has a problem |
+//! | 2 | bad usage |
+//! | 3 | no full answer: the input is unreadable or incomplete, or the output is unwritable |
+//! | 130 | interrupted by Ctrl-C |
 
 #![deny(unsafe_code)]
 
@@ -23,6 +38,8 @@ mod dump_vectors;
 mod find_hanging;
 mod generate;
 mod generator;
+mod generator_into;
+mod generator_records;
 mod help;
 mod hostile;
 mod in_place;

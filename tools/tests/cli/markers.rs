@@ -9,7 +9,10 @@ use redrive_tests::corpus::{self, Case, MapEntry};
 use redrive_tests::logs::{BatchSpec, TransactionValue};
 use serde_json::{Value, json};
 
-use crate::common::{batches, data, listing, redrive, write_log, write_topic};
+use crate::common::{
+    COMMIT, PREPARE_ABORT, PREPARE_COMMIT, assert_contains, batches, data, listing, redrive, write_log,
+    write_topic,
+};
 use crate::find_hanging::transaction;
 
 /// The timestamp of every record in these tests.
@@ -19,21 +22,29 @@ const TIME: i64 = 1_700_000_000_000;
 #[derive(Default)]
 struct Dumped {
     open: Option<i64>,
-    /// Epoch, time and JSON.
-    marker: Option<(i64, i64, Value)>,
+    marker: Option<DumpedMarker>,
 }
 
-/// By producer.
+struct DumpedMarker {
+    producer_epoch: i16,
+    timestamp: i64,
+    /// The fields that `list --markers` should print for it.
+    fields: Value,
+}
+
+/// Parses Kafka's dumps of a partition, by producer id. Returns `None` if no broker of the case has the partition.
 fn dumped(case: &Case, partition: &str) -> Option<BTreeMap<i64, Dumped>> {
     let found = ["dump", "dump-broker-2"].into_iter().zip(&case.data_dirs);
     let (dump, dir) = found.map(|(dump, dir)| (dump, dir.join(partition))).find(|(_, dir)| dir.is_dir())?;
     let mut segments: Vec<_> = fs::read_dir(dir).unwrap().map(|file| file.unwrap().file_name()).collect();
     segments.sort();
+
     let mut producers: BTreeMap<i64, Dumped> = BTreeMap::new();
     for name in segments.iter().filter_map(|name| name.to_str()).filter(|name| name.ends_with(".log")) {
         let text = case.oracle_text(&format!("{dump}/{partition}/{name}.txt")).expect("a dump");
         let mut batch = BTreeMap::new();
         for line in text.lines() {
+            // A line has `name: value` pairs. It describes a batch, or a record of the last batch.
             let words: Vec<_> = line.split(' ').collect();
             let pairs = words.windows(2).filter_map(|pair| Some((pair[0].strip_suffix(':')?, pair[1])));
             let of_line: BTreeMap<_, _> = pairs.collect();
@@ -45,12 +56,16 @@ fn dumped(case: &Case, partition: &str) -> Option<BTreeMap<i64, Dumped>> {
                 }
             } else if let Some(control) = of_line.get("endTxnMarker") {
                 let number = |name: &str| of_line[name].parse::<i64>().expect("a number");
-                let marker = json!({
+                let fields = json!({
                     "offset": number("offset"),
                     "control": control,
                     "coordinatorEpoch": number("coordinatorEpoch"),
                 });
-                let marker = (batch["producerEpoch"].parse().unwrap(), number("CreateTime"), marker);
+                let marker = DumpedMarker {
+                    producer_epoch: batch["producerEpoch"].parse().unwrap(),
+                    timestamp: number("CreateTime"),
+                    fields,
+                };
                 let producer = batch["producerId"].parse().unwrap();
                 producers.insert(producer, Dumped { open: None, marker: Some(marker) });
             }
@@ -67,12 +82,13 @@ fn expected(entry: &MapEntry, dumped: Option<&BTreeMap<i64, Dumped>>) -> Value {
         return json!({ "marker": "missing", "currentTxnStartOffset": open });
     }
     match &producer.marker {
-        Some((epoch, time, marker))
-            if *epoch == i64::from(entry.producer_epoch) && *time >= entry.start_ms =>
+        // A marker from before the transaction's start belongs to an earlier transaction.
+        Some(marker)
+            if marker.producer_epoch == entry.producer_epoch && marker.timestamp >= entry.start_ms =>
         {
-            let mut marker = marker.clone();
-            marker["marker"] = "written".into();
-            marker
+            let mut fields = marker.fields.clone();
+            fields["marker"] = "written".into();
+            fields
         }
         _ => json!({ "marker": "missing" }),
     }
@@ -87,11 +103,13 @@ fn markers_match_kafkas_dumps() {
         if pending.is_empty() {
             continue;
         }
+
         let before = listing(&case.data_dirs[0]);
         let all = ["list", "--markers", "--format", "ndjson"].map(Into::into);
         let dirs = case.data_dirs.iter().map(|dir| dir.clone().into_os_string());
         let rows = redrive(all.into_iter().chain(dirs)).expect(0).lines();
-        let mut by_partition: BTreeMap<String, BTreeMap<&str, u64>> = BTreeMap::new();
+
+        let mut by_partition: BTreeMap<String, u64> = BTreeMap::new();
         for row in &rows {
             let Some(entry) = pending.iter().find(|entry| row["transactionalId"] == *entry.id) else {
                 assert_eq!(row.get("markers"), None, "{row}");
@@ -104,25 +122,28 @@ fn markers_match_kafkas_dumps() {
                     let mut marker = expected(entry, dumped(&case, &partition).as_ref());
                     let status = marker["marker"].as_str().expect("a word").to_owned();
                     *counts.entry(status).or_default() += 1;
-                    (marker["topic"], marker["partition"]) = (json!(topic), json!(number));
+                    marker["topic"] = json!(topic);
+                    marker["partition"] = json!(number);
                     markers.push(marker);
-                    *by_partition.entry(partition).or_default().entry("ids").or_default() += 1;
+                    *by_partition.entry(partition).or_default() += 1;
                 }
             }
             assert_eq!(row["markers"], Value::Array(markers), "{} {}", case.name, entry.id);
         }
+
         // `replay` counts the same markers.
         let all = ["replay", "--markers", "--format", "json"].map(Into::into);
         let dirs = case.data_dirs.iter().map(|dir| dir.clone().into_os_string());
         let replay = redrive(all.into_iter().chain(dirs)).expect(0).json();
         let counted = replay["markers"].as_array().expect("markers by partition");
         assert_eq!(counted.len(), by_partition.len());
+
         for partition in counted {
             let name =
                 format!("{}-{}", partition["topic"].as_str().expect("a topic"), partition["partition"]);
             let sum =
                 ["written", "missing", "unknown", "absent"].map(|name| partition[name].as_u64().unwrap());
-            assert_eq!(sum.iter().sum::<u64>(), by_partition[&name]["ids"], "{name}");
+            assert_eq!(sum.iter().sum::<u64>(), by_partition[&name], "{name}");
         }
         assert_eq!(before, listing(&case.data_dirs[0]), "nothing is changed");
     }
@@ -138,20 +159,22 @@ fn a_prepared_id_shows_its_missing_markers() {
         "  markers                     local-0  ABORT at offset 29, coordinator epoch 0\n",
         "                              orders-0  missing: open since offset 10\n",
     ] {
-        assert!(text.text().contains(part), "{part:?} in {}", text.text());
+        assert_contains(text.text(), part);
     }
+
     // The second broker has the other partitions.
     let text = redrive(["describe", first, "ends-3"]).expect(0);
-    assert!(text.text().contains("orders-0  not in these directories\n"), "{}", text.text());
+    assert_contains(text.text(), "orders-0  not in these directories\n");
     assert!(!redrive(["describe", first, "open-0"]).expect(0).text().contains("markers"));
 
     let table = redrive(["list", "--markers", "--state", "preparecommit", first, second]).expect(0);
     assert!(table.text().lines().next().is_some_and(|line| line.ends_with("MARKERS")), "{}", table.text());
-    assert!(table.text().contains("missing orders-0 orders-2\n"), "{}", table.text());
+    assert_contains(table.text(), "missing orders-0 orders-2\n");
     assert!(!redrive(["list", first]).expect(0).text().contains("MARKERS"));
+
     let summary = redrive(["replay", "--markers", first, second]).expect(0);
     for part in ["  markers             missing 35 · written 15\n", " orders-0  missing 14\n"] {
-        assert!(summary.text().contains(part), "{part:?} in {}", summary.text());
+        assert_contains(summary.text(), part);
     }
 }
 
@@ -163,8 +186,10 @@ fn markers_of_other_transactions_do_not_count() {
         base_timestamp: time,
         ..BatchSpec::marker(offset, 7, 0, is_commit, 2)
     };
-    write_topic(root.path(), "orders-0", &[data(0, 7, &["a"]), marker(1, true, TIME)]);
+    write_topic(root.path(), "orders-0", &[data(0, 7, &["a"]), marker(1, COMMIT, TIME)]);
+
     let dir = root.path().to_str().unwrap();
+    // Writes a decision to the transaction log, and returns what `describe` says about its marker.
     let decided = |status, start_ms| {
         let value =
             TransactionValue { start_timestamp_ms: start_ms, ..transaction(status, 7, Some(("orders", 0))) };
@@ -174,16 +199,20 @@ fn markers_of_other_transactions_do_not_count() {
             text.text().lines().find(|line| line.trim_start().starts_with("markers")).expect("markers");
         line.trim_start().strip_prefix("markers").expect("a name").trim().to_owned()
     };
-    assert_eq!(decided(2, TIME), "orders-0  COMMIT at offset 1, coordinator epoch 2");
-    assert_eq!(decided(2, TIME + 1), "orders-0  missing, but nothing is open");
+    assert_eq!(decided(PREPARE_COMMIT, TIME), "orders-0  COMMIT at offset 1, coordinator epoch 2");
+    assert_eq!(decided(PREPARE_COMMIT, TIME + 1), "orders-0  missing, but nothing is open");
+
     let opposite = "orders-0  COMMIT at offset 1, coordinator epoch 2, the opposite of what was decided";
-    assert_eq!(decided(3, TIME), opposite);
+    assert_eq!(decided(PREPARE_ABORT, TIME), opposite);
     // A newer transaction is open: the coordinator would end that one.
     let again = BatchSpec { base_sequence: 1, ..data(2, 7, &["b"]) };
-    write_topic(root.path(), "orders-0", &[data(0, 7, &["a"]), marker(1, true, TIME), again]);
-    assert_eq!(decided(2, TIME), "orders-0  missing: open since offset 2");
+    write_topic(root.path(), "orders-0", &[data(0, 7, &["a"]), marker(1, COMMIT, TIME), again]);
+    assert_eq!(decided(PREPARE_COMMIT, TIME), "orders-0  missing: open since offset 2");
+
+    // The partition has never seen the producer.
     write_topic(root.path(), "orders-0", &[data(0, 8, &["a"])]);
-    assert_eq!(decided(2, TIME), "orders-0  unknown, but nothing is open");
+    assert_eq!(decided(PREPARE_COMMIT, TIME), "orders-0  unknown, but nothing is open");
+
     // Its segment was deleted, and the snapshot still has the producer.
     let log = write_topic(root.path(), "orders-0", &[data(9, 8, &["a"])]);
     let producer = ProducerEntry {
@@ -194,11 +223,12 @@ fn markers_of_other_transactions_do_not_count() {
         coordinator_epoch: 2,
         current_txn_first_offset: None,
     };
+
     let snapshot = ProducerSnapshot { entries: vec![producer] };
     fs::write(log.with_file_name("00000000000000000010.snapshot"), snapshot.encode().unwrap()).unwrap();
     fs::rename(&log, log.with_file_name("00000000000000000009.log")).unwrap();
     fs::write(root.path().join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":1}").unwrap();
-    assert_eq!(decided(2, TIME), "orders-0  written, then removed by compaction or retention");
+    assert_eq!(decided(PREPARE_COMMIT, TIME), "orders-0  written, then removed by compaction or retention");
 }
 
 #[test]
@@ -208,19 +238,21 @@ fn only_partitions_of_prepared_transactions_are_opened() {
     let outside = BatchSpec { attributes: 0, base_sequence: 1, ..data(1, 7, &["b"]) };
     write_topic(root.path(), "orders-1", &[data(0, 7, &["a"]), outside.clone()]);
     write_topic(root.path(), "orders-0", &[data(0, 7, &["a"])]);
-    write_log(root.path(), 0, &batches(&[(b"a", Some(transaction(2, 7, Some(("orders", 0)))))]));
+    write_log(root.path(), 0, &batches(&[(b"a", Some(transaction(PREPARE_COMMIT, 7, Some(("orders", 0)))))]));
     let dir = root.path().to_str().unwrap();
     let run = redrive(["list", "--markers", dir]).expect(0);
     assert!(run.text().contains("missing orders-0") && run.stderr.is_empty(), "{}", run.stderr);
+
     write_topic(root.path(), "orders-0", &[data(0, 7, &["a"]), outside]);
     for args in [&["list", "--markers", dir][..], &["replay", "--markers", dir], &["describe", dir, "a"]] {
         let run = redrive(args).expect(1);
-        assert!(run.stderr.contains("cannot check the markers in orders-0: "), "{}", run.stderr);
-        assert!(run.text().contains("unknown"), "{}", run.text());
+        assert_contains(&run.stderr, "cannot check the markers in orders-0: ");
+        assert_contains(run.text(), "unknown");
     }
     redrive(["list", dir]).expect(0);
+
     // The marker may come after the corruption.
-    let mut damaged = [data(0, 7, &["a"]), BatchSpec::marker(1, 7, 0, true, 0)];
+    let mut damaged = [data(0, 7, &["a"]), BatchSpec::marker(1, 7, 0, COMMIT, 0)];
     damaged[1].crc_flip = 1;
     let next = BatchSpec { base_offset: 2, ..data(2, 8, &["b"]) };
     write_topic(root.path(), "orders-0", &[damaged[0].clone(), damaged[1].clone(), next]);

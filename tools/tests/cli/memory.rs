@@ -8,9 +8,12 @@ use std::time::Duration;
 use redrive::io::{FileSystem, Storage};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TRANSACTIONAL, TopicPartitions, TransactionValue};
 
-use crate::common::{Run, batches, command, data, redrive, value, write_log, write_topic};
+use crate::common::{
+    ONGOING, Run, assert_contains, batches, command, data, redrive, value, write_log, write_topic,
+};
 
 const MEMORY: &str = "--memory=6M";
+/// The limit, and an allowance of 32 MiB for the process itself.
 const BOUND_KIB: u64 = (6 + 32) << 10;
 
 /// Runs a command line in a directory. Also returns the most resident anonymous memory that was seen, in KiB.
@@ -20,11 +23,13 @@ fn measure(dir: &Path, line: &str) -> (Run, u64) {
     command.args(line.split(' ')).current_dir(dir);
     let mut child =
         command.stdout(stdout.try_clone().unwrap()).stderr(stderr.try_clone().unwrap()).spawn().unwrap();
+
     // `spawn` can return while the child still has the memory of this process.
     let exe_of = |process: &str| fs::read_link(format!("/proc/{process}/exe")).ok();
     while exe_of(&child.id().to_string()) == exe_of("self") {
         std::thread::yield_now();
     }
+
     let mut peak_kib = 0;
     while child.try_wait().unwrap().is_none() {
         let status = fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap_or_default();
@@ -32,6 +37,7 @@ fn measure(dir: &Path, line: &str) -> (Run, u64) {
         peak_kib = peak_kib.max(kib.map_or(0, |kib| kib.parse().unwrap()));
         std::thread::sleep(Duration::from_millis(1));
     }
+
     let [stdout, stderr] = [&mut stdout, &mut stderr].map(|file| {
         let mut bytes = Vec::new();
         file.rewind().and_then(|()| file.read_to_end(&mut bytes)).unwrap();
@@ -40,6 +46,12 @@ fn measure(dir: &Path, line: &str) -> (Run, u64) {
     (Run { code: child.wait().unwrap().code(), stdout, stderr: String::from_utf8(stderr).unwrap() }, peak_kib)
 }
 
+/// Runs a command line in a directory, without a check of its memory.
+fn unchecked(dir: &Path, line: &str) -> Run {
+    measure(dir, line).0
+}
+
+/// Runs a command line with the limit [`MEMORY`], and asserts that it stays within [`BOUND_KIB`].
 #[track_caller]
 fn bounded(dir: &Path, line: &str) -> Run {
     let (run, peak_kib) = measure(dir, &format!("{line} {MEMORY}"));
@@ -50,7 +62,7 @@ fn bounded(dir: &Path, line: &str) -> Run {
 #[track_caller]
 fn assert_refused(run: Run) {
     let run = run.expect(3);
-    assert!(run.stderr.contains("--memory is 6.3 MB; raise it"), "{}", run.stderr);
+    assert_contains(&run.stderr, "--memory is 6.3 MB; raise it");
     let text = format!("{}{}", run.text(), run.stderr);
     assert!(!text.contains("corrupt"), "{text}");
 }
@@ -62,7 +74,10 @@ fn write_wide_log(root: &Path) {
     let wide = TransactionValue { partitions: Some(vec![topic]), ..value(1) }.encode();
     let ids: Vec<_> = (0..2000).map(|number| format!("id-{number}")).collect();
     let mut log = batches(&Vec::from_iter(ids.iter().map(|id| (id.as_bytes(), None))));
-    log.iter_mut().for_each(|batch| batch.records[0].value = Some(wide.clone()));
+    for batch in &mut log {
+        batch.records[0].value = Some(wide.clone());
+    }
+
     write_log(root, 0, &log);
 }
 
@@ -70,13 +85,16 @@ fn write_wide_log(root: &Path) {
 fn a_log_of_ten_times_the_limit_is_answered_within_the_bound_on_any_number_of_threads() {
     let dir = tempfile::tempdir().unwrap();
     write_wide_log(&dir.path().join("logs"));
+
     let run = |line: &str| bounded(dir.path(), &format!("{line} --threads=256 --format=json"));
     assert_eq!(run("profile logs --io=pread --runs=0").expect(0).json()["ids"], 2000);
     assert_eq!(run("replay logs --io=pread").expect(0).json()["ids"], 2000);
+
     for line in ["verify logs", "compact logs --dry-run", "recover logs --dry-run"] {
         let run = run(line);
         assert!(run.code == Some(0) && run.json().is_object(), "{line}: {:?} {}", run.code, run.stderr);
     }
+
     // Sorting holds all records of the partition.
     assert_refused(run("list logs --io=pread"));
     // With a data partition, the check holds every open transaction.
@@ -88,7 +106,7 @@ fn a_log_of_ten_times_the_limit_is_answered_within_the_bound_on_any_number_of_th
 fn a_batch_larger_than_the_bound_is_refused_and_not_called_corrupt() {
     let dir = tempfile::tempdir().unwrap();
     write_large_batches(&dir.path().join("logs"), 1, 48 << 20);
-    measure(dir.path(), "replay logs --io=pread").0.expect(0);
+    unchecked(dir.path(), "replay logs --io=pread").expect(0);
     for line in
         ["replay logs --io=pread", "describe logs a --io=pread", "profile logs --io=pread", "verify logs"]
     {
@@ -105,15 +123,18 @@ fn latest_values_are_read_within_the_bound_or_refused() {
         bounded(dir.path(), &format!("read logs {options} --latest --io=pread --threads=256"))
     };
     assert_eq!(run("__transaction_state-0").expect(0).text().lines().count(), 2000);
+
     let summary = run("--topic=__transaction_state --summary --format=json").expect(0).json();
     assert_eq!(summary["summary"]["liveKeys"], 2000);
 
+    // One value is larger than the bound.
     let large =
         BatchSpec { codec: Codec::Zstd, ..BatchSpec::single(0, b"k".to_vec(), Some(vec![0; 48 << 20])) };
     write_topic(&root, "large-0", &[large]);
-    measure(dir.path(), "read logs large-0 --latest").0.expect(0);
+    unchecked(dir.path(), "read logs large-0 --latest").expect(0);
     assert_refused(run("large-0"));
 
+    // The keys alone, 300,000 of them, exceed a limit of 1 MiB.
     let batch = |first: i32| {
         let record =
             |delta: i32| RecordSpec::new(delta, (first + delta).to_be_bytes().into(), Some(Vec::new()));
@@ -123,20 +144,22 @@ fn latest_values_are_read_within_the_bound_or_refused() {
             ..BatchSpec::default()
         }
     };
+
     write_topic(&root, "keys-0", &Vec::from_iter((0..300_000).step_by(1000).map(batch)));
-    let run = measure(dir.path(), "read logs keys-0 --latest --io=pread --memory=1M").0.expect(3);
+    let run = unchecked(dir.path(), "read logs keys-0 --latest --io=pread --memory=1M").expect(3);
     assert!(run.stdout.is_empty() && run.stderr.contains("--memory is 1.0 MB; raise it"), "{}", run.stderr);
 }
 
 #[test]
 fn a_profile_that_lacks_memory_does_not_blame_the_log() {
     let dir = tempfile::tempdir().unwrap();
-    write_log(&dir.path().join("logs"), 0, &batches(&[(b"a", Some(value(1)))]));
+    write_log(&dir.path().join("logs"), 0, &batches(&[(b"a", Some(value(ONGOING)))]));
     let profile = || {
         let line = "profile logs --memory=1 --io=pread --metrics-file=out.prom --format=json";
-        let verdict = measure(dir.path(), line).0.expect(1).json()["verdict"].to_string();
+        let verdict = unchecked(dir.path(), line).expect(1).json()["verdict"].to_string();
         (verdict, fs::read_to_string(dir.path().join("out.prom")).unwrap())
     };
+
     let (verdict, metrics) = profile();
     assert!(verdict.contains("needs more --memory") && !verdict.contains("verify"), "{verdict}");
     assert!(metrics.lines().all(|line| line.starts_with('#')), "{metrics}");
@@ -145,6 +168,7 @@ fn a_profile_that_lacks_memory_does_not_blame_the_log() {
     fs::create_dir_all(dir.path().join("logs/__transaction_state-1/00000000000000000000.log")).unwrap();
     let (verdict, metrics) = profile();
     assert!(verdict.contains("could not be read"), "{verdict}");
+
     let is_invalid = |line: &str| line.starts_with("redrive_profile_estimate_valid") && line.ends_with(" 0");
     assert!(metrics.lines().any(is_invalid), "{metrics}");
 }
@@ -156,19 +180,27 @@ fn a_recovery_that_stops_at_the_bound_can_be_run_again() {
     let run = bounded(dir.path(), "recover . --in-place");
     assert!(run.stderr.contains("It is safe to run the recovery again"), "{:?} {}", run.code, run.stderr);
     assert_refused(run);
-    measure(dir.path(), "recover . --in-place").0.expect(0);
+    unchecked(dir.path(), "recover . --in-place").expect(0);
     assert!(fs::metadata(dir.path().join("orders-0/00000000000000000000.log")).unwrap().len() > 48 << 20);
 }
 
 #[test]
 fn a_zstd_window_larger_than_the_bound_is_not_called_corrupt() {
+    const BATCH_HEADER_BYTES: usize = 61;
+    const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+
     let dir = tempfile::tempdir().unwrap();
     let plain = BatchSpec { attributes: 0, ..data(0, 7, &["x"]) };
-    let records = &plain.encode()[61..];
-    // A frame with a window of 128 MiB and no content size, and the header of its only block, which is raw.
-    let frame = [0x28, 0xb5, 0x2f, 0xfd, 0, 17 << 3, (records.len() as u8) << 3 | 1, 0, 0];
-    let batch = BatchSpec { codec: Codec::Zstd, payload: Some([&frame, records].concat()), ..plain };
+    let records = &plain.encode()[BATCH_HEADER_BYTES..];
+
+    // No content size, and a window of 2^(10 + 17) bytes, which is 128 MiB.
+    let frame_header = [0, 17 << 3];
+    // The size of a raw block, and the flag of the last block.
+    let block_header = [(records.len() as u8) << 3 | 1, 0, 0];
+    let frame = [&ZSTD_MAGIC[..], &frame_header, &block_header, records].concat();
+    let batch = BatchSpec { codec: Codec::Zstd, payload: Some(frame), ..plain };
     write_topic(dir.path(), "orders-0", &[batch]);
+
     redrive(["verify".as_ref(), dir.path()]).expect(0);
     assert_refused(bounded(dir.path(), "verify ."));
 }
@@ -191,6 +223,7 @@ fn every_command_with_a_log_has_the_option() {
     let rows = lines.take_while(|line| !line.is_empty()).filter(|line| !line.starts_with("   "));
     let names: Vec<_> = rows.filter_map(|row| row.split_whitespace().next()).collect();
     assert!(names.len() > 15, "{names:?}");
+
     for name in names.into_iter().filter(|name| !["completions", "man", "help"].contains(name)) {
         assert!(redrive([name, "--help"]).expect(0).text().contains("--memory <SIZE>"), "{name}");
     }
@@ -202,10 +235,15 @@ fn a_partition_that_needs_more_than_its_share_of_the_limit_is_checked_alone() {
     let logs = dir.path().join("logs");
     // An unmapped load keeps a copy of each id. Those of the first partition take 32 MB.
     let ids = Vec::from_iter((0..2000).map(|number| format!("{number:x>16000}")));
-    write_log(&logs, 0, &batches(&Vec::from_iter(ids.iter().map(|id| (id.as_bytes(), Some(value(1)))))));
+    write_log(
+        &logs,
+        0,
+        &batches(&Vec::from_iter(ids.iter().map(|id| (id.as_bytes(), Some(value(ONGOING)))))),
+    );
     for partition in 1..16 {
         write_log(&logs, partition, &[]);
     }
+
     // No id owns this open transaction, which only a load of every partition can show.
     let record = BatchSpec::single(0, b"key".to_vec(), None);
     let open = BatchSpec {
@@ -215,12 +253,13 @@ fn a_partition_that_needs_more_than_its_share_of_the_limit_is_checked_alone() {
         base_sequence: 0,
         ..record
     };
+
     write_topic(&logs, "orders-0", &[open]);
     // With the lock of a running broker, the logs are not mapped.
     let _lock = FileSystem.lock_file(&logs.join(".lock")).unwrap();
 
     for threads in [1, 16] {
-        let (run, _) = measure(dir.path(), &format!("find-hanging logs --memory=400M --threads={threads}"));
+        let run = unchecked(dir.path(), &format!("find-hanging logs --memory=400M --threads={threads}"));
         let text = format!("{}{}", run.text(), run.stderr);
         assert!(text.contains("orders-0") && !text.contains("budget"), "{threads} threads: {text}");
     }
@@ -229,7 +268,7 @@ fn a_partition_that_needs_more_than_its_share_of_the_limit_is_checked_alone() {
 /// Writes partitions with one compressed batch each, which needs this much memory while it is read.
 fn write_large_batches(root: &Path, partitions: i32, batch_bytes: usize) {
     let mut log = batches(&[(b"a", None)]);
-    log[0].records[0].value = Some([value(1).encode(), vec![0; batch_bytes]].concat());
+    log[0].records[0].value = Some([value(ONGOING).encode(), vec![0; batch_bytes]].concat());
     log[0].codec = Codec::Zstd;
     for partition in 0..partitions {
         write_log(root, partition, &log);
@@ -246,8 +285,8 @@ fn batches_that_fit_the_bound_only_one_at_a_time_are_answered_on_many_threads() 
     write_large_batches(&dir.path().join("logs"), 4, 30 << 20);
 
     for threads in [1, 64] {
-        let (run, _) =
-            measure(dir.path(), &format!("replay logs --format=json --memory=80M --threads={threads}"));
+        let run =
+            unchecked(dir.path(), &format!("replay logs --format=json --memory=80M --threads={threads}"));
         assert_eq!(run.expect(0).json()["ids"], 4, "{threads} threads");
     }
 }
@@ -257,7 +296,7 @@ fn a_command_that_lacks_memory_restarts_once_and_only_if_that_is_safe_and_can_he
     let dir = tempfile::tempdir().unwrap();
     write_large_batches(&dir.path().join("logs"), 1, 60 << 20);
     write_topic(&dir.path().join("data"), "orders-0", &[data(0, 7, &[&"x".repeat(60 << 20)])]);
-    let run = |line: &str| measure(dir.path(), &format!("{line} --memory=20M")).0.expect(3);
+    let run = |line: &str| unchecked(dir.path(), &format!("{line} --memory=20M")).expect(3);
 
     assert_eq!(restarts(&run("replay logs --threads=2")), 1);
     assert_eq!(restarts(&run("replay logs --threads=1")), 0);

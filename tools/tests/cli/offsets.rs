@@ -7,13 +7,14 @@ use std::path::Path;
 use redrive_tests::corpus::offsets_cases;
 use serde_json::{Value, json};
 
-use crate::common::{Run, command, finish};
+use crate::common::{Run, assert_contains, command, finish};
 use crate::offsets_log::{HOUR_MS, OffsetsLog, key};
 
 fn offsets(dir: &Path, args: &[&str]) -> Run {
     finish(command().arg("offsets").arg(dir).args(args))
 }
 
+/// Reduces each row to the given fields.
 fn select(rows: Vec<Value>, fields: &[&str]) -> Vec<Value> {
     rows.iter().map(|row| fields.iter().map(|&name| (name.to_owned(), row[name].clone())).collect()).collect()
 }
@@ -30,11 +31,13 @@ fn offsets_pending_commits_and_groups_equal_the_brokers_answers() {
         };
         let fields = ["group", "topic", "partition", "offset", "leaderEpoch", "metadata"];
         assert_eq!(select(rows(&[]), &fields), oracle("offsets.jsonl"));
+
         let pending = rows(&["--pending"]);
         assert!(pending.iter().all(|row| row["producerId"].as_i64().unwrap() >= 0));
         assert_eq!(select(pending, &fields[..3]), oracle("unstable.jsonl"));
 
-        let (groups, listed) = (rows(&["--list-groups"]), oracle("groups.jsonl"));
+        let groups = rows(&["--list-groups"]);
+        let listed = oracle("groups.jsonl");
         // Kafka 3.x omits the simple groups that have no offsets left.
         let is_omitted =
             |row: &Value| case.ends_with("offsets-3.9") && row["offsets"] == 0 && row["pending"] == 0;
@@ -48,8 +51,10 @@ fn offsets_pending_commits_and_groups_equal_the_brokers_answers() {
         });
         assert!(expected.len() > 4);
         assert_eq!(select(rows(&["--group=app-2", "--group=app-0", "--topic=orders"]), &fields), expected);
+
         let document = offsets(&case.join("data"), &["--format=json"]).expect(0).json();
-        assert_eq!((&document["offsets"], &document["refused"]), (&json!(rows(&[])), &json!([])));
+        assert_eq!(document["offsets"], json!(rows(&[])));
+        assert_eq!(document["refused"], json!([]));
     }
 }
 
@@ -57,11 +62,13 @@ fn offsets_pending_commits_and_groups_equal_the_brokers_answers() {
 fn csv_names_the_group_unless_exactly_one_is_selected() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = OffsetsLog::at(0);
-    log.commit("billing", 2, 7).commit("a,\"b", 1, 9).producer_id = Some(5);
+    log.commit("billing", 2, 7).commit("a,\"b", 1, 9);
+    log.producer_id = Some(5);
     log.commit("billing", 1, 8).write(dir.path(), 0);
+
     let run = offsets(dir.path(), &["--format=csv"]).expect(0);
     assert_eq!(run.text(), "\"a,\"\"b\",orders,0,9\nbilling,orders,0,7\nbilling,orders,1,7\n");
-    assert!(run.stderr.contains("left out 1 commit of open transactions"), "{}", run.stderr);
+    assert_contains(&run.stderr, "left out 1 commit of open transactions");
     assert_eq!(
         offsets(dir.path(), &["--format=csv", "--group=billing"]).expect(0).text(),
         "orders,0,7\norders,1,7\n"
@@ -77,12 +84,13 @@ fn control_characters_stay_text_and_never_split_a_csv_row() {
     let dir = tempfile::tempdir().unwrap();
     OffsetsLog::at(0).commit("a\nb\x1b[2J", 1, 7).commit(r"CORP\app", 1, 8).write(dir.path(), 0);
     assert!(offsets(dir.path(), &[]).expect(0).text().contains("a\\u{a}b\\u{1b}[2J"));
+
     for (option, expected) in
         [("--list-groups", "CORP\\app\n"), ("--format=csv", "\"CORP\\app\",orders,0,8\n")]
     {
         let run = offsets(dir.path(), &[option]).expect(1);
         assert_eq!(run.text(), expected);
-        assert!(run.stderr.contains("left out group a"), "{}", run.stderr);
+        assert_contains(&run.stderr, "left out group a");
     }
     assert_eq!(
         offsets(dir.path(), &["--format=csv", "--group=a\nb\x1b[2J"]).expect(0).text(),
@@ -94,19 +102,20 @@ fn control_characters_stay_text_and_never_split_a_csv_row() {
 fn an_undecodable_record_refuses_its_partition_unless_lenient() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = OffsetsLog::at(0);
+
+    // The record in the middle has a value of the unknown version 99.
     log.commit("billing", 1, 7).append([(key("other", 0), Some(vec![0, 99]))]).commit("billing", 1, 8);
     log.write(dir.path(), 0);
     OffsetsLog::at(0).commit("healthy", 1, 3).write(dir.path(), 1);
+
     let run = offsets(dir.path(), &["--format=csv"]).expect(1);
     assert_eq!(run.text(), "healthy,orders,0,3\n");
-    assert!(
-        run.stderr.contains("__consumer_offsets-0 was refused") && run.stderr.contains("--lenient"),
-        "{}",
-        run.stderr
-    );
+    assert_contains(&run.stderr, "__consumer_offsets-0 was refused");
+    assert_contains(&run.stderr, "--lenient");
+
     let run = offsets(dir.path(), &["--format=csv", "--group=billing", "--lenient"]).expect(1);
     assert_eq!(run.text(), "orders,0,8\n");
-    assert!(run.stderr.contains("1 single records"), "{}", run.stderr);
+    assert_contains(&run.stderr, "1 single records");
 }
 
 #[test]
@@ -128,6 +137,7 @@ fn a_reset_file_has_no_negative_offset_and_is_never_silently_partial() {
     OffsetsLog::at(0).commit("billing", 2, 7).commit("billing", 1, -1).join("empty").write(dir.path(), 0);
     let run = offsets(dir.path(), &["--format=csv", "--group=billing"]).expect(0);
     assert!(run.text() == "orders,1,7\n" && run.stderr.contains("left out 1 offset"), "{}", run.stderr);
+
     let run = offsets(dir.path(), &["--format=csv", "--topic=orders,paymnets"]).expect(1);
     assert!(
         run.stderr.contains("no offset in topic paymnets") && !run.stderr.contains("topic orders"),
@@ -144,7 +154,8 @@ fn a_reset_file_has_no_negative_offset_and_is_never_silently_partial() {
 
 #[test]
 fn of_two_replicas_the_longer_is_read() {
-    let (dir, mut log) = (tempfile::tempdir().unwrap(), OffsetsLog::at(0));
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = OffsetsLog::at(0);
     log.commit("billing", 1, 7).write(&dir.path().join("a"), 0);
     log.commit("billing", 1, 8).write(&dir.path().join("b"), 0);
     for (name, node) in [("a", 1), ("b", 2)] {
@@ -160,13 +171,17 @@ fn of_two_replicas_the_longer_is_read() {
 #[test]
 fn idle_groups_have_no_member_no_open_transaction_and_no_recent_commit() {
     const START_MS: i64 = 1_796_000_000_000;
-    let (dir, mut log) = (tempfile::tempdir().unwrap(), OffsetsLog::at(START_MS));
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = OffsetsLog::at(START_MS);
     for group in ["gone", "joined", "left", "open", "recent"] {
         log.commit(group, 2, 1);
     }
-    log.join("joined").now_ms += 30 * HOUR_MS;
-    log.leave("left").commit("recent", 1, 2).producer_id = Some(5);
+    log.join("joined");
+    log.now_ms += 30 * HOUR_MS;
+    log.leave("left").commit("recent", 1, 2);
+    log.producer_id = Some(5);
     log.commit("open", 1, 2).write(dir.path(), 0);
+
     let idle = |hours: i64| {
         let run = offsets(
             dir.path(),
@@ -175,6 +190,8 @@ fn idle_groups_have_no_member_no_open_transaction_and_no_recent_commit() {
         .expect(0);
         run.text().lines().map(str::to_owned).collect::<BTreeSet<_>>()
     };
+
+    // `gone` was last active at hour 0, and `left` and `recent` at hour 30.
     assert_eq!(idle(23), BTreeSet::new());
     assert_eq!(idle(31), ["gone".to_owned()].into());
     assert_eq!(idle(54), ["gone", "left", "recent"].map(str::to_owned).into());

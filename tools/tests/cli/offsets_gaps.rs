@@ -4,6 +4,7 @@ use std::fs;
 
 use redrive_tests::logs::Codec;
 
+use crate::common::assert_contains;
 use crate::startup::node::{METADATA_LOG, Node, segment};
 use crate::startup::records::{classic_group, commit, group_record, message, messages};
 
@@ -44,7 +45,8 @@ fn an_export_of_all_groups_names_the_partitions_that_it_lacks() {
     fs::rename(node.path("disk2/__consumer_offsets-1"), node.path(&stray)).unwrap();
     let run = node.run("offsets --format csv").expect(0);
     assert_eq!(run.text(), "shipping,orders,0,11\n");
-    assert!(run.stderr.contains(&stray) && run.stderr.contains("are missing: 1;"), "{}", run.stderr);
+    assert_contains(&run.stderr, &stray);
+    assert_contains(&run.stderr, "are missing: 1;");
     assert_eq!(node.run("offsets --group shipping").expect(0).stderr, "");
 }
 
@@ -58,7 +60,12 @@ fn without_the_metadata_log_the_ids_show_that_later_partitions_are_missing() {
 
 #[test]
 fn groups_that_keep_their_positions_elsewhere_are_named() {
-    let node = Node::with_tail(&[group_record(11, "workers"), classic_group("sinks", "connect", &[])]);
+    const SHARE_GROUP_METADATA: i16 = 11;
+
+    let node = Node::with_tail(&[
+        group_record(SHARE_GROUP_METADATA, "workers"),
+        classic_group("sinks", "connect", &[]),
+    ]);
     assert!(node.run("offsets --group workers").expect(0).stderr.contains("1 share group, such as workers"));
     assert!(node.run("offsets --group sinks --format csv").expect(1).stderr.contains("positions elsewhere"));
 }
@@ -68,8 +75,8 @@ fn a_name_that_is_a_spreadsheet_formula_is_exported_exactly_with_a_warning() {
     for group in ["=cmd()", "+1", "-1+1", "@SUM(A1)"] {
         let node = Node::with_tail(&[commit(group, 0, 5)]);
         let run = node.run("offsets --format csv").expect(0);
-        assert!(run.text().contains(&format!("\"{group}\",orders,0,5\n")), "{}", run.text());
-        assert!(run.stderr.contains(&format!("the name {group} as a formula")), "{}", run.stderr);
+        assert_contains(run.text(), &format!("\"{group}\",orders,0,5\n"));
+        assert_contains(&run.stderr, &format!("the name {group} as a formula"));
         assert_eq!(node.run(&format!("offsets --format csv --group={group}")).expect(0).stderr, "");
     }
 }

@@ -5,6 +5,8 @@ use std::path::Path;
 use redrive::offsets_log::{ClassicGroup, ClassicMember, OffsetCommit, OffsetKey, encode_group_key};
 use redrive_tests::logs::{BatchSpec, RecordSpec, SegmentFile, TRANSACTIONAL, write_partition};
 
+use crate::common::COMMIT;
+
 pub(crate) const HOUR_MS: i64 = 3_600_000;
 
 /// A log whose batches have the time `now_ms`, and whose commits are all for the topic `orders`.
@@ -12,10 +14,12 @@ pub(crate) struct OffsetsLog {
     pub(crate) now_ms: i64,
     /// The producer whose transaction the next commits belong to.
     pub(crate) producer_id: Option<i64>,
+    /// The log end offset.
     pub(crate) end: i64,
     pub(crate) segments: Vec<Vec<BatchSpec>>,
 }
 
+/// The key of a group's commit for a partition of `orders`.
 pub(crate) fn key(group: &str, partition: i32) -> Vec<u8> {
     let mut key = Vec::new();
     OffsetKey { group: group.as_bytes(), topic: b"orders", partition }.encode(&mut key).unwrap();
@@ -42,6 +46,7 @@ impl OffsetsLog {
         self
     }
 
+    /// Appends tombstones for the first `partitions` partitions, in one batch.
     pub(crate) fn delete(&mut self, group: &str, partitions: i32) -> &mut Self {
         self.append((0..partitions).map(|partition| (key(group, partition), None)))
     }
@@ -65,14 +70,17 @@ impl OffsetsLog {
         self
     }
 
+    /// Leaves a classic group without members.
     pub(crate) fn leave(&mut self, group: &str) -> &mut Self {
         self.rebalance(group, Vec::new())
     }
 
     fn rebalance(&mut self, group: &str, members: Vec<ClassicMember>) -> &mut Self {
-        let (mut key, mut value) = (Vec::new(), Vec::new());
+        let mut key = Vec::new();
+        let mut value = Vec::new();
         encode_group_key(group.as_bytes(), &mut key).unwrap();
-        let (protocol_type, protocol) = ("consumer".to_owned(), members.first().map(|_| "range".to_owned()));
+        let protocol_type = "consumer".to_owned();
+        let protocol = members.first().map(|_| "range".to_owned());
         let classic = ClassicGroup {
             protocol_type,
             protocol,
@@ -86,10 +94,11 @@ impl OffsetsLog {
 
     /// Commits the transaction of `producer_id`.
     pub(crate) fn end_transaction(&mut self) -> &mut Self {
-        let marker = BatchSpec::marker(self.end, self.producer_id.take().unwrap(), 0, true, 0);
+        let marker = BatchSpec::marker(self.end, self.producer_id.take().unwrap(), 0, COMMIT, 0);
         self.push(marker)
     }
 
+    /// Appends one batch of keys and values.
     pub(crate) fn append(
         &mut self,
         records: impl IntoIterator<Item = (Vec<u8>, Option<Vec<u8>>)>,
@@ -117,6 +126,7 @@ impl OffsetsLog {
         self
     }
 
+    /// Starts a new segment.
     pub(crate) fn roll(&mut self) -> &mut Self {
         self.segments.push(Vec::new());
         self

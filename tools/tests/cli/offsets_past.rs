@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::ops::Range;
 
 use redrive_tests::logs::{BatchSpec, Rng};
 use serde_json::{Value, json};
 
-use crate::common::{Run, command, finish};
+use crate::common::{Run, assert_contains, command, finish};
 use crate::offsets_log::{OffsetsLog, key};
 
 fn offsets(log: &OffsetsLog, options: &str) -> Run {
@@ -15,10 +16,12 @@ fn offsets(log: &OffsetsLog, options: &str) -> Run {
     finish(command().arg("offsets").arg(dir.path()).args(options.split(' ')))
 }
 
+/// Exports the offsets that the group `billing` had at a time.
 fn csv(log: &OffsetsLog, time_ms: i64) -> Run {
     offsets(log, &format!("--group=billing --format=csv --as-of={time_ms}"))
 }
 
+/// The history of the group `billing`, as rows of `[time, change, previous offset, offset]`.
 fn history(log: &OffsetsLog) -> Value {
     let rows = offsets(log, "--group=billing --history --format=ndjson").expect(0).lines();
     rows.iter()
@@ -27,6 +30,7 @@ fn history(log: &OffsetsLog) -> Value {
 }
 
 trait Timed {
+    /// Sets the time of the next batches.
     fn then(&mut self, now_ms: i64) -> &mut Self;
     /// Removes the batches that were written at these times.
     fn compact(&mut self, times_ms: &[i64]) -> &mut Self;
@@ -68,6 +72,7 @@ fn each_time_has_the_offsets_that_were_committed_by_then() {
     }
     assert!(csv(&log, 9_999).expect(1).stderr.contains("found no group billing at that time"));
     assert!(csv(&log, 60_000).expect(1).stderr.contains("group billing has no offset to export"));
+
     let all = offsets(&log, "--as-of=1970-01-01T00:00:25Z --format=csv").expect(0);
     assert_eq!(all.text(), "billing,orders,0,8\nother,orders,0,99\n");
     assert_eq!(offsets(&log, "--as-of=10m --format=csv").expect(0).text(), "billing,orders,0,90\n");
@@ -85,10 +90,12 @@ fn the_history_has_resets_and_deletions_but_no_progress() {
         [70_000, "first", null, 90],
     ]);
     assert_eq!(history(&log), expected);
+
     let run = offsets(&log, "--group=billing --history").expect(0);
     assert!(run.text().ends_with("use --as-of 1970-01-01T00:00:29.999Z\n"), "{}", run.text());
     assert_eq!(run.stderr, "");
     assert!(offsets(&log, "--group=absent --history").expect(1).stderr.contains("no offset of group absent"));
+
     for options in ["--history", "--group=a --history --as-of=1", "--group=a --history --format=csv"] {
         offsets(&log, options).expect(2);
     }
@@ -98,12 +105,9 @@ fn the_history_has_resets_and_deletions_but_no_progress() {
 fn a_forward_reset_is_listed_if_the_group_has_ever_had_members() {
     let mut log = OffsetsLog::at(1000);
     log.join("billing").then(2000).commit("billing", 1, 5).leave("billing").compact(&[1000]);
-    log.then(3000)
-        .commit("billing", 1, 70)
-        .then(4000)
-        .commit("billing", 1, 0)
-        .then(5000)
-        .commit("billing", 1, 90);
+    log.then(3000).commit("billing", 1, 70);
+    log.then(4000).commit("billing", 1, 0);
+    log.then(5000).commit("billing", 1, 90);
     let expected = json!([
         [2000, "first", null, 5],
         [3000, "skipped", 5, 70],
@@ -112,6 +116,7 @@ fn a_forward_reset_is_listed_if_the_group_has_ever_had_members() {
     ]);
     assert_eq!(history(&log), expected);
 
+    // A group that never had members commits in this way all the time.
     let mut assigned = OffsetsLog::at(1000);
     assigned.commit("billing", 1, 5).then(2000).commit("billing", 1, 70);
     assert_eq!(history(&assigned), json!([[1000, "first", null, 5]]));
@@ -146,7 +151,8 @@ fn a_document_has_the_time_and_the_doubts() {
 #[test]
 fn a_transactional_commit_counts_from_its_marker() {
     let mut log = OffsetsLog::at(1000);
-    log.commit("billing", 1, 5).producer_id = Some(7);
+    log.commit("billing", 1, 5);
+    log.producer_id = Some(7);
     log.then(2000).commit("billing", 1, 4).then(3000).end_transaction();
     assert_eq!(csv(&log, 2999).expect(0).text(), "orders,0,5\n");
     assert_eq!(offsets(&log, "--as-of=2999 --pending --format=ndjson").expect(0).lines()[0]["offset"], 4);
@@ -157,58 +163,77 @@ fn a_transactional_commit_counts_from_its_marker() {
 #[test]
 fn a_commit_that_compaction_has_removed_is_reported() {
     let mut log = incidents();
-    log.compact(&[20_000, 30_000, 40_000]).segments[0].drain(..2);
+    log.compact(&[20_000, 30_000, 40_000]);
+    // Of the first three batches, only the commit of the other group remains.
+    log.segments[0].drain(..2);
+
     let run = csv(&log, 45_000).expect(1);
     assert!(
         run.stderr
             .contains("may have removed 1 offset of that time, such as that of group billing in orders-0")
     );
     assert_eq!(csv(&log, 55_000).expect(0).text(), "orders,0,70\n");
+
     let run = offsets(&log, "--group=billing --history").expect(0);
-    assert!(
-        run.stderr.contains("compaction has removed records up to 1970-01-01 00:00:50.000"),
-        "{}",
-        run.stderr
-    );
+    assert_contains(&run.stderr, "compaction has removed records up to 1970-01-01 00:00:50.000");
 }
 
 #[test]
 fn a_new_group_is_not_suspected_in_the_uncompacted_part_of_a_log() {
     let mut log = OffsetsLog::at(1000);
-    log.commit("billing", 1, 1).then(2000).commit("billing", 1, 2).then(3000).commit("billing", 1, 3);
-    log.then(5000).commit("new", 1, 1).compact(&[1000]);
+    log.commit("billing", 1, 1);
+    log.then(2000).commit("billing", 1, 2);
+    log.then(3000).commit("billing", 1, 3);
+    log.then(5000).commit("new", 1, 1);
+    log.compact(&[1000]);
+
     assert_eq!(offsets(&log, "--as-of=4000 --format=csv").expect(0).text(), "billing,orders,0,3\n");
 }
 
 #[test]
 fn records_that_a_copy_fetched_before_a_compaction_do_not_hide_it() {
     let mut log = OffsetsLog::at(1000);
-    log.commit("a", 1, 1).commit("b", 1, 1).then(2000).commit("a", 1, 2).commit("b", 1, 2).roll();
-    log.then(3000).commit("c", 1, 1).then(5000).delete("a", 1).delete("b", 1).compact(&[2000]);
+    log.commit("a", 1, 1).commit("b", 1, 1);
+    log.then(2000).commit("a", 1, 2).commit("b", 1, 2).roll();
+    log.then(3000).commit("c", 1, 1);
+    log.then(5000).delete("a", 1).delete("b", 1);
+    log.compact(&[2000]);
+
     assert!(offsets(&log, "--as-of=4000").expect(1).stderr.contains("may have removed 2 offsets"));
 }
 
 #[test]
 fn a_segment_that_an_unfinished_compaction_has_not_rewritten_does_not_hide_it() {
     let mut log = OffsetsLog::at(1000);
-    log.commit("first", 1, 1).then(2000).commit("billing", 1, 7).roll();
+    log.commit("first", 1, 1);
+    log.then(2000).commit("billing", 1, 7).roll();
     log.then(3000).commit("other", 1, 1).commit("other", 1, 2).roll();
-    log.then(5000).delete("billing", 1).roll().commit("other", 1, 3).compact(&[2000]);
+    log.then(5000).delete("billing", 1).roll().commit("other", 1, 3);
+    log.compact(&[2000]);
+
     assert!(offsets(&log, "--as-of=4000").expect(1).stderr.contains("such as that of group billing"));
 }
 
 #[test]
 fn a_group_that_left_no_trace_is_not_said_to_have_been_absent() {
     let mut log = OffsetsLog::at(1000);
-    log.commit("other", 1, 1).then(2000).commit("billing", 1, 2).then(3000).commit("third", 1, 1);
-    log.then(5000).delete("billing", 1).then(6000).commit("fourth", 1, 1).compact(&[2000, 5000]);
+    log.commit("other", 1, 1);
+    log.then(2000).commit("billing", 1, 2);
+    log.then(3000).commit("third", 1, 1);
+    log.then(5000).delete("billing", 1);
+    log.then(6000).commit("fourth", 1, 1);
+    log.compact(&[2000, 5000]);
+
     assert!(csv(&log, 4000).expect(1).stderr.contains("compaction has passed that time"));
 }
 
 #[test]
 fn a_clock_that_went_back_is_reported() {
     let mut log = OffsetsLog::at(1000);
-    log.commit("billing", 1, 1).then(9000).commit("other", 1, 1).then(2000).commit("billing", 1, 2);
+    log.commit("billing", 1, 1);
+    log.then(9000).commit("other", 1, 1);
+    log.then(2000).commit("billing", 1, 2);
+
     let run = csv(&log, 3000).expect(1);
     assert!(
         run.text() == "orders,0,1\n" && run.stderr.contains("left out 1 change dated before"),
@@ -220,11 +245,13 @@ fn a_clock_that_went_back_is_reported() {
 #[test]
 fn damage_matters_only_if_it_is_before_the_time() {
     let mut log = incidents();
+    // The commit at 40 s.
     log.segments[1][2].crc_flip = 1;
     assert_eq!(csv(&log, 25_000).expect(0).text(), "orders,0,8\n");
     assert!(csv(&log, 55_000).expect(1).stderr.contains("may be older than that time"));
 
     let mut log = incidents();
+    // A value of the unknown version 9.
     log.then(80_000).append([(key("billing", 0), Some(vec![0, 9]))]);
     offsets(&log, "--group=billing").expect(1);
     assert_eq!(csv(&log, 79_999).expect(0).text(), "orders,0,90\n");
@@ -242,28 +269,45 @@ fn a_lost_last_segment_is_reported() {
     log.segments.pop();
     log.write(dir.path(), 0);
     let run = finish(command().args(["offsets", "--as-of=45000", "--format=csv"]).arg(dir.path())).expect(1);
-    assert!(run.stderr.contains("recovery-point-offset-checkpoint"), "{}", run.stderr);
+    assert_contains(&run.stderr, "recovery-point-offset-checkpoint");
 }
 
-/// The model keeps the offsets after each batch. The cleaner reads a prefix of the log, and removes the records that
-/// it supersedes: all of them, those that a resumed copy did not have yet, or those in the segments rewritten so far.
-#[test]
-fn an_answer_without_a_warning_is_right_however_far_compaction_has_come() {
-    let mut exact = 0;
-    let mut wrong = 0;
-    for seed in 0..180 {
-        let mut rng = Rng::new(seed);
+/// Where the cleaner has removed superseded records.
+#[derive(Clone, Copy, PartialEq)]
+enum Compaction {
+    /// In all segments up to some boundary.
+    Finished,
+    /// In the part that a resumed copy did not have yet. A copy has its own segments, so any range is possible.
+    ResumedCopy,
+    /// Only in the first segment, although the cleaner has read all closed ones.
+    Unfinished,
+}
+
+/// A log of random commits and deletions, and its model. Batch `n` is written at `n + 1` ms.
+struct RandomLog {
+    log: OffsetsLog,
+    /// The group of each batch.
+    groups: Vec<&'static str>,
+    /// The offset of each group at each millisecond, from 0 on.
+    states: Vec<BTreeMap<&'static str, i64>>,
+    /// The first batch of each segment.
+    segment_starts: Vec<usize>,
+}
+
+impl RandomLog {
+    const BATCHES: u64 = 16;
+
+    fn new(rng: &mut Rng, names: &[&'static str]) -> Self {
         let mut log = OffsetsLog::at(0);
         let mut groups = Vec::new();
         let mut states = vec![BTreeMap::new()];
-        // An unfinished pass hides a loss only if one group is busy while another is idle.
-        let names: &[_] = if seed % 3 == 2 { &["a", "a", "a", "b", "c", "d"] } else { &["a", "b", "c", "d"] };
         let mut segment_starts = vec![0];
-        for step in 1..=16 {
+        for step in 1..=Self::BATCHES as i64 {
             if step > 1 && rng.once_in(4) {
                 log.roll();
                 segment_starts.push(groups.len());
             }
+
             let group = *rng.pick(names);
             let mut state = states[states.len() - 1].clone();
             if rng.once_in(5) {
@@ -276,23 +320,54 @@ fn an_answer_without_a_warning_is_right_however_far_compaction_has_come() {
             groups.push(group);
             states.push(state);
         }
-        let active_segment = segment_starts[segment_starts.len() - 1];
-        let (rewritten, read_end) = match seed % 3 {
-            0 => {
-                let end = *rng.pick(&segment_starts);
-                (0..end, end)
-            }
-            1 => {
-                // A copy has its own segments.
-                let end = rng.below(17) as usize;
-                (rng.below(8) as usize..end, end)
-            }
-            _ => (0..segment_starts.get(1).copied().unwrap_or(0), active_segment),
-        };
-        let superseded = rewritten.filter(|index| groups[index + 1..read_end].contains(&groups[*index]));
-        log.compact(&Vec::from_iter(superseded.map(|index| index as i64 + 1)));
+        Self { log, groups, states, segment_starts }
+    }
 
-        let time_ms = rng.below(17) as usize;
+    fn compact(&mut self, rng: &mut Rng, compaction: Compaction) {
+        match compaction {
+            Compaction::Finished => {
+                let end = *rng.pick(&self.segment_starts);
+                self.remove_superseded(0..end, end);
+            }
+            Compaction::ResumedCopy => {
+                let end = rng.below(Self::BATCHES + 1) as usize;
+                let start = rng.below(Self::BATCHES / 2) as usize;
+                self.remove_superseded(start..end, end);
+            }
+            Compaction::Unfinished => {
+                let second_segment = self.segment_starts.get(1).copied().unwrap_or(0);
+                let active_segment = *self.segment_starts.last().unwrap();
+                self.remove_superseded(0..second_segment, active_segment);
+            }
+        }
+    }
+
+    /// Removes each batch in `rewritten` whose group has a later batch before `read_end`.
+    fn remove_superseded(&mut self, rewritten: Range<usize>, read_end: usize) {
+        let groups = &self.groups;
+        let superseded = rewritten.filter(|index| groups[index + 1..read_end].contains(&groups[*index]));
+        self.log.compact(&Vec::from_iter(superseded.map(|index| index as i64 + 1)));
+    }
+}
+
+#[test]
+fn an_answer_without_a_warning_is_right_however_far_compaction_has_come() {
+    let compactions = [Compaction::Finished, Compaction::ResumedCopy, Compaction::Unfinished];
+    let mut exact = 0;
+    let mut wrong = 0;
+    for (seed, compaction) in (0..180).zip(compactions.into_iter().cycle()) {
+        // An unfinished pass hides a loss only if one group is busy while another is idle.
+        let names: &[_] = if compaction == Compaction::Unfinished {
+            &["a", "a", "a", "b", "c", "d"]
+        } else {
+            &["a", "b", "c", "d"]
+        };
+        let mut rng = Rng::new(seed);
+        let mut random = RandomLog::new(&mut rng, names);
+        random.compact(&mut rng, compaction);
+        let RandomLog { log, states, .. } = random;
+
+        let time_ms = rng.below(RandomLog::BATCHES + 1) as usize;
         let run = offsets(&log, &format!("--as-of={time_ms} --format=csv"));
         let expected: String =
             states[time_ms].iter().map(|(group, offset)| format!("{group},orders,0,{offset}\n")).collect();
@@ -305,6 +380,8 @@ fn an_answer_without_a_warning_is_right_however_far_compaction_has_come() {
             wrong += usize::from(run.text() != expected);
         }
     }
+
+    // Both outcomes must be common: a warning on every answer would otherwise pass.
     assert!(exact >= 60 && wrong >= 15, "{exact} exact, {wrong} wrong with a warning");
 }
 
@@ -316,6 +393,7 @@ fn unix_seconds_and_compact_dates_are_understood_and_impossible_times_are_report
     for time in ["1700000001", "20231115"] {
         assert_eq!(export(time).expect(0).text(), "billing,orders,0,5\n", "{time}");
     }
+
     for (time, reason) in [
         ("2999-01-01", "is in the future"),
         ("1700000001000000", "is in the future"),

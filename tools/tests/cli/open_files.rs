@@ -17,6 +17,8 @@ fn a_log_with_more_segments_than_open_files_is_read_recovered_and_changed() {
     let count: i64 = scaled(150, 15_000);
     let script = format!("ulimit -n {} && exec \"$0\" \"$@\"", scaled(100, 1024));
     let dir = scratch_dir().unwrap();
+
+    // Each segment has one record. The last is in an open transaction, which is aborted below.
     let segment = |base_offset| {
         let producer = (base_offset == count - 1).then_some(7);
         SegmentFile {
@@ -24,15 +26,19 @@ fn a_log_with_more_segments_than_open_files_is_read_recovered_and_changed() {
             bytes: batch(base_offset, producer, &format!("k{base_offset}=1")).encode(),
         }
     };
+
     write_partition(&dir.path().join("d/orders-0"), &Vec::from_iter((0..count).map(segment))).unwrap();
+
     let run = |args: &str| {
         let mut command = Command::new("sh");
         command.args(["-c", &script, env!("CARGO_BIN_EXE_redrive")]).args(args.split(' '));
         finish_within(TIME_LIMIT, command.current_dir(dir.path())).expect(0)
     };
     let records = |args: &str| run(args).text().lines().count() as i64;
+
     run("recover d --dry-run");
     assert_eq!(records("read d orders-0"), count);
+
     run("recover d --in-place");
     run("abort d orders-0 --producer-id 7 --even-if-undecided --in-place");
     run("verify d");

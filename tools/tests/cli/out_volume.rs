@@ -20,16 +20,20 @@ fn a_directory_with_only_lost_and_found_is_filled_in_place() {
         (&["man"], "redrive.1"),
     ] {
         let volume = scratch_dir().unwrap();
-        let (lost, out) = (volume.path().join("lost+found"), ["--out", volume.path().to_str().unwrap()]);
+        let lost = volume.path().join("lost+found");
+        let out = ["--out", volume.path().to_str().unwrap()];
         fs::DirBuilder::new().mode(0o000).create(&lost).unwrap();
         let inodes = || [volume.path(), &lost].map(|path| fs::metadata(path).unwrap().ino());
         let before = inodes();
+
         redrive(args.iter().chain(&out)).expect(0);
         let names =
             fs::read_dir(&volume).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
         let names: Vec<_> = names.collect();
         assert!(names.iter().any(|name| name.starts_with(expected)), "{args:?}: {names:?}");
-        assert!(inodes() == before && !names.iter().any(|name| name.contains("ing-")), "{args:?}: {names:?}");
+        let has_staging_directory = names.iter().any(|name| name.contains("ing-"));
+        assert!(inodes() == before && !has_staging_directory, "{args:?}: {names:?}");
+
         if matches!(args[0], "generate" | "compact") {
             redrive(["replay", out[1]]).expect(0);
             assert!(redrive(args.iter().chain(&out)).expect(3).stderr.contains("not an empty directory"));

@@ -14,7 +14,10 @@ use nix::unistd::Pid;
 use redrive_tests::corpus;
 use serde_json::json;
 
-use crate::common::{batches, command, finish, handles_interrupt, hold, redrive, value, wait_for, write_log};
+use crate::common::{
+    ONGOING, assert_contains, batches, command, finish, handles_interrupt, hold, redrive, value, wait_for,
+    write_log,
+};
 
 fn plain() -> String {
     corpus::plain_data_dir().to_string_lossy().into_owned()
@@ -53,6 +56,8 @@ fn a_closed_pipe_ends_quietly() {
         assert_eq!(output.status.code(), Some(0), "{args:?}");
         assert_eq!(String::from_utf8_lossy(&output.stderr), "", "{args:?}");
     }
+
+    // The pipe closes in the middle of the output, as with `head`.
     let mut child =
         command().args(["list", "--format", "ndjson", &dir]).stdout(Stdio::piped()).spawn().unwrap();
     let mut head = [0; 100];
@@ -64,10 +69,10 @@ fn a_closed_pipe_ends_quietly() {
 #[test]
 fn a_closed_pipe_does_not_hide_a_refused_partition() {
     let root = tempfile::tempdir().unwrap();
-    let mut damaged = batches(&[(b"a", Some(value(1))), (b"b", Some(value(1)))]);
+    let mut damaged = batches(&[(b"a", Some(value(ONGOING))), (b"b", Some(value(ONGOING)))]);
     damaged[0].crc_flip = 1;
     write_log(root.path(), 0, &damaged);
-    write_log(root.path(), 1, &batches(&[(b"c", Some(value(1)))]));
+    write_log(root.path(), 1, &batches(&[(b"c", Some(value(ONGOING)))]));
     let args = ["list", "--format", "ndjson", root.path().to_str().unwrap()];
     let mut child = command().args(args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     drop(child.stdout.take());
@@ -77,8 +82,8 @@ fn a_closed_pipe_does_not_hide_a_refused_partition() {
 }
 
 /// A directory that takes tens of seconds to load and little space: one segment of 16 MB under 3,000 names.
-fn endless(root: &Path) {
-    let value = value(1);
+fn write_slow_directory(root: &Path) {
+    let value = value(ONGOING);
     let ids: Vec<Vec<u8>> =
         (0..80_000).map(|i| format!("id-{}-{}", i % 100, "x".repeat(60)).into_bytes()).collect();
     let records: Vec<_> = ids.iter().map(|id| (&**id, Some(value.clone()))).collect();
@@ -130,7 +135,7 @@ fn all_of(terminal: mpsc::Receiver<Vec<u8>>) -> String {
 #[test]
 fn ctrl_c_cancels_a_load_and_progress_shows_unless_quiet() {
     let root = tempfile::tempdir().unwrap();
-    endless(root.path());
+    write_slow_directory(root.path());
     let dir = root.path().to_str().unwrap();
 
     // One press is enough.
@@ -178,6 +183,7 @@ fn ctrl_c_cancels_a_load_and_progress_shows_unless_quiet() {
     wait_for("a handler for interrupts", || handles_interrupt(child.id()));
     std::thread::sleep(Duration::from_millis(500));
     assert_eq!(interrupt(&mut child).code(), Some(130));
+
     let seen = all_of(screen);
     assert!(seen.is_empty() || seen == "redrive: interrupted\r\n", "{seen:?}");
 }
@@ -186,7 +192,7 @@ fn ctrl_c_cancels_a_load_and_progress_shows_unless_quiet() {
 fn ctrl_c_ends_a_command_whose_output_is_blocked() {
     let root = tempfile::tempdir().unwrap();
     let ids: Vec<Vec<u8>> = (0..5000).map(|i| format!("id-{i}").into_bytes()).collect();
-    let records: Vec<_> = ids.iter().map(|id| (&**id, Some(value(1)))).collect();
+    let records: Vec<_> = ids.iter().map(|id| (&**id, Some(value(ONGOING)))).collect();
     let log = write_log(root.path(), 0, &batches(&records));
     let large = corpus::case("data-large-batch").data_dirs[0].join("big-0");
     for args in [
@@ -233,22 +239,25 @@ fn colours_appear_only_on_terminals_without_no_color() {
 #[test]
 fn a_running_brokers_directory_is_reported_as_not_a_consistent_snapshot() {
     let root = tempfile::tempdir().unwrap();
-    write_log(root.path(), 0, &batches(&[(b"a", Some(value(1)))]));
+    write_log(root.path(), 0, &batches(&[(b"a", Some(value(ONGOING)))]));
     File::create(root.path().join(".lock")).unwrap();
     let dir = root.path().to_str().unwrap();
     for (choice, used) in [("pread", "pread"), ("mmap", "mmap")] {
         let document = redrive(["replay", "--format", "json", "--io", choice, dir]).expect(0).json();
-        assert_eq!((&document["moving"], &document["io"]), (&json!(false), &json!(used)));
+        assert_eq!(document["moving"], false);
+        assert_eq!(document["io"], json!(used));
     }
 
     let _lock = hold(root.path());
     let document = redrive(["replay", "--format", "json", dir]).expect(0).json();
-    assert_eq!((&document["moving"], &document["io"]), (&json!(true), &json!("pread")));
+    assert_eq!(document["moving"], true);
+    assert_eq!(document["io"], "pread");
     assert!(redrive(["replay", dir]).expect(0).text().contains("not a consistent snapshot"));
+
     let list = redrive(["list", dir]).expect(0);
-    assert!(list.stderr.contains("not a consistent snapshot"), "{}", list.stderr);
+    assert_contains(&list.stderr, "not a consistent snapshot");
     let run = finish(command().args(["replay", "--io", "mmap", dir])).expect(3);
-    assert!(run.stderr.contains("a running broker holds"), "{}", run.stderr);
+    assert_contains(&run.stderr, "a running broker holds");
 }
 
 #[test]
@@ -259,11 +268,14 @@ fn truncation_by_a_running_broker_exits_with_3() {
     let args = ["read", "--format", "ndjson", root.to_str().unwrap(), "big-0"];
     let mut child = command().args(args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut output = child.stdout.take().unwrap();
+
+    // The first bytes show that the read has begun. Every segment is then emptied under it.
     output.read_exact(&mut [0; 100]).unwrap();
     let logs = fs::read_dir(root.join("big-0")).unwrap().flatten().map(|entry| entry.path());
     for log in logs.filter(|path| path.extension().is_some_and(|suffix| suffix == "log")) {
         File::options().write(true).open(log).unwrap().set_len(0).unwrap();
     }
+
     std::io::copy(&mut output, &mut std::io::sink()).unwrap();
     let output = child.wait_with_output().unwrap();
     let stderr_text = String::from_utf8_lossy(&output.stderr);
@@ -277,15 +289,17 @@ fn truncation_by_a_running_broker_exits_with_3() {
 #[test]
 fn the_io_mode_and_page_cache_state_are_reported() {
     let root = tempfile::tempdir().unwrap();
-    write_log(root.path(), 0, &batches(&[(b"a", Some(value(1)))]));
+    write_log(root.path(), 0, &batches(&[(b"a", Some(value(ONGOING)))]));
     let dir = root.path().to_str().unwrap();
+
     // A mapping fills the page cache even where reads and writes bypass it, as on ZFS.
     redrive(["replay", "--io", "mmap", dir]).expect(0);
     let document = redrive(["replay", "--format", "json", dir]).expect(0).json();
     let cache = document["cache"].as_str().unwrap();
     assert_eq!((cache, document["io"].as_str().unwrap()), ("warm", "mmap"));
+
     let text = redrive(["replay", "--io", "pread", dir]).expect(0);
-    assert!(text.text().contains(&format!(" · page cache: {cache} · pread, 1 thread\n")), "{}", text.text());
+    assert_contains(text.text(), &format!(" · page cache: {cache} · pread, 1 thread\n"));
 
     let run = redrive(["replay", "--format", "json", "--io", "uring", dir]);
     if run.code == Some(0) {

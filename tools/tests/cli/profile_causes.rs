@@ -7,7 +7,9 @@ use redrive_tests::logs::{BatchSpec, encode_key};
 use redrive_tests::scale::scratch_dir;
 use serde_json::{Value, json};
 
-use crate::common::{batches, command, finish, value, write_log};
+use crate::common::{
+    COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_COMMIT, batches, command, finish, value, write_log,
+};
 use crate::offsets_log::{HOUR_MS, OffsetsLog};
 use crate::profile_kafka::{column, profile};
 use crate::startup::node::{Node, SNAPSHOT, compact, metadata_record, segment, snapshot};
@@ -19,12 +21,20 @@ const DIED: &str = "ERROR [kafka-log-cleaner-thread-0]: Error due to";
 const STARTED: &str = "INFO [kafka-log-cleaner-thread-0]: Starting";
 
 /// Three closed segments and an active one, of a group that commits every 100 ms.
-pub(crate) fn write_streams_log(dir: &Path, has_hanging_transaction: bool) {
+pub(crate) fn write_streams_log(dir: &Path) {
+    write_frequent_commits(OffsetsLog::at(NOON_MS), dir);
+}
+
+/// Like [`write_streams_log`], after a transaction that has been open for an hour and blocks the cleaner.
+pub(crate) fn write_blocked_streams_log(dir: &Path) {
     let mut log = OffsetsLog::at(NOON_MS - HOUR_MS);
-    if has_hanging_transaction {
-        log.producer_id = Some(7);
-        log.commit("other", 1, 1).producer_id = None;
-    }
+    log.producer_id = Some(7);
+    log.commit("other", 1, 1);
+    log.producer_id = None;
+    write_frequent_commits(log, dir);
+}
+
+fn write_frequent_commits(mut log: OffsetsLog, dir: &Path) {
     log.now_ms = NOON_MS;
     for _ in 0..3 {
         log.commit_often("etl", 200, 100).roll();
@@ -46,9 +56,10 @@ fn write_broker_log(path: &Path, entries: &[(u32, &str)]) {
 #[test]
 fn causes_are_ordered_by_their_predictions_and_savings_agree_with_those() {
     let dir = scratch_dir().unwrap();
-    write_streams_log(dir.path(), false);
+    write_streams_log(dir.path());
     let report = group_report(dir.path(), "");
     assert_eq!(column(&report["findings"], "cause"), json!(["frequentCommits", "cleanerLagging"]));
+
     let window = report["kafka"]["seconds"].as_f64().unwrap();
     for finding in report["findings"].as_array().unwrap() {
         let [saving, predicted] =
@@ -60,35 +71,48 @@ fn causes_are_ordered_by_their_predictions_and_savings_agree_with_those() {
 #[test]
 fn a_hanging_transaction_is_the_only_cause_while_it_blocks_the_cleaner() {
     let dir = scratch_dir().unwrap();
-    write_streams_log(dir.path(), true);
+    write_blocked_streams_log(dir.path());
     assert_eq!(column(&group_report(dir.path(), "")["findings"], "cause"), json!(["cleanerBlocked"]));
 }
 
 #[test]
 fn a_setting_in_the_metadata_log_that_holds_back_the_cleaner_is_the_first_cause() {
-    const TOPIC: (u8, &str) = (2, "__consumer_offsets");
+    // The record type of a ConfigRecord, and its resource types. A broker without a name is the cluster's default.
+    const CONFIG_RECORD: u8 = 4;
+    const TOPIC: u8 = 2;
+    const BROKER: u8 = 4;
+
+    const OFFSETS_TOPIC: (u8, &str) = (TOPIC, "__consumer_offsets");
     const RATE: &str = "log.cleaner.io.max.bytes.per.second";
     const LAG: &str = "min.compaction.lag.ms";
+
     let node = Node::with_group_logs(&[]);
-    write_streams_log(&node.path("disk1"), false);
+    write_streams_log(&node.path("disk1"));
     let setting = |(kind, resource): (u8, &str), name, value: Option<&str>| {
-        metadata_record(4, &[&[kind], &compact(resource), &compact(name), &value.map_or(vec![0], compact)])
+        metadata_record(
+            CONFIG_RECORD,
+            &[&[kind], &compact(resource), &compact(name), &value.map_or(vec![0], compact)],
+        )
     };
-    let week = setting(TOPIC, LAG, Some("604800000"));
-    let throttle = setting((4, ""), RATE, Some("1"));
+
+    let week = setting(OFFSETS_TOPIC, LAG, Some("604800000"));
+    let throttle = setting((BROKER, ""), RATE, Some("1"));
     let unrestricted = ("Groups commit very often", "--describe");
+
+    // The settings, with the title of the first cause and a part of its command.
     let cases = [
         (
-            vec![setting(TOPIC, "cleanup.policy", Some("delete"))],
+            vec![setting(OFFSETS_TOPIC, "cleanup.policy", Some("delete"))],
             ("The topic is not compacted", "cleanup.policy=compact"),
         ),
         (vec![week.clone()], ("The topic's settings delay compaction", "min.compaction.lag.ms=0")),
         (vec![throttle.clone()], ("The log cleaner is throttled too much", "per.second=52428800")),
-        (vec![week, setting(TOPIC, LAG, None)], unrestricted),
-        (vec![setting(TOPIC, LAG, Some("60000"))], unrestricted),
-        (vec![setting((2, "orders"), "cleanup.policy", Some("delete"))], unrestricted),
-        (vec![setting((4, "2"), RATE, Some("1"))], unrestricted),
-        (vec![throttle, setting((4, "1"), RATE, Some("1E8"))], unrestricted),
+        // The setting was deleted, is harmless, is another topic's or broker's, or is overridden for this broker.
+        (vec![week, setting(OFFSETS_TOPIC, LAG, None)], unrestricted),
+        (vec![setting(OFFSETS_TOPIC, LAG, Some("60000"))], unrestricted),
+        (vec![setting((TOPIC, "orders"), "cleanup.policy", Some("delete"))], unrestricted),
+        (vec![setting((BROKER, "2"), RATE, Some("1"))], unrestricted),
+        (vec![throttle, setting((BROKER, "1"), RATE, Some("1E8"))], unrestricted),
     ];
     for (number, (records, (title, remedy))) in cases.into_iter().enumerate() {
         node.write(SNAPSHOT, snapshot(&records));
@@ -101,13 +125,16 @@ fn a_setting_in_the_metadata_log_that_holds_back_the_cleaner_is_the_first_cause(
 #[test]
 fn a_cleaner_fault_in_the_broker_log_is_the_cause_until_that_cleaner_starts_again() {
     let dir = scratch_dir().unwrap();
-    write_streams_log(dir.path(), false);
+    write_streams_log(dir.path());
     let given_up = |partition| {
         format!(
             "WARN [kafka-log-cleaner-thread-0]: Unexpected exception thrown when cleaning log Log(). Marking its partition ({partition}) as uncleanable"
         )
     };
+
     let [own, other] = ["__consumer_offsets-0", "orders-0"].map(given_up);
+
+    // The log entries, and the title of the first cause.
     let cases: [(&[(u32, &str)], &str); 4] = [
         (&[(1, STARTED), (2, DIED)], "The log cleaner has died"),
         (&[(1, &own)], "The log cleaner has given up on some partitions"),
@@ -148,6 +175,8 @@ fn the_metadata_log_tells_kafka_4_0_from_3_9() {
     let version =
         || node.run("profile --runs 0 --format json").json()["consumerOffsets"]["kafkaVersion"].take();
     assert_eq!(version(), "3.9");
+
+    // A FeatureLevelRecord (type 12) sets `metadata.version` to 22, the first level of Kafka 4.0.
     let feature = [&[1, 12, 0, 17][..], b"metadata.version", &[0, 22, 0]].concat();
     node.write(SNAPSHOT, snapshot(&[feature]));
     assert_eq!(version(), "4.4");
@@ -157,8 +186,10 @@ fn the_metadata_log_tells_kafka_4_0_from_3_9() {
 fn the_example_of_an_id_explosion_has_written_to_a_topic() {
     let dir = scratch_dir().unwrap();
     let ids: Vec<_> = (0..1500).map(|number| format!("sink-0-{number}")).collect();
-    let mut records: Vec<_> = ids.iter().map(|id| (id.as_bytes(), Some(value(0)))).collect();
-    records.extend([1, 2, 4].map(|status| (&b"sink-0-700"[..], Some(value(status)))));
+    let mut records: Vec<_> = ids.iter().map(|id| (id.as_bytes(), Some(value(EMPTY)))).collect();
+    records.extend(
+        [ONGOING, PREPARE_COMMIT, COMPLETE_COMMIT].map(|status| (&b"sink-0-700"[..], Some(value(status)))),
+    );
     write_log(dir.path(), 0, &batches(&records));
     let found = profile(dir.path(), ". --max-window=1ms --format=json").expect(1).json();
     let command = found["findings"][0]["steps"][0]["command"].as_str().unwrap();
@@ -173,9 +204,10 @@ fn factor(load_ms: u32, first_offset: i64, written_ms: i64) -> Value {
         ..BatchSpec::single(
             first_offset + number,
             encode_key(0, &[b'a' + number as u8 % 2]),
-            Some(value(4).encode()),
+            Some(value(COMPLETE_COMMIT).encode()),
         )
     };
+
     write_log(dir.path(), 0, &Vec::from_iter((0..2000).map(record)));
     let finished = format!(
         "INFO [Transaction State Manager 1]: Finished loading 2 transaction metadata from __transaction_state-0 in {load_ms} milliseconds."
@@ -197,8 +229,8 @@ fn a_load_calibrates_only_if_the_log_cannot_have_been_very_different() {
 #[test]
 fn the_default_output_fits_one_screen_and_has_the_first_cause_and_its_command() {
     let blocked = scratch_dir().unwrap();
-    write_streams_log(blocked.path(), true);
-    write_log(blocked.path(), 0, &batches(&[(b"a", Some(value(4)))]));
+    write_blocked_streams_log(blocked.path());
+    write_log(blocked.path(), 0, &batches(&[(b"a", Some(value(COMPLETE_COMMIT)))]));
     let many_ids = redrive_tests::corpus::fixtures().join("txn-state-50");
     for (dir, cause, first_command) in [
         (
@@ -210,6 +242,8 @@ fn the_default_output_fits_one_screen_and_has_the_first_cause_and_its_command() 
     ] {
         let run = finish(command().current_dir(dir).args(["profile", ".", "--max-window=1ms"])).expect(1);
         let text = run.text();
+
+        // The screen has 24 rows of 80 columns.
         let rows: usize = text.lines().map(|line| line.chars().count().div_ceil(80).max(1)).sum();
         assert!(rows <= 24, "{text}");
         for part in ["load window", cause, "takes effect", first_command, "--details"] {

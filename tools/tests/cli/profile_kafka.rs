@@ -9,20 +9,26 @@ use redrive_tests::logs::{
 };
 use serde_json::{Value, json};
 
-use crate::common::{Run, command, finish, value, write_log};
+use crate::common::{
+    COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT, Run, assert_contains, command, finish, value, write_log,
+};
 
 /// The time of every record.
 const NOW: i64 = 1_700_000_000_000;
 const HOUR: i64 = 3_600_000;
 
+/// A transactional id and its value.
 type Record = (String, TransactionValue);
 
+/// Runs `redrive profile` in `dir`, with all details and no repeated loads. Spaces separate the arguments.
 pub(crate) fn profile(dir: &Path, args: &str) -> Run {
     finish(command().current_dir(dir).args(["profile", "--runs=0", "--details"]).args(args.split(' ')))
 }
 
+/// Writes a partition of the transaction log, with one batch for each record.
 fn write(root: &Path, partition: i32, segments: &[&[Record]]) {
-    let (mut offset, mut files) = (0, Vec::new());
+    let mut offset = 0;
+    let mut files = Vec::new();
     for records in segments {
         let mut file = SegmentFile { base_offset: offset, bytes: Vec::new() };
         for (id, value) in *records {
@@ -32,18 +38,22 @@ fn write(root: &Path, partition: i32, segments: &[&[Record]]) {
         }
         files.push(file);
     }
+
     write_partition(&root.join(format!("__transaction_state-{partition}")), &files).unwrap();
 }
 
 /// Committed transactions of `ids` ids in turn.
 fn commits(records: usize, ids: usize) -> Vec<Record> {
-    (0..records).map(|record| (format!("sink-7-{}", record % ids), value(4))).collect()
+    (0..records).map(|record| (format!("sink-7-{}", record % ids), value(COMPLETE_COMMIT))).collect()
 }
 
+/// One field of each item of a JSON array.
 pub(crate) fn column(list: &Value, field: &str) -> Value {
     list.as_array().unwrap().iter().map(|item| item[field].clone()).collect()
 }
 
+/// Profiles `dir` some hours after its last record. Asserts the causes, in order of their savings, and that the
+/// findings contain `evidence`. No log meets the limit of 1 ms, so even a small one is diagnosed.
 #[track_caller]
 fn assert_causes(dir: &Path, hours_later: i64, causes: &[&str], evidence: &str) {
     let args = format!(". --format=json --max-window=1ms --now={}", NOW + hours_later * HOUR);
@@ -51,6 +61,7 @@ fn assert_causes(dir: &Path, hours_later: i64, causes: &[&str], evidence: &str) 
     let findings = &found["findings"];
     assert_eq!(column(findings, "cause"), json!(causes), "{findings}");
     assert!(findings.to_string().contains(evidence), "{findings}");
+
     let savings: Vec<f64> = serde_json::from_value(column(findings, "savingSeconds")).unwrap();
     assert!(savings.iter().rev().is_sorted());
     assert!(savings.iter().all(|saving| *saving > 0.0 && Some(*saving) < found["kafka"]["seconds"].as_f64()));
@@ -63,6 +74,7 @@ fn a_cleaner_is_stalled_only_when_compaction_is_overdue() {
     // The cleaner keeps each id's last record in the closed segments.
     assert_causes(dir.path(), 0, &["cleanerLagging"], "290 superseded records");
     assert_causes(dir.path(), 5, &["cleanerStalled"], "by 5 h in partition 0");
+
     // A week's min.compaction.lag.ms leaves the same files as a dead cleaner, and only a setting ends that.
     let overdue = profile(dir.path(), &format!(". --format=json --now={}", NOW + 5 * HOUR)).json();
     let finding = &overdue["findings"][0];
@@ -71,6 +83,8 @@ fn a_cleaner_is_stalled_only_when_compaction_is_overdue() {
         finding["steps"][0]["command"].as_str().unwrap().ends_with("min.compaction.lag.ms=0"),
         "{finding}"
     );
+
+    // With 200 of the 300 closed records clean, the dirty ratio is below the cleaner's threshold.
     fs::write(dir.path().join("cleaner-offset-checkpoint"), "0\n1\n__transaction_state 0 200\n").unwrap();
     assert_causes(dir.path(), 5, &["cleanerLagging"], "min.cleanable.dirty.ratio");
 }
@@ -79,20 +93,28 @@ fn a_cleaner_is_stalled_only_when_compaction_is_overdue() {
 fn each_cause_is_found_in_its_own_log() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    write(dir, 0, &[&vec![("x".repeat(1000), value(4)); 1000]]);
+    write(dir, 0, &[&vec![("x".repeat(1000), value(COMPLETE_COMMIT)); 1000]]);
     assert_causes(dir, 1, &["activeSegment"], "999 superseded records");
+
     write(dir, 0, &[&commits(1200, 1200)]);
     assert_causes(dir, 0, &["idExplosion"], "sink-* (1,200 ids)");
+
     let topic =
         TopicPartitions { topic: b"t".to_vec(), partition_ids: (0..50_000).collect(), tags: Vec::new() };
     write(dir, 0, &[&[("fan-out".into(), TransactionValue { partitions: Some(vec![topic]), ..value(1) })]]);
     assert_causes(dir, 0, &["wideTransactions"], "lists 50,000 and belongs to fan-out");
-    write(dir, 0, &[&[commits(100, 100), vec![("open".into(), value(1))]].concat()]);
+
+    // By default, ids expire after seven days, unless their transaction is open.
+    write(dir, 0, &[&[commits(100, 100), vec![("open".into(), value(ONGOING))]].concat()]);
     assert_causes(dir, 7 * 24, &[], "");
     assert_causes(dir, 8 * 24, &["expiredIds"], "holds 100 ids");
-    (1..3).for_each(|partition| write(dir, partition, &[&commits(5, 5)]));
+
+    for partition in 1..3 {
+        write(dir, partition, &[&commits(5, 5)]);
+    }
     assert_causes(dir, 0, &["partitionSkew"], "Partition 0 has");
     assert_causes(dir, 8 * 24, &["expiredIds", "partitionSkew"], "holds 110 ids");
+
     let shorter = profile(dir, &format!(". --max-window=1ms --id-expiration=1h --now={}", NOW + 3 * HOUR));
     assert!(shorter.expect(1).text().contains("transactional.id.expiration.ms=3600000"));
 }
@@ -125,6 +147,7 @@ fn a_log_of_tombstones_is_not_healthy() {
     let tombstone = |id: i64| BatchSpec::single(id, encode_key(0, format!("id-{id}").as_bytes()), None);
     write_log(dir.path(), 0, &(0..3000).map(tombstone).collect::<Vec<_>>());
     assert_causes(dir.path(), 0, &["tombstones"], "3,000 tombstones");
+
     let (finding, commands) = advice(dir.path(), 0, "tombstones");
     assert!(commands.contains("delete.retention.ms=3600000"), "{commands}");
     // The fixed costs of one empty partition.
@@ -139,9 +162,12 @@ fn advice_on_ids_states_its_delay_and_its_risks() {
     for step in ["rolling restart", "segment roll", "compaction pass", "delete.retention.ms"] {
         assert!(expired["takesEffect"].as_str().unwrap().contains(step), "{expired}");
     }
+
+    // Thirty days do not fit the setting's 32 bits, so the advice has its maximum.
     let longest =
         profile(dir.path(), &format!(". --max-window=1ms --id-expiration=30d --now={}", NOW + 999 * HOUR));
     assert!(longest.expect(1).text().contains("transactional.id.expiration.ms=2147483647 "));
+
     let (explosion, _) = advice(dir.path(), 0, "idExplosion");
     assert!(
         explosion["preconditions"].as_str().unwrap().contains("below transaction.timeout.ms"),
@@ -155,6 +181,7 @@ fn a_window_over_the_limit_is_never_called_healthy() {
     write(dir.path(), 0, &[&commits(14, 14)]);
     let run = profile(dir.path(), ". --max-window=1ms").expect(1);
     assert!(run.text().contains("No single cause") && !run.text().contains("healthy"), "{}", run.text());
+
     write(dir.path(), 0, &[&[]]);
     assert!(profile(dir.path(), ".").expect(0).text().contains("The log is empty"));
 }
@@ -164,28 +191,35 @@ fn limits_set_the_exit_status() {
     let dir = tempfile::tempdir().unwrap();
     write(dir.path(), 0, &[&commits(100, 10)]);
     let text = profile(dir.path(), ". --max-window=30s --broker-heap=1G").expect(0);
-    assert!(text.text().contains("within --max-window (30 s). The log is healthy"), "{}", text.text());
+    assert_contains(text.text(), "within --max-window (30 s). The log is healthy");
     assert!(profile(dir.path(), ". --max-window=1ms").expect(1).stderr.contains("--max-window is exceeded"));
+
     let tight = profile(dir.path(), ". --broker-heap=200M --format=json").expect(0).json();
     assert_eq!(column(&tight["findings"], "cause"), json!(["heap"]));
     assert!(tight["findings"][0]["savingSeconds"].as_f64() > Some(0.0));
+
     let full = profile(dir.path(), ". --max-window=1h --broker-heap=10M").expect(1);
-    assert!(full.stderr.contains("out of heap"), "{}", full.stderr);
+    assert_contains(&full.stderr, "out of heap");
 }
 
 #[test]
 fn each_broker_queues_its_own_partitions() {
     let dir = tempfile::tempdir().unwrap();
+
+    // Broker 1 has one directory with one partition. Broker 2 has two directories with three.
     for (name, node, partitions) in [("a", 1, &[0][..]), ("b", 2, &[0, 1]), ("c", 2, &[2])] {
         let root = dir.path().join(name);
-        let records = [("id".into(), value(1)), ("id".into(), value(2))];
+        let records = [("id".into(), value(ONGOING)), ("id".into(), value(PREPARE_COMMIT))];
         partitions.iter().for_each(|partition| write(&root, *partition, &[&records]));
         let meta = format!("version=1\nnode.id={node}\ncluster.id=AAAAAAAAAAAAAAAAAAAAAQ\n");
         fs::write(root.join("meta.properties"), meta).unwrap();
     }
+
     let found = profile(dir.path(), &format!("a b c --format=json --now={}", NOW + HOUR)).expect(0).json();
     let brokers = &found["kafka"]["brokers"];
     assert_eq!([column(brokers, "broker"), column(brokers, "ids")], [json!([2, 1]), json!([3, 1])]);
+
+    // Each load waits for the earlier ones. Its two records list two topic partitions each, and one record is live.
     let mut end = 0.0;
     for load in brokers[0]["partitions"].as_array().unwrap() {
         assert!((load["waitSeconds"].as_f64().unwrap() - end).abs() < 1e-9);
@@ -206,7 +240,10 @@ fn each_broker_queues_its_own_partitions() {
 
 #[test]
 fn calibration_reproduces_the_last_observed_window() {
-    let (dir, mut log) = (tempfile::tempdir().unwrap(), String::new());
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = String::new();
+
+    // The broker loaded 20 partitions in turn, twice: first in 90 ms each, and then in 30 ms each.
     for (ms, partition) in [90, 30].into_iter().flat_map(|ms| (0..20).map(move |partition| (ms, partition))) {
         write(dir.path(), partition, &[&commits(4, 4)]);
         log += &format!(
@@ -216,6 +253,7 @@ fn calibration_reproduces_the_last_observed_window() {
             ms * partition
         );
     }
+
     fs::write(dir.path().join("server.log"), log).unwrap();
     let found = profile(dir.path(), ". --broker-log=server.log --format=json").expect(0).json();
     assert_eq!(column(&found["observedWindows"], "seconds"), json!([1.8, 0.6]));
@@ -235,7 +273,7 @@ fn report_with_awkward_ids() -> String {
     let dir = tempfile::tempdir().unwrap();
     let [long, wide] = ["long", "WOMB"].map(|word| word.repeat(500));
     let ids = ["</text></svg><script>x</script>".into(), "\"><img src=x>".into(), long, wide];
-    write(&dir.path().join("logs"), 0, &[&commits(1200, 1200), &ids.map(|id| (id, value(1)))]);
+    write(&dir.path().join("logs"), 0, &[&commits(1200, 1200), &ids.map(|id| (id, value(ONGOING)))]);
     profile(dir.path(), "logs --max-window=1ms --out=out").expect(1);
     fs::read_to_string(dir.path().join("out/report.html")).unwrap()
 }

@@ -7,7 +7,9 @@ use redrive_tests::scale::scratch_dir;
 use redrive_tools::text::utc;
 use serde_json::{Value, json};
 
-use crate::common::{Run, batches, command, finish, hold, value, write_log};
+use crate::common::{
+    COMPLETE_COMMIT, Run, assert_contains, batches, command, finish, hold, value, write_log,
+};
 
 /// The election, at 2026-11-30 19:30:00 UTC.
 const START_MS: i64 = 1_796_067_000_000;
@@ -34,7 +36,12 @@ fn broker_log(loads_ms: &[i64], ids: u32, until_ms: i64) -> String {
     }
 
     let written = lines.iter().filter(|(ms, _)| *ms <= until_ms);
-    written.map(|(ms, message)| format!("[{}] INFO {message}\n", utc(START_MS + ms))).collect()
+    written.map(|(ms, message)| line(*ms, message)).collect()
+}
+
+/// A line of the broker log, `after_ms` after the election.
+fn line(after_ms: i64, message: &str) -> String {
+    format!("[{}] INFO {message}\n", utc(START_MS + after_ms))
 }
 
 /// The startup of both coordinators, which shows that a log lacks no earlier election.
@@ -58,13 +65,14 @@ fn profile(dir: &Path, log: &str, after_ms: i64, args: &str) -> Run {
 fn progress(loads_ms: &[i64], after_ms: i64) -> Value {
     let dir = scratch_dir().unwrap();
     for number in 0..loads_ms.len() as i32 {
-        write_log(&dir.path().join("data"), number, &batches(&[(b"a", Some(value(4)))]));
+        write_log(&dir.path().join("data"), number, &batches(&[(b"a", Some(value(COMPLETE_COMMIT)))]));
     }
     let run =
         profile(dir.path(), &broker_log(loads_ms, 1, after_ms), after_ms, "data --format=json --runs=0");
     run.expect(0).json()["loadsInProgress"][0].take()
 }
 
+/// The low and the high end of an estimate, in seconds.
 pub(crate) fn ends(range: &Value) -> (f64, f64) {
     (range["lowSeconds"].as_f64().unwrap(), range["highSeconds"].as_f64().unwrap())
 }
@@ -77,7 +85,7 @@ pub(crate) fn unwrapped(run: &Run) -> String {
 /// Writes ten partitions with one id each to `data`.
 fn write_partitions(dir: &Path) {
     for number in 0..10 {
-        write_log(&dir.join("data"), number, &batches(&[(b"a", Some(value(4)))]));
+        write_log(&dir.join("data"), number, &batches(&[(b"a", Some(value(COMPLETE_COMMIT)))]));
     }
 }
 
@@ -110,6 +118,7 @@ fn a_load_in_progress_leads_every_output() {
         json!(["__transaction_state", 1, 6, {"minSeconds": 13.0, "maxSeconds": 13.0}])
     );
     assert_eq!(load["bytesReady"].as_u64().unwrap() * 10, found["bytes"].as_u64().unwrap() * 6);
+
     let html = fs::read_to_string(dir.join("out/report.html")).unwrap();
     assert!(
         [LOADING, "Time left", "Wait.", "load window is"]
@@ -120,31 +129,33 @@ fn a_load_in_progress_leads_every_output() {
 
 #[test]
 fn an_unfinished_load_is_in_progress_only_with_recent_lines_or_a_running_broker() {
+    #[derive(PartialEq)]
+    enum Lock {
+        Held,
+        Free,
+    }
+
     let dir = scratch_dir().unwrap();
     let dir = dir.path();
     write_partitions(dir);
     let log = broker_log(&[2000; 10], 1, 5000);
-    let startup =
-        format!("[{}] INFO Registered `kafka:type=kafka.Log4jController` MBean\n", utc(START_MS + 20_000));
-    let crashed = format!("{log}{startup}");
-    let exited = format!("{log}[{}] INFO [BrokerServer id=1] shut down completed\n", utc(START_MS + 6000));
+    let crashed = log.clone() + &line(20_000, "Registered `kafka:type=kafka.Log4jController` MBean");
+    let exited = log.clone() + &line(6000, "[BrokerServer id=1] shut down completed");
 
-    for (case, log, zone, after_ms, is_running, is_loading) in [
-        ("the last line is recent", &log, "UTC0", 60_000, false, true),
-        ("the last line is an hour old", &log, "UTC0", HOUR_MS, false, false),
-        ("it is recent in this machine's zone", &log, "EST5", 5 * HOUR_MS + 60_000, false, true),
-        ("the broker runs, and may log in another zone", &log, "UTC0", -9 * HOUR_MS, true, true),
-        ("the broker runs, but the file is days old", &log, "UTC0", 48 * HOUR_MS, true, false),
-        ("the broker has exited", &exited, "UTC0", 60_000, false, false),
-        ("the broker has crashed, and is starting again", &crashed, "UTC0", 21_000, true, false),
+    for (case, log, zone, after_ms, lock, expected) in [
+        ("the last line is recent", &log, "UTC0", 60_000, Lock::Free, LOADING),
+        ("the last line is an hour old", &log, "UTC0", HOUR_MS, Lock::Free, CUT_OFF),
+        ("it is recent in this machine's zone", &log, "EST5", 5 * HOUR_MS + 60_000, Lock::Free, LOADING),
+        ("the broker runs, and may log in another zone", &log, "UTC0", -9 * HOUR_MS, Lock::Held, LOADING),
+        ("the broker runs, but the file is days old", &log, "UTC0", 48 * HOUR_MS, Lock::Held, CUT_OFF),
+        ("the broker has exited", &exited, "UTC0", 60_000, Lock::Free, CUT_OFF),
+        ("the broker has crashed, and is starting again", &crashed, "UTC0", 21_000, Lock::Held, CUT_OFF),
     ] {
-        let _lock = is_running.then(|| hold(&dir.join("data")));
+        let _lock = (lock == Lock::Held).then(|| hold(&dir.join("data")));
         let text = unwrapped(&profile_in(zone, dir, log, after_ms, "data").expect(0));
-        assert_eq!(
-            (text.contains(LOADING), text.contains(CUT_OFF)),
-            (is_loading, !is_loading),
-            "{case}: {text}"
-        );
+        for verdict in [LOADING, CUT_OFF] {
+            assert_eq!(text.contains(verdict), verdict == expected, "{case}: {text}");
+        }
     }
 
     // The directory is that of the log's broker, and no process holds it.
@@ -180,6 +191,8 @@ fn a_running_brokers_directory_names_the_command_that_sees_an_open_window() {
 #[test]
 fn a_partition_that_is_overdue_widens_the_range_and_at_last_changes_the_advice() {
     let loads_ms = [1000, 1000, 1000, 1000, 1000, 1000, 200_000, 1000];
+
+    // After 36 s, the seventh partition has been loading for 30 s, where each earlier one took 1 s.
     let (low, high) = ends(&progress(&loads_ms, 36_000)["left"]);
     assert!(low < 2.0 && high > 30.0, "{low} to {high}");
 
@@ -197,6 +210,7 @@ fn no_time_left_is_given_without_the_sizes_or_without_the_elections() {
     assert!(text.contains("knows the sizes: redrive probe") && text.contains("was at least 13 s"), "{text}");
 
     write_partitions(dir.path());
+    // The first ten lines are the elections.
     let tail: String = log.split_inclusive('\n').skip(10).collect();
     let text = unwrapped(&profile(dir.path(), &tail, 13_000, "data").expect(0));
     assert!(text.contains("the time left is unknown. More partitions may be queued"), "{text}");
@@ -216,6 +230,8 @@ fn one_slow_first_load_leaves_the_window_a_range_that_has_the_real_one() {
     let loads_ms = [600, 100, 100, 100, 100, 100, 100, 100, 100, 100];
     let (low, high) = window(&loads_ms, 650);
     assert!(low < 1.5 && high > 4.0, "the others may be fast, or nearly as slow: {low} to {high}");
+
+    // Once all have loaded, the range is a factor of 1.5 around the real 1.5 s.
     let (low, high) = window(&loads_ms, 2000);
     assert!((low - 1.0).abs() < 1e-6 && (high - 2.25).abs() < 1e-6, "{low} to {high}");
 }
@@ -231,8 +247,10 @@ fn the_first_screen_dates_each_fix_and_has_the_step_of_the_quickest() {
     for after_ms in [500, 60_000] {
         let log = startup() + &broker_log(&[100; 10], 300, after_ms);
         let run = profile(dir, &log, after_ms, "data --max-window=1ms").expect(1);
+        // The screen has 24 rows of 80 columns.
         let rows: usize = run.text().lines().map(|line| line.chars().count().div_ceil(80).max(1)).sum();
         assert!(rows <= 24, "{}", run.text());
+
         let text = unwrapped(&run);
         let parts = [
             "1. Applications create too many transactional ids",
@@ -260,15 +278,11 @@ fn the_first_screen_dates_each_fix_and_has_the_step_of_the_quickest() {
     assert_eq!(counts, [0, 1, 2], "the first step only reads, and needs no check");
 }
 
-fn line(after_ms: i64, message: &str) -> String {
-    format!("[{}] INFO {message}\n", utc(START_MS + after_ms))
-}
-
 #[test]
 fn the_first_message_has_the_sizes_and_the_window_has_the_time_so_far() {
     let dir = scratch_dir().unwrap();
     write_partitions(dir.path());
-    write_log(&dir.path().join("data"), 7, &batches(&vec![(&b"a"[..], Some(value(4))); 100]));
+    write_log(&dir.path().join("data"), 7, &batches(&vec![(&b"a"[..], Some(value(COMPLETE_COMMIT))); 100]));
     let log = broker_log(&[1, 1, 1, 1, 1, 1, 1, 500_000, 1, 1], 1, 90_000);
 
     let _lock = hold(&dir.path().join("data"));
@@ -342,7 +356,7 @@ fn an_out_of_memory_error_is_named_in_any_tail_of_the_log() {
     let run = profile(dir.path(), &(last_loads + &error), 70_000, "").expect(1);
     assert!(unwrapped(&run).starts_with("OutOfMemoryError"), "{}", run.text());
     let run = profile(dir.path(), &error, 70_000, "").expect(3);
-    assert!(run.stderr.contains("has an OutOfMemoryError"), "{}", run.stderr);
+    assert_contains(&run.stderr, "has an OutOfMemoryError");
 }
 
 #[test]

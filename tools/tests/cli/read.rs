@@ -3,11 +3,12 @@
 use std::fs;
 use std::path::Path;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use redrive_tests::corpus::{self, Case};
 use redrive_tests::logs::{BatchSpec, RecordSpec, SegmentFile, write_partition};
 use serde_json::{Value, json};
 
-use crate::common::{Run, data, listing, redrive, write_topic};
+use crate::common::{ABORT, COMMIT, Run, assert_contains, data, listing, redrive, write_topic};
 
 pub(crate) fn read(dir: &Path, args: &[&str]) -> Run {
     redrive(["read", dir.to_str().expect("text")].iter().chain(args))
@@ -28,10 +29,11 @@ fn expected(line: &str) -> Value {
     record
 }
 
-/// A value as the oracle has it: long ones by their length.
-fn short(value: &Value, expected: &Value) -> Value {
+/// A printed value in the oracle's form. Where the oracle has a length and a hash, only the length is compared.
+fn abbreviated(value: &Value, expected: &Value) -> Value {
     match (value.as_str(), &expected["len"]) {
         (Some(text), Value::Number(_)) => {
+            // The text is base64.
             let padding = text.bytes().rev().take_while(|byte| *byte == b'=').count();
             json!({ "len": text.len() / 4 * 3 - padding, "sha256": expected["sha256"] })
         }
@@ -39,27 +41,33 @@ fn short(value: &Value, expected: &Value) -> Value {
     }
 }
 
-/// The first difference between what was printed and what was consumed.
-pub(crate) fn difference(printed: &[Value], consumed: &[Value]) -> Option<String> {
-    let pairs = printed.iter().zip(consumed);
-    let is_same = |(printed, consumed): &(&Value, &Value)| {
-        let consumed = consumed.as_object().expect("an object");
-        let headers = |record: &Value| record["headers"].as_array().cloned().unwrap_or_default();
-        headers(printed).len() == consumed["headers"].as_array().map_or(0, Vec::len)
-            && consumed.iter().all(|(field, value)| match &field[..] {
-                "headers" => {
-                    headers(printed).iter().zip(value.as_array().expect("headers")).all(|(one, other)| {
-                        one["key"] == other["key"] && short(&one["value"], &other["value"]) == other["value"]
-                    })
-                }
-                _ => short(&printed[field], value) == *value,
-            })
-    };
-    let other = pairs.clone().find(|pair| !is_same(pair)).map(|(one, other)| format!("{one} is not {other}"));
-    let lengths = format!("{} records, not {}", printed.len(), consumed.len());
-    other.or((printed.len() != consumed.len()).then_some(lengths))
+/// Whether a printed record has every field of a consumed one.
+fn is_same_record(printed: &Value, consumed: &Value) -> bool {
+    let is_same = |printed: &Value, consumed: &Value| abbreviated(printed, consumed) == *consumed;
+
+    let printed_headers = printed["headers"].as_array().cloned().unwrap_or_default();
+    let consumed_headers = consumed["headers"].as_array().expect("headers");
+    let has_same_headers = printed_headers.len() == consumed_headers.len()
+        && printed_headers
+            .iter()
+            .zip(consumed_headers)
+            .all(|(one, other)| one["key"] == other["key"] && is_same(&one["value"], &other["value"]));
+
+    let mut fields = consumed.as_object().expect("an object").iter().filter(|(field, _)| *field != "headers");
+    has_same_headers && fields.all(|(field, value)| is_same(&printed[field], value))
 }
 
+/// The first difference between what was printed and what was consumed.
+pub(crate) fn difference(printed: &[Value], consumed: &[Value]) -> Option<String> {
+    for (printed, consumed) in printed.iter().zip(consumed) {
+        if !is_same_record(printed, consumed) {
+            return Some(format!("{printed} is not {consumed}"));
+        }
+    }
+    (printed.len() != consumed.len()).then(|| format!("{} records, not {}", printed.len(), consumed.len()))
+}
+
+/// The records that a Java consumer got from a partition, if the case has them.
 pub(crate) fn consumed(case: &Case, partition: &str, isolation: &str) -> Option<Vec<Value>> {
     let text = case.oracle_text(&format!("consumed/{partition}.{isolation}.jsonl"))?;
     Some(text.lines().map(expected).collect())
@@ -67,7 +75,8 @@ pub(crate) fn consumed(case: &Case, partition: &str, isolation: &str) -> Option<
 
 #[test]
 fn records_equal_those_that_a_java_consumer_got() {
-    let (mut logs, mut records) = (0, 0);
+    let mut logs = 0;
+    let mut records = 0;
     for case in corpus::cases() {
         // Some oracles were recorded after the copy was taken.
         let root = &case.data_dirs[0];
@@ -85,7 +94,9 @@ fn records_equal_those_that_a_java_consumer_got() {
                 assert_eq!(difference(&printed, &consumed), None, "{} {name} {arg}", case.name);
                 let last = run.stderr.lines().last().expect("a line");
                 assert!(last.starts_with("redrive: log start offset "), "{last}");
-                (logs, records) = (logs + 1, records + printed.len());
+                logs += 1;
+                records += printed.len();
+
                 // The comparison detects a changed or missing record.
                 if let Some(mut last) = printed.pop() {
                     let expected = &consumed[printed.len()..];
@@ -101,18 +112,18 @@ fn records_equal_those_that_a_java_consumer_got() {
 
 /// A committed, an aborted and an open transaction, and a non-transactional record.
 fn small() -> Vec<BatchSpec> {
-    let mut plain = data(7, -1, &["plain"]);
-    (plain.attributes, plain.producer_epoch, plain.base_sequence) = (0, -1, -1);
+    let plain = BatchSpec { attributes: 0, producer_epoch: -1, base_sequence: -1, ..data(7, -1, &["plain"]) };
     vec![
         data(0, 7, &["a", "b"]),
-        BatchSpec::marker(2, 7, 0, true, 3),
+        BatchSpec::marker(2, 7, 0, COMMIT, 3),
         data(3, 8, &["c"]),
-        BatchSpec::marker(4, 8, 0, false, 3),
+        BatchSpec::marker(4, 8, 0, ABORT, 3),
         data(5, 9, &["d", "e"]),
         plain,
     ]
 }
 
+/// The offsets that the command reports for [`small`].
 const OFFSETS: &str = "log start offset 0, high watermark 8, last stable offset 5, log end offset 8";
 
 #[test]
@@ -138,24 +149,24 @@ fn options_select_the_offsets_and_the_isolation_level() {
         "markers do not count"
     );
 
-    let value = |text: &str| match text {
-        "a" => "YQ==",
-        _ => "cGxhaW4=",
-    };
     let lines = read(&["--show-control"]).lines();
     let first = json!({
-        "offset": 0, "timestamp": 1_700_000_000_000_i64, "timestampType": "CreateTime", "key": "aw==",
-        "value": value("a"), "headers": [], "producerId": 7, "producerEpoch": 0, "transactional": true,
+        "offset": 0, "timestamp": 1_700_000_000_000_i64, "timestampType": "CreateTime", "key": BASE64_STANDARD.encode("k"),
+        "value": BASE64_STANDARD.encode("a"), "headers": [], "producerId": 7, "producerEpoch": 0, "transactional": true,
     });
     assert_eq!(lines[0], first);
-    assert_eq!((&lines[7]["producerId"], &lines[7]["transactional"]), (&json!(-1), &json!(false)));
-    assert_eq!(lines[7]["value"], value("plain"));
+    assert_eq!(lines[7]["producerId"], -1);
+    assert_eq!(lines[7]["transactional"], false);
+    assert_eq!(lines[7]["value"], BASE64_STANDARD.encode("plain"));
+
     let marker = |offset: i64, control: &str, producer: i64| {
         json!({
             "offset": offset, "control": control, "producerId": producer, "producerEpoch": 0, "coordinatorEpoch": 3,
         })
     };
     assert_eq!((&lines[2], &lines[4]), (&marker(2, "COMMIT", 7), &marker(4, "ABORT", 8)));
+
+    // The fields keep their order.
     let members: Vec<_> = ["offset", "timestamp", "timestampType", "key", "value", "headers", "producerId"]
         .map(|member| all.text().find(&format!("\"{member}\":")))
         .into();
@@ -172,10 +183,12 @@ fn records_are_printed_in_each_format() {
         vec![(b"trace\xff".to_vec(), Some(b"1".to_vec())), (b"none".to_vec(), None)];
     batches[0].records[1].value = None;
     write_topic(root.path(), "orders-0", &batches);
+
     let document = read(root.path(), &["orders-0", "--format", "json", "--isolation", "read-committed"])
         .expect(0)
         .json();
-    let (records, mut head) = (document["records"].clone(), document);
+    let records = document["records"].clone();
+    let mut head = document;
     head.as_object_mut().expect("an object").remove("records");
     let coverage = head.as_object_mut().expect("an object").remove("coverage").expect("a field");
     assert_eq!([&coverage["startOffset"], &coverage["endOffset"]], [0, 5]);
@@ -188,11 +201,13 @@ fn records_are_printed_in_each_format() {
         })
     );
     assert_eq!(records.as_array().map(Vec::len), Some(2));
+
     let headers = json!([
         { "key": "trace\u{fffd}", "keyBase64": "dHJhY2X/", "value": "MQ==" },
         { "key": "none", "value": null },
     ]);
-    assert_eq!((&records[1]["headers"], &records[1]["value"]), (&headers, &Value::Null));
+    assert_eq!(records[1]["headers"], headers);
+    assert_eq!(records[1]["value"], Value::Null);
 
     let text = read(root.path(), &["orders-0", "--show-control"]).expect(0);
     let lines: Vec<_> = text.text().lines().collect();
@@ -218,6 +233,7 @@ fn a_partition_is_selected_by_name_or_by_path() {
     assert_eq!(count(root.path(), &["my-orders-12"]), 6);
     assert_eq!(count(&dir, &[]), 6);
     assert_eq!(count(&dir, &["my-orders-12"]), 6);
+
     for (dir, args, code, part) in [
         (root.path(), &[][..], 2, "specify a partition of "),
         (root.path(), &["my-orders"], 2, "write it like orders-0"),
@@ -230,9 +246,10 @@ fn a_partition_is_selected_by_name_or_by_path() {
         (&root.path().join("absent"), &["my-orders-12"], 3, "absent"),
     ] {
         let run = read(dir, args).expect(code);
-        assert!(run.stderr.contains(part), "{part:?} in {}", run.stderr);
+        assert_contains(&run.stderr, part);
         assert!(run.stdout.is_empty());
     }
+
     fs::write(root.path().join("log-start-offset-checkpoint"), "0\n1\nmy-orders 12 3\n").unwrap();
     let run = read(root.path(), &["my-orders-12", "--from", "0", "--format", "ndjson"]).expect(0);
     assert_eq!(offsets(&run), [3, 5, 6, 7]);
@@ -253,10 +270,12 @@ fn hostile_keys_and_values_are_escaped() {
     batch.records[0].headers = vec![(hostile.into(), Some(hostile.into()))];
     batch.records.push(RecordSpec::new(1, vec![b'k'; 100_000], Some(vec![0xff; 100_000])));
     write_topic(root.path(), "orders-0", &[batch]);
+
     let text = read(root.path(), &["orders-0"]).expect(0);
     assert!(!text.text().contains(['\u{1b}', '\u{202e}']) && text.text().lines().count() == 2);
-    assert!(text.text().contains(r#""\u{1b}[31m\u{a}\u{202e}\"\\\x80\x9b": "\u{1b}[31m"#), "{}", text.text());
+    assert_contains(text.text(), r#""\u{1b}[31m\u{a}\u{202e}\"\\\x80\x9b": "\u{1b}[31m"#);
     assert!(text.text().lines().all(|line| line.len() < 1000), "long ones are truncated");
+
     let lines = read(root.path(), &["orders-0", "--format", "ndjson"]).expect(0);
     assert!(!lines.text().contains(['\u{1b}', '\u{202e}']));
     assert_eq!(lines.lines()[0]["headers"][0]["key"], hostile);
@@ -270,22 +289,29 @@ fn aborted_records_stay_hidden_if_the_transaction_index_is_missing_or_wrong() {
     let index = fs::read_dir(root.join("events-0")).unwrap().flatten().map(|entry| entry.path());
     let index = index.filter(|path| path.extension().is_some_and(|suffix| suffix == "txnindex")).min();
     let index = index.expect("an index");
+
     let consumed = consumed(&case, "events-0", "read_committed").expect("records");
     let args = ["events-0", "--isolation", "read-committed", "--format", "ndjson"];
+
+    // The index keeps only its first entry.
+    const ENTRY_BYTES: usize = 34;
     let whole = fs::read(&index).unwrap();
-    fs::write(&index, &whole[..34]).unwrap();
+    fs::write(&index, &whole[..ENTRY_BYTES]).unwrap();
     let run = read(&root, &args).expect(1);
     assert_eq!(difference(&run.lines(), &consumed), None);
+
     let sentence = |what: &str| {
         let path = fs::canonicalize(root.join("events-0")).unwrap().join(index.file_name().unwrap());
         format!("redrive: {} {what}; using the abort markers in the log instead\n", path.display())
     };
     assert!(run.stderr.starts_with(&sentence("is incorrect")), "{}", run.stderr);
+
     fs::remove_file(&index).unwrap();
     let run = read(&root, &args).expect(1);
     assert_eq!(difference(&run.lines(), &consumed), None);
     assert!(run.stderr.starts_with(&sentence("is missing")), "{}", run.stderr);
     assert_eq!(run.stderr.lines().count(), 3, "the index, an open transaction and the offsets");
+
     // `read_uncommitted` does not need the index.
     let run = read(&root, &["events-0", "--format", "ndjson"]).expect(0);
     assert_eq!(run.stderr.lines().count(), 1);
@@ -298,21 +324,26 @@ fn a_corrupt_batch_ends_the_output_with_an_error() {
     let mut batches = small();
     batches[2].crc_flip = 1;
     let encode = |batches: &[BatchSpec]| batches.iter().flat_map(BatchSpec::encode).collect::<Vec<u8>>();
-    let bad = encode(&batches[..2]).len();
+    let corrupt_position = encode(&batches[..2]).len();
     let segments = [
         SegmentFile { base_offset: 0, bytes: encode(&batches) },
         SegmentFile { base_offset: 8, bytes: encode(&[data(8, 9, &["f"])]) },
     ];
     write_partition(&dir, &segments).unwrap();
+
+    // With indexes and a clean shutdown, recovery does not scan the first segment.
     for segment in &segments {
         fs::write(dir.join(segment.file_name()).with_extension("index"), "").unwrap();
         fs::write(dir.join(segment.file_name()).with_extension("timeindex"), "").unwrap();
     }
+
+    // An entry of version 0: producer id, first offset, last offset and last stable offset.
     let abort: Vec<u8> = [8_i64, 3, 4, 5].iter().flat_map(|field| field.to_be_bytes()).collect();
     let index = dir.join(segments[0].file_name()).with_extension("txnindex");
     fs::write(index, [&[0; 2][..], &abort].concat()).unwrap();
     fs::write(root.path().join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":1}").unwrap();
-    let location = format!("{:020}.log at offset 3, byte {bad}: CRC does not match: ", 0);
+
+    let location = format!("{:020}.log at offset 3, byte {corrupt_position}: CRC does not match: ", 0);
     for isolation in ["read-uncommitted", "read-committed"] {
         let run = read(root.path(), &["orders-0", "--format", "ndjson", "--isolation", isolation]).expect(1);
         assert_eq!(offsets(&run), [0, 1]);
@@ -320,13 +351,14 @@ fn a_corrupt_batch_ends_the_output_with_an_error() {
         assert!(messages.len() == 2 && messages[0].contains(&location), "{messages:?}");
         assert!(messages[1].starts_with("redrive: log start offset 0, "), "{messages:?}");
     }
+
     let document = read(root.path(), &["orders-0", "--format", "json"]).expect(1).json();
     assert_eq!(document["records"].as_array().map(Vec::len), Some(2));
     let error = &document["error"];
-    assert_eq!(
-        (&error["kind"], &error["offset"], &error["position"]),
-        (&json!("corrupt"), &json!(3), &json!(bad))
-    );
+    assert_eq!(error["kind"], "corrupt");
+    assert_eq!(error["offset"], 3);
+    assert_eq!(error["position"], json!(corrupt_position));
+
     // Reads that start after it or end before it succeed.
     assert_eq!(
         offsets(&read(root.path(), &["orders-0", "--format", "ndjson", "--from", "5"]).expect(0)),
@@ -343,6 +375,7 @@ fn records_that_recovery_would_truncate_are_omitted() {
     let log = write_topic(root.path(), "orders-0", &batches);
     let run = read(root.path(), &["orders-0", "--format", "ndjson"]).expect(1);
     assert_eq!(offsets(&run), [0, 1, 3]);
+
     let messages: Vec<_> = run.stderr.lines().collect();
     assert!(
         messages[0].contains(" at offset 5, byte ") && messages[0].contains("a broker would truncate"),
@@ -358,7 +391,7 @@ fn records_that_recovery_would_truncate_are_omitted() {
     fs::write(&log, &whole[..whole.len() - 5]).unwrap();
     let run = read(root.path(), &["orders-0", "--format", "ndjson"]).expect(0);
     assert_eq!(offsets(&run), [0, 1, 3, 5, 6]);
-    assert!(run.stderr.contains("the file ends 5 bytes before the batch does"), "{}", run.stderr);
+    assert_contains(&run.stderr, "the file ends 5 bytes before the batch does");
 }
 
 #[test]
@@ -372,8 +405,9 @@ fn full_text_prints_long_values_whole_and_keeps_binary_ones_exact() {
     for selection in [&["orders-0"][..], &["--topic=orders", "--latest"]] {
         let print = |format| read(root.path(), &[selection, &["--full-text", format]].concat()).expect(0);
         let text = print("--format=text");
-        assert!(text.text().contains(&format!(r#""k": "{long}\u{{1b}}\"""#)), "{}", text.text());
+        assert_contains(text.text(), &format!(r#""k": "{long}\u{{1b}}\"""#));
         assert_eq!(text.text().matches(r#""h"="text""#).count(), 11);
+
         let lines = print("--format=ndjson").lines();
         assert_eq!(lines[0]["value"], format!("{long}\u{1b}\""));
         assert_eq!([&lines[0]["key"], &lines[0]["headers"][0]["value"]], ["k", "text"]);

@@ -16,9 +16,10 @@ use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, SegmentFile, TRANSACTION
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::{Run, hold, listing, redrive, write_topic};
+use crate::common::{ABORT, COMMIT, Run, assert_contains, hold, listing, redrive, write_topic};
 use crate::read::{consumed, difference, offsets, read};
 
+/// Runs `redrive read` with options that are separated by spaces.
 pub(crate) fn run(dir: &Path, options: &str) -> Run {
     read(dir, &Vec::from_iter(options.split(' ')))
 }
@@ -68,7 +69,10 @@ fn live_offsets(dir: &LogDir, partition: &PartitionDir, isolation: Isolation) ->
     let mut records = dir.open_log(partition).unwrap().log.records(Offset(0), isolation);
     let mut last = BTreeMap::new();
     while let Some(record) = records.next().unwrap() {
-        last.extend(record.key.map(|key| (key.to_vec(), record.value.map(|_| record.offset.0))));
+        if let Some(key) = record.key {
+            let live_offset = record.value.map(|_| record.offset.0);
+            last.insert(key.to_vec(), live_offset);
+        }
     }
     BTreeSet::from_iter(last.into_values().flatten()).into_iter().collect()
 }
@@ -84,24 +88,25 @@ fn every_topic_of_the_corpus_has_the_last_record_of_each_key() {
             let topics = dir
                 .partitions()
                 .chunk_by(|one, next| one.topic_partition.topic == next.topic_partition.topic);
-            for (same, isolation) in
-                topics.flat_map(|same| [(same, Isolation::ReadCommitted), (same, Isolation::ReadUncommitted)])
-            {
-                let topic = &same[0].topic_partition.topic;
+            for (topic_partitions, isolation) in topics.flat_map(|topic_partitions| {
+                [(topic_partitions, Isolation::ReadCommitted), (topic_partitions, Isolation::ReadUncommitted)]
+            }) {
+                let topic = &topic_partitions[0].topic_partition.topic;
                 let options =
                     format!("--topic {topic} --latest --isolation {} --format ndjson", isolation.name());
                 let position =
                     |line: &Value| (line["partition"].as_i64().unwrap(), line["offset"].as_i64().unwrap());
                 let printed: Vec<_> = run(root, &options).lines().iter().map(position).collect();
+
                 let mut expected = Vec::new();
-                for partition in same {
+                for partition in topic_partitions {
                     let number = i64::from(partition.topic_partition.partition);
                     expected.extend(
                         live_offsets(&dir, partition, isolation).into_iter().map(|offset| (number, offset)),
                     );
                 }
                 assert!(printed == expected, "{} {options}", case.name);
-                partitions += same.len();
+                partitions += topic_partitions.len();
 
                 let is_loaded = topic == corpus::TRANSACTION_STATE && *root == case.data_dirs[0];
                 let Some(map) = is_loaded.then(|| case.map()).flatten() else { continue };
@@ -128,6 +133,7 @@ pub(crate) fn batch(base_offset: i64, producer: Option<i64>, records: &str) -> B
             ..RecordSpec::default()
         }
     };
+
     let records = records.split(' ').zip(0..).map(record).collect();
     let plain = BatchSpec { base_offset, records, ..BatchSpec::default() };
     let Some(producer_id) = producer else { return plain };
@@ -139,13 +145,14 @@ fn orders() -> Vec<BatchSpec> {
     vec![
         BatchSpec { codec: Codec::Lz4, ..batch(0, None, "a=1 b=1 c=1 =keyless") },
         batch(4, Some(7), "a=22 b"),
-        BatchSpec::marker(6, 7, 0, true, 3),
+        BatchSpec::marker(6, 7, 0, COMMIT, 3),
         batch(7, Some(8), "c=aborted"),
-        BatchSpec::marker(8, 8, 0, false, 3),
+        BatchSpec::marker(8, 8, 0, ABORT, 3),
         batch(9, Some(9), "d=open a"),
     ]
 }
 
+/// A log directory with two partitions of `orders`. The key `a` is in both.
 fn topic() -> TempDir {
     let root = tempfile::tempdir().unwrap();
     write_topic(root.path(), "orders-0", &orders());
@@ -169,11 +176,13 @@ fn the_isolation_level_and_the_log_start_offset_decide_which_records_count() {
          redrive: log start offset 0, high watermark 11, last stable offset 9, log end offset 11\n\
          redrive: skipped 1 record without a key\n"
     );
+
     let uncommitted = lines("--latest");
     assert_eq!(offsets(&uncommitted), [7, 9]);
-    assert!(uncommitted.stderr.contains("--isolation read-committed hides them"), "{}", uncommitted.stderr);
+    assert_contains(&uncommitted.stderr, "--isolation read-committed hides them");
     assert_eq!(offsets(&lines(&format!("{COMMITTED} --max-records 1"))), [2]);
     assert!(lines("--latest --max-records 0").stdout.is_empty());
+
     fs::write(root.path().join("log-start-offset-checkpoint"), "0\n1\norders 0 3\n").unwrap();
     assert_eq!(offsets(&lines(COMMITTED)), [4]);
 }
@@ -191,6 +200,8 @@ fn a_partition_or_a_topic_is_printed_in_each_format() {
     assert_eq!(whole["partitions"][0], document);
     assert_eq!(whole["partitions"][1]["records"].as_array().unwrap().len(), 2);
     assert_eq!([&whole["partitionCount"], &whole["missingPartitions"]], [&json!(null), &json!([])]);
+
+    // Apart from the selection of records, the document equals that of a plain read.
     let mut plain = run(root.path(), "orders-0 --isolation read-committed --format json").json();
     assert_eq!(document["records"].take(), json!([plain["records"][2], plain["records"][4]]));
     plain["records"].take();
@@ -200,7 +211,7 @@ fn a_partition_or_a_topic_is_printed_in_each_format() {
     let positions =
         limited.lines().iter().map(|line| json!([line["partition"], line["offset"]])).collect::<Value>();
     assert_eq!(positions, json!([[0, 2], [0, 4], [1, 1]]));
-    assert!(limited.stderr.contains("found 2 partitions of orders; it may have more"), "{}", limited.stderr);
+    assert_contains(&limited.stderr, "found 2 partitions of orders; it may have more");
     assert_eq!(print("--topic orders --format json --max-records 1").json()["partitions"][1], json!(null));
 }
 
@@ -222,6 +233,7 @@ fn a_key_is_looked_up_as_text_or_bytes() {
     ] {
         assert_eq!(offsets(&look_up(options).expect(0)), expected, "{options}");
     }
+
     let binary = root.path().join("binary-0");
     let raw = [
         "read".as_ref(),
@@ -231,6 +243,7 @@ fn a_key_is_looked_up_as_text_or_bytes() {
         OsStr::from_bytes(b"\xff"),
     ];
     assert!(redrive(raw).expect(0).text().ends_with("\"\\xff\": \"\"\n"));
+
     // Deleted, only in an open transaction, in another case, and unknown.
     for (option, shown) in
         [("--key b", "b"), ("--key d", "d"), ("--key A", "A"), ("--key-hex 1bff", "\\u{1b}\\xff")]
@@ -248,6 +261,7 @@ fn the_summary_counts_keys_and_bytes_and_ranks_the_largest() {
     let whole = summarize("--topic orders --format json").json();
     let mut summary = whole["summary"].clone();
     assert!(summary["scannedBytes"].take().as_u64() > Some(0));
+
     // Each of these records has 7 bytes besides its key and value.
     let expected = json!({
         "liveKeys": 4, "records": 9, "tombstones": 1, "keylessRecords": 1, "abortedRecords": 1,
@@ -262,6 +276,7 @@ fn the_summary_counts_keys_and_bytes_and_ranks_the_largest() {
     assert_eq!(summary, expected);
     assert_eq!(Value::from(summarize("--topic orders --format ndjson").lines()), whole["partitions"]);
     assert_eq!(summarize("orders-1 --format json").json(), whole["partitions"][1]);
+
     let text = summarize("--topic orders");
     let lines: Vec<_> =
         text.text().lines().map(|line| Vec::from_iter(line.split_whitespace()).join(" ")).collect();
@@ -277,17 +292,22 @@ fn the_summary_counts_keys_and_bytes_and_ranks_the_largest() {
 #[test]
 fn missing_partitions_are_named_and_the_others_are_printed() {
     let root = topic();
+
+    // The directory has the partitions 0, 1 and 4, and a checkpoint names partition 6.
     write_topic(root.path(), "orders-4", &[batch(0, None, "y=1")]);
     fs::write(root.path().join("recovery-point-offset-checkpoint"), "0\n1\norders 6 10\n").unwrap();
     let all = run(root.path(), "--topic orders --latest --format json").expect(3);
     assert_eq!(all.json()["missingPartitions"], json!([2, 3, 5, 6]));
     assert_eq!(all.json()["partitions"].as_array().unwrap().len(), 3);
     assert!(all.stderr.contains("lacks 4 partitions of orders (2,3,5,6)"));
+
     let lookup = run(root.path(), "--topic orders --latest --key z").expect(3);
     assert!(lookup.stderr.ends_with("has no value in the part that could be read\n"), "{}", lookup.stderr);
 
+    // The list of missing partitions is bounded.
     write_topic(root.path(), "orders-2147483647", &[]);
     assert!(run(root.path(), "--topic orders --latest").expect(3).stderr.contains("lacks 10,000 partitions"));
+
     for (partition, id) in [("orders-0", "AAAAAAAAAAAAAAAAAAAAAg"), ("orders-1", "AAAAAAAAAAAAAAAAAAAAAw")] {
         let metadata = format!("version: 0\ntopic_id: {id}");
         fs::write(root.path().join(partition).join("partition.metadata"), metadata).unwrap();
@@ -303,6 +323,7 @@ fn the_metadata_log_gives_the_number_of_partitions() {
     let whole = run(&node, options).expect(0).json();
     assert_eq!(whole["partitionCount"], 24);
     assert_eq!(whole["partitions"].as_array().unwrap().len(), 24);
+
     let one_disk = run(&node.join("disk1"), options).expect(3).json();
     assert_eq!(one_disk["missingPartitions"], json!([2, 3, 6, 7, 10, 11, 14, 15, 18, 19, 22, 23]));
 }
@@ -319,10 +340,12 @@ fn a_corrupt_partition_is_refused_whole_and_the_others_are_printed() {
     ];
     let dir = root.path().join("orders-2");
     write_partition(&dir, &segments).unwrap();
+
     // With indexes, recovery does not look at the first segment.
     for (segment, extension) in segments.iter().flat_map(|one| [(one, "index"), (one, "timeindex")]) {
         fs::write(dir.join(segment.file_name()).with_extension(extension), "").unwrap();
     }
+
     for (options, code) in
         [("--latest", 1), ("--latest --key a", 3), ("--latest --summary", 1), (COMMITTED, 1)]
     {
@@ -333,6 +356,7 @@ fn a_corrupt_partition_is_refused_whole_and_the_others_are_printed() {
             refused.stderr
         );
     }
+
     let whole = run(root.path(), "--topic orders --latest --format json").expect(1).json();
     let partitions = &whole["partitions"];
     assert_eq!([&partitions[1]["error"], &partitions[2]["records"]], [&json!(null), &json!([])]);
@@ -360,6 +384,7 @@ fn aborted_values_stay_hidden_without_the_transaction_indexes() {
     let printed = run(&root, &options).expect(1);
     let consumed = consumed(&case, "events-0", "read_committed").unwrap();
     assert_eq!(difference(&printed.lines(), &last_per_key(&consumed)), None);
+
     let summary = run(&root, &format!("{options} --summary")).expect(1).json();
     assert_eq!(summary["summary"]["records"], consumed.len());
 }
@@ -372,6 +397,7 @@ fn every_io_mode_gives_the_same_records_and_a_running_brokers_files_are_unchange
     for options in ["--io mmap", "--io pread --threads 3"] {
         assert_eq!(print(options).stdout, expected, "{options}");
     }
+
     let _lock = hold(root.path());
     let before = listing(root.path());
     let moving = print("--io auto");

@@ -9,17 +9,16 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use redrive::io::{FileSystem, Storage};
-use redrive_tests::corpus;
+use redrive_tests::corpus::{self, Case};
 use redrive_tests::logs::{BatchSpec, CONTROL};
-use redrive_tests::scale::scaled;
-use redrive_tests::scale::scratch_dir;
+use redrive_tests::scale::{scaled, scratch_dir};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::common::{self, command, data, finish, write_topic};
+use crate::common::{self, assert_contains, command, data, finish, write_topic};
 use crate::retention::assert_says;
 
-/// The command's output and exit status.
+/// The output and exit status of `redrive recover`, as text that a failed assertion can print.
 #[derive(Debug)]
 struct Run {
     out: String,
@@ -36,9 +35,12 @@ fn json(run: &Run) -> Value {
     serde_json::from_str(&run.out).unwrap_or_else(|error| panic!("{error}: {run:?}"))
 }
 
-/// Every file below a directory, by its path from there, with its bytes.
-fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
-    fn walk(root: &Path, dir: &Path, found: &mut BTreeMap<String, Vec<u8>>) {
+/// The bytes of files, by relative path.
+type Files = BTreeMap<String, Vec<u8>>;
+
+/// The files below a directory, except redrive's own.
+fn files(dir: &Path) -> Files {
+    fn walk(root: &Path, dir: &Path, found: &mut Files) {
         for entry in fs::read_dir(dir).expect("a readable directory") {
             let path = entry.expect("a readable directory").path();
             if path.is_dir() {
@@ -53,6 +55,7 @@ fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
             }
         }
     }
+
     let mut found = BTreeMap::new();
     walk(dir, dir, &mut found);
     found
@@ -73,7 +76,7 @@ fn times(dir: &Path) -> BTreeMap<PathBuf, SystemTime> {
     found
 }
 
-/// A dry run must change nothing.
+/// Makes a dry run, and asserts that it changes nothing.
 #[track_caller]
 fn dry_run(root: &Path, options: &[&str]) -> Run {
     let before = (files(root), times(root));
@@ -83,7 +86,7 @@ fn dry_run(root: &Path, options: &[&str]) -> Run {
 }
 
 /// Recovers a copy in each output format. Checks that a dry run predicts the result, and finds nothing to do
-/// afterwards. Returns the JSON report and a recovered copy.
+/// afterwards. `make` creates each copy. Returns the JSON report and a recovered copy.
 #[track_caller]
 fn recover_in_every_format(
     make: &dyn Fn() -> (TempDir, PathBuf),
@@ -95,6 +98,8 @@ fn recover_in_every_format(
         let options = [options, &["--format", format, "--threads", "2"]].concat();
         let dry = dry_run(&root, &options);
         let real = run(&root, &[&["--in-place"], &options[..]].concat());
+
+        // Only the text format words a prediction differently.
         assert_eq!(
             (&dry.out.replace("would be ", ""), dry.status),
             (&real.out.replace("would be ", ""), real.status),
@@ -103,6 +108,7 @@ fn recover_in_every_format(
         assert_eq!(dry.out != real.out, format == "text");
         assert!(real.err.is_empty() || format == "ndjson", "{real:?}");
         assert_eq!(dry.err.contains("nothing was changed"), format == "text");
+
         let has_refused = real.out.contains("refused:") || real.out.contains("\"outcome\":\"refused\"");
         if !has_refused {
             let again = dry_run(&root, &["--format", "json"]);
@@ -111,6 +117,7 @@ fn recover_in_every_format(
             assert_eq!(report["cleanShutdown"], true);
             assert!(dry_run(&root, &[]).out.ends_with("\n  no repair was needed\n"));
         }
+
         last = Some((real, dir, root));
     }
     let (real, dir, root) = last.expect("three forms");
@@ -140,47 +147,63 @@ fn partition<'v>(report: &'v Value, topic: &str, number: i64) -> &'v Value {
 const UNCLEAN: [&str; 4] =
     ["unclean-stop", "unclean-stop-small-index", "unclean-torn-data", "unclean-torn-txn-state"];
 
+/// Compares the file sizes of the partition `dir` after our recovery with those after a broker's.
+///
+/// `oracle` maps file names to `[size before, size after]`, with null for an absent file. A file that it omits must keep
+/// its size. Returns the number of its entries that were compared.
+fn compare_sizes(case: &Case, dir: &str, oracle: &Value, before: &Files, after: &Files) -> usize {
+    let oracle = oracle.as_object().expect("files");
+
+    // The restarted broker completed transactions. For the segment that grew, only the original `.log` can be
+    // compared.
+    let grown_segment = oracle.iter().find_map(|(file, sizes)| {
+        let base = file.strip_suffix(".log")?;
+        (sizes[0].as_u64() < sizes[1].as_u64()).then_some(base)
+    });
+    let is_grown_log = |file: &str| grown_segment.is_some_and(|base| file == format!("{base}.log"));
+    let is_compared = |file: &str| match (grown_segment, file.split_once('.')) {
+        // The restarted broker added a leader epoch.
+        _ if file == "leader-epoch-checkpoint" => false,
+        (Some(grown), Some((base, suffix))) => base < grown || suffix == "log",
+        _ => true,
+    };
+
+    let sizes_in = |files: &Files| -> BTreeMap<String, usize> {
+        let own = files.iter().filter_map(|(path, bytes)| {
+            Some((path.strip_prefix(&format!("{dir}/"))?.to_owned(), bytes.len()))
+        });
+        own.filter(|(file, _)| is_compared(file)).collect()
+    };
+
+    let mut expected = sizes_in(before);
+    let mut compared = 0;
+    for (file, sizes) in oracle.iter().filter(|(file, _)| is_compared(file) && !is_grown_log(file)) {
+        match sizes[1].as_u64() {
+            Some(size) => expected.insert(file.clone(), size as usize),
+            None => expected.remove(file),
+        };
+        compared += 1;
+    }
+    assert_eq!(sizes_in(after), expected, "{}/{dir}", case.name);
+    compared
+}
+
 /// Compares file sizes and log offsets with those after a broker recovered the same directory.
 #[test]
 fn recovered_directories_match_a_brokers_recovery() {
-    let (mut compared, mut truncations) = (0, 0);
+    let mut compared = 0;
+    let mut truncations = 0;
     for name in UNCLEAN {
         let case = corpus::case(name);
         let (report, _dir, root) = recover_in_every_format(&|| copy_of(name), &[]);
+
         let sizes = case.oracle_json("file-sizes-before-and-after-recovery.json").expect("sizes");
         let before = files(&case.data_dirs[0]);
         let after = files(&root);
         for (dir, expected) in sizes["partitions"].as_object().expect("partitions") {
-            let expected = expected.as_object().expect("files");
-            // The restarted broker completed transactions. For the segment that grew, only the original `.log` can be
-            // compared.
-            let grown = expected.iter().find_map(|(file, both)| {
-                let base = file.strip_suffix(".log")?;
-                (both[0].as_u64() < both[1].as_u64()).then_some(base.to_owned())
-            });
-            let is_compared = |file: &str| match (&grown, file.split_once('.')) {
-                // The restarted broker added a leader epoch.
-                _ if file == "leader-epoch-checkpoint" => false,
-                (Some(grown), Some((base, suffix))) => base < &grown[..] || suffix == "log",
-                _ => true,
-            };
-            let of_dir = |files: &BTreeMap<String, Vec<u8>>| -> BTreeMap<String, usize> {
-                let own = files.iter().filter_map(|(path, bytes)| {
-                    Some((path.strip_prefix(&format!("{dir}/"))?.to_owned(), bytes.len()))
-                });
-                own.filter(|(file, _)| is_compared(file)).collect()
-            };
-            let mut sizes = of_dir(&before);
-            let is_grown = |file: &str| grown.as_ref().is_some_and(|base| *file == format!("{base}.log"));
-            for (file, both) in expected.iter().filter(|(file, _)| is_compared(file) && !is_grown(file)) {
-                match both[1].as_u64() {
-                    Some(size) => sizes.insert(file.clone(), size as usize),
-                    None => sizes.remove(file),
-                };
-                compared += 1;
-            }
-            assert_eq!(of_dir(&after), sizes, "{name}/{dir}");
+            compared += compare_sizes(&case, dir, expected, &before, &after);
         }
+
         let offsets = case.oracle_json("offsets.json").expect("offsets");
         for (partition, expected) in offsets.as_object().expect("partitions") {
             let (topic, number) = partition.rsplit_once('-').expect("a partition");
@@ -188,12 +211,15 @@ fn recovered_directories_match_a_brokers_recovery() {
             assert_eq!(found["logEndOffset"], expected["latest_read_uncommitted"], "{name}/{partition}");
             assert_eq!(found["logStartOffset"], expected["earliest"], "{name}/{partition}");
         }
+
         assert_eq!(report["cleanShutdown"], false);
         truncations += report["segmentsCut"].as_u64().expect("a number");
         // The marker has no broker epoch, because recovery cannot prove that nothing was lost.
         assert_eq!(after[".kafka_cleanshutdown"], b"{\"version\":0,\"brokerEpoch\":-1}");
         assert!(after.keys().all(|file| !file.ends_with(".deleted") && !file.ends_with(".tmp")));
     }
+
+    // Each of the two torn cases has one truncation.
     assert!(compared > 30 && truncations == 2, "{compared} sizes, {truncations} truncations");
 }
 
@@ -202,19 +228,23 @@ fn a_truncation_is_reported_with_its_offset_position_and_size() {
     let (_dir, root) = copy_of("unclean-torn-data");
     let text = dry_run(&root, &[]);
     let line = "    would be truncated: 00000000000000000000.log at offset 49, byte 289,966, 150,000 bytes: ";
-    assert!(text.out.contains("orders-0  offsets 0 to 49\n"), "{}", text.out);
-    assert!(text.out.contains(line), "{}", text.out);
+    assert_contains(&text.out, "orders-0  offsets 0 to 49\n");
+    assert_contains(&text.out, line);
     assert!(text.out.ends_with("  1 segment would be truncated by 150,000 bytes\n"), "{}", text.out);
+
     let report = json(&dry_run(&root, &["--format", "json"]));
     let segment = &partition(&report, "orders", 0)["segments"][0];
     assert_eq!(segment["why"], "unclean");
+
     let cut = &segment["cut"];
     assert_eq!(
         (cut["offset"].as_i64(), cut["position"].as_i64(), cut["bytes"].as_i64()),
         (Some(49), Some(289_966), Some(150_000))
     );
     assert!(cut["reason"].as_str().is_some_and(|reason| !reason.is_empty()));
-    assert_eq!((&report["segmentsCut"], &report["bytesCut"]), (&Value::from(1), &Value::from(150_000)));
+    assert_eq!(report["segmentsCut"], 1);
+    assert_eq!(report["bytesCut"], 150_000);
+
     let lines = dry_run(&root, &["--format", "ndjson"]);
     let lines: Vec<Value> =
         lines.out.lines().map(|line| serde_json::from_str(line).expect("an object")).collect();
@@ -236,6 +266,7 @@ fn base_offset(path: &Path) -> i64 {
 
 #[test]
 fn segments_after_a_truncation_are_deleted() {
+    // A bit flips in the third segment from the end.
     let make = || {
         let (dir, root) = copy_of("unclean-stop");
         let logs = logs(&root.join("events-0"));
@@ -246,6 +277,7 @@ fn segments_after_a_truncation_are_deleted() {
         fs::write(damaged, bytes).expect("written");
         (dir, root)
     };
+
     let (_clean, root) = make();
     let before = logs(&root.join("events-0"));
     let (report, _dir, root) = recover_in_every_format(&make, &[]);
@@ -253,13 +285,16 @@ fn segments_after_a_truncation_are_deleted() {
     let gone: Vec<i64> = before[before.len() - 2..].iter().map(|path| base_offset(path)).collect();
     assert_eq!(events["dropped"], Value::from(gone));
     assert_eq!(report["segmentsDropped"], 2);
+
     let last = events["segments"].as_array().and_then(|segments| segments.last()).expect("a segment");
     assert_eq!(last["baseOffset"].as_i64(), Some(base_offset(&before[before.len() - 3])));
     assert_eq!(last["cut"]["offset"], events["logEndOffset"]);
+
     let after = logs(&root.join("events-0"));
     assert_eq!(after.len(), before.len() - 2);
     let size = fs::metadata(&after[after.len() - 1]).expect("there").len();
     assert_eq!(last["cut"]["position"].as_u64(), Some(size));
+
     let (_dir, root) = make();
     let text = dry_run(&root, &[]).out;
     assert!(text.contains("    later segments would be deleted, by base offset: "), "{text}");
@@ -278,17 +313,21 @@ fn a_log_that_ends_below_its_start_is_emptied_only_with_reset() {
     };
     let (report, _dir, root) = recover_in_every_format(&make, &[]);
     let orders = partition(&report, "orders", 0);
-    assert_eq!((&orders["outcome"], &report["partitionsRefused"]), (&"refused".into(), &1.into()));
+    assert_eq!(orders["outcome"], "refused");
+    assert_eq!(report["partitionsRefused"], 1);
     assert_eq!(orders["error"]["kind"], "ends-below-log-start");
     assert_eq!(partition(&report, "__transaction_state", 0)["outcome"], "recovered");
     assert!(!root.join(".kafka_cleanshutdown").exists());
+
     let text = dry_run(&root, &[]).out;
     assert!(text.contains("orders-0  refused: ") && text.contains("--reset empties it"), "{text}");
 
     let (report, _dir, root) = recover_in_every_format(&make, &["--reset"]);
     let orders = partition(&report, "orders", 0);
-    assert_eq!((&orders["wasReset"], &report["logsReset"]), (&true.into(), &1.into()));
-    assert_eq!((&orders["logStartOffset"], &orders["logEndOffset"]), (&1000.into(), &1000.into()));
+    assert_eq!(orders["wasReset"], true);
+    assert_eq!(report["logsReset"], 1);
+    assert_eq!(orders["logStartOffset"], 1000);
+    assert_eq!(orders["logEndOffset"], 1000);
     assert_eq!(logs(&root.join("orders-0")), [root.join("orders-0/00000000000000001000.log")]);
 }
 
@@ -298,19 +337,22 @@ fn leftover_files_and_a_corrupt_snapshot_are_cleaned_up_without_loss() {
         let (dir, root) = copy_of("unclean-stop");
         let events = root.join("events-0");
         let base = base_offset(logs(&events).last().expect("segments"));
-        for name in ["99.log.deleted", "98.index.deleted", "97.log.cleaned"] {
-            fs::write(events.join(format!("{:0>20}.{}", &name[..2], &name[3..])), "old").expect("written");
+        for (offset, suffix) in [(99, "log.deleted"), (98, "index.deleted"), (97, "log.cleaned")] {
+            fs::write(events.join(format!("{offset:020}.{suffix}")), "old").expect("written");
         }
         fs::write(events.join(format!("{base:020}.snapshot")), "no snapshot").expect("written");
         (dir, root)
     };
+
     let (report, _dir, root) = recover_in_every_format(&make, &[]);
     let events = partition(&report, "events", 0);
     let tidied = events["tidied"].as_array().expect("names");
     assert_eq!(tidied.len(), 3, "{tidied:?}");
     assert!(tidied.contains(&"00000000000000000099.log.deleted".into()));
     assert!(files(&root).keys().all(|name| !name.ends_with(".deleted") && !name.ends_with(".cleaned")));
-    assert_eq!((&events["lostRecords"], &events["changed"]), (&false.into(), &true.into()));
+    assert_eq!(events["lostRecords"], false);
+    assert_eq!(events["changed"], true);
+
     let (_dir, root) = make();
     let text = dry_run(&root, &[]).out;
     assert!(text.contains("    leftover files would be cleaned up: "), "{text}");
@@ -323,6 +365,7 @@ fn a_cleanly_closed_directory_is_unchanged_and_keeps_its_broker_epoch() {
     let before = files(&root);
     let mark = before.get(".kafka_cleanshutdown").expect("a clean shutdown");
     assert!(!String::from_utf8_lossy(mark).contains("-1"), "the epoch of a broker");
+
     let run = run(&root, &["--in-place"]);
     assert_eq!((run.status, &run.err[..]), (0, ""));
     assert!(
@@ -330,6 +373,7 @@ fn a_cleanly_closed_directory_is_unchanged_and_keeps_its_broker_epoch() {
         "{}",
         run.out
     );
+
     let after = files(&root);
     for (name, bytes) in &before {
         if name.ends_with("-checkpoint") && !name.contains('/') {
@@ -344,6 +388,7 @@ fn a_cleanly_closed_directory_is_unchanged_and_keeps_its_broker_epoch() {
             assert!(after.get(name) == Some(bytes), "{name}");
         }
     }
+
     let new: Vec<_> = after.keys().filter(|name| !before.contains_key(*name)).collect();
     assert!(new.iter().all(|name| *name == ".lock"), "{new:?}");
 }
@@ -352,25 +397,28 @@ fn a_cleanly_closed_directory_is_unchanged_and_keeps_its_broker_epoch() {
 fn a_torn_tail_after_a_clean_shutdown_is_truncated_and_clears_the_broker_epoch() {
     let make = || {
         let (dir, root) = copy_of(corpus::PLAIN_CASE);
-        let log = torn_log(&root);
+        let log = longest_active_segment(&root);
         let bytes = fs::read(&log).expect("a log");
         fs::write(&log, &bytes[..bytes.len() - 1]).expect("written");
         (dir, root)
     };
+
     let (report, _dir, root) = recover_in_every_format(&make, &[]);
-    let torn = torn_log(&root);
+    let torn = longest_active_segment(&root);
     let dir = torn.parent().and_then(Path::file_name).and_then(|name| name.to_str()).expect("a directory");
     let (topic, number) = dir.rsplit_once('-').expect("a partition");
     let partition = partition(&report, topic, number.parse().expect("a number"));
     let segments = partition["segments"].as_array().expect("segments");
-    assert_eq!((segments.len(), &segments[0]["why"]), (1, &"torn-tail".into()));
-    assert_eq!((&report["cleanShutdown"], &report["segmentsRecovered"]), (&true.into(), &1.into()));
+    assert_eq!(segments.len(), 1);
+    assert_eq!(segments[0]["why"], "torn-tail");
+    assert_eq!(report["cleanShutdown"], true);
+    assert_eq!(report["segmentsRecovered"], 1);
     assert_eq!(segments[0]["cut"]["position"].as_u64(), Some(fs::metadata(&torn).expect("there").len()));
     assert_eq!(files(&root)[".kafka_cleanshutdown"], b"{\"version\":0,\"brokerEpoch\":-1}");
 }
 
-/// The longest log of a root.
-fn torn_log(root: &Path) -> PathBuf {
+/// The longest of the partitions' last segments.
+fn longest_active_segment(root: &Path) -> PathBuf {
     let dirs = fs::read_dir(root).expect("a root").map(|entry| entry.expect("an entry").path());
     let all = dirs.filter(|path| path.is_dir()).filter_map(|dir| logs(&dir).pop());
     let longest = all.max_by_key(|path| fs::metadata(path).expect("there").len());
@@ -380,21 +428,31 @@ fn torn_log(root: &Path) -> PathBuf {
 /// The index interval is a broker setting, which is unknown offline.
 #[test]
 fn index_options_control_the_rebuilt_indexes() {
+    const OFFSET_ENTRY_BYTES: u64 = 8;
+    const TIME_ENTRY_BYTES: u64 = 12;
+
     let (_dir, root) = copy_of("unclean-torn-data");
     let report = json(&dry_run(&root, &["--format", "json"]));
     let batches = partition(&report, "orders", 0)["segments"][0]["batches"].as_u64().expect("a number");
+
+    // Recovers a new copy, and counts the entries of its offset index and its time index.
     let entries = |options: &[&str]| {
         let (_dir, root) = copy_of("unclean-torn-data");
         run(&root, &[&["--in-place"], options].concat());
         let size = |name: &str| fs::metadata(root.join("orders-0").join(name)).expect("there").len();
-        (size("00000000000000000000.index") / 8, size("00000000000000000000.timeindex") / 12)
+        (
+            size("00000000000000000000.index") / OFFSET_ENTRY_BYTES,
+            size("00000000000000000000.timeindex") / TIME_ENTRY_BYTES,
+        )
     };
     assert_eq!(entries(&[]), (1, 2));
-    // The first batch never gets one.
+
+    // The first batch never gets an entry.
     let (dense, _) = entries(&["--index-interval-bytes", "0"]);
     assert!(dense == batches - 1 && dense > 10, "{dense} of {batches}");
+
     let (offsets, times) = entries(&["--index-interval-bytes", "0", "--segment-index-bytes", "64"]);
-    assert!(offsets <= 8 && times <= 5, "{offsets}, {times}");
+    assert!(offsets <= 64 / OFFSET_ENTRY_BYTES && times <= 64 / TIME_ENTRY_BYTES, "{offsets}, {times}");
 }
 
 #[test]
@@ -405,11 +463,11 @@ fn locked_or_foreign_directories_and_bad_options_are_refused() {
     for mode in ["--in-place", "--dry-run"] {
         let held = run(&root, &[mode]);
         assert_eq!((held.status, &held.out[..]), (3, ""), "{held:?}");
-        assert!(held.err.contains("a running broker holds "), "{}", held.err);
+        assert_contains(&held.err, "a running broker holds ");
 
         let one = run(&root.join("orders-0"), &[mode]);
         assert_eq!(one.status, 2, "{one:?}");
-        assert!(one.err.contains("directory of one partition"), "{}", one.err);
+        assert_contains(&one.err, "directory of one partition");
 
         let missing = dir.path().join("missing");
         assert_eq!(run(&missing, &[mode]).status, 3);
@@ -420,6 +478,8 @@ fn locked_or_foreign_directories_and_bad_options_are_refused() {
         assert_eq!(fs::read_dir(&foreign).expect("a directory").count(), 1);
     }
     assert!(before == (files(&root), times(&root)));
+
+    // Without the lock, the dry run gets as far as the torn tail.
     drop(lock);
     assert_eq!(run(&root, &["--dry-run"]).status, 1);
 
@@ -445,55 +505,69 @@ fn a_second_recovery_changes_nothing() {
     assert!(files(&root) == recovered);
 }
 
+/// An uncleanly stopped directory with extra partitions, so that its recovery lasts long enough to be killed.
+fn copy_with_many_partitions() -> (TempDir, PathBuf) {
+    const COPIES: usize = 12;
+    let (dir, root) = copy_of(scaled("unclean-stop-small-index", "unclean-stop"));
+    let torn = corpus::case("unclean-torn-data");
+    for number in 2..=COPIES {
+        // Intact and torn partitions alternate.
+        let from = match number % 2 {
+            0 => root.join("events-0"),
+            _ => torn.data_dirs[0].join("orders-0"),
+        };
+        let to = root.join(format!("events-{number}"));
+        fs::create_dir(&to).expect("made");
+        for entry in fs::read_dir(from).expect("a readable directory") {
+            let entry = entry.expect("a readable directory");
+            fs::copy(entry.path(), to.join(entry.file_name())).expect("copied");
+        }
+    }
+    (dir, root)
+}
+
 #[test]
 fn a_killed_recovery_can_be_rerun_with_the_same_result() {
-    const COPIES: usize = 12;
-    let make = || {
-        let (dir, root) = copy_of(scaled("unclean-stop-small-index", "unclean-stop"));
-        let torn = corpus::case("unclean-torn-data");
-        for number in 2..=COPIES {
-            // Intact and torn partitions alternate.
-            let from = match number % 2 {
-                0 => root.join("events-0"),
-                _ => torn.data_dirs[0].join("orders-0"),
-            };
-            let to = root.join(format!("events-{number}"));
-            fs::create_dir(&to).expect("made");
-            for entry in fs::read_dir(from).expect("a readable directory") {
-                let entry = entry.expect("a readable directory");
-                fs::copy(entry.path(), to.join(entry.file_name())).expect("copied");
-            }
-        }
-        (dir, root)
-    };
-    let (_whole, root) = make();
+    /// The kills of a sweep are spread evenly over the duration of a recovery.
+    const KILLS_PER_SWEEP: u32 = 8;
+    const MAX_SWEEPS: u32 = 6;
+
+    let (_whole, root) = copy_with_many_partitions();
     let begun = SystemTime::now();
     assert_eq!(run(&root, &["--in-place", "--threads=1"]).status, 1);
+
     let took = begun.elapsed().expect("a monotonic clock");
     let expected = files(&root);
+
+    // On a busy machine all kills of a sweep may miss. Each further sweep halves the delays.
     let mut interrupted = 0;
-    // On a busy machine all eight kills may miss. They are then repeated with shorter delays.
-    for round in 0..48_u32 {
-        if round >= 8 && interrupted > 0 {
+    for round in 0..MAX_SWEEPS * KILLS_PER_SWEEP {
+        let sweep = round / KILLS_PER_SWEEP;
+        let step = round % KILLS_PER_SWEEP;
+        if sweep > 0 && interrupted > 0 {
             break;
         }
-        let (_dir, root) = make();
+        let (_dir, root) = copy_with_many_partitions();
         let before = files(&root);
         let mut child = command();
         child.arg("recover").arg(&root).args(["--in-place", "--threads=1"]);
         let mut child = child.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("started");
+
         // The lock file is recovery's first change.
         while !root.join(".lock").exists() && child.try_wait().expect("a child").is_none() {
             thread::sleep(Duration::from_micros(200));
         }
-        thread::sleep(took * (round % 8) / (9 << (round / 8)));
+        thread::sleep(took * step / ((KILLS_PER_SWEEP + 1) << sweep));
         child.kill().expect("killed or exited");
         child.wait().expect("a child");
+
         let is_closed = root.join(".kafka_cleanshutdown").exists();
         let is_begun = files(&root).iter().any(|(name, bytes)| {
             name.ends_with(".index") && before.get(name).is_some_and(|old| old.len() != bytes.len())
         });
         interrupted += usize::from(is_begun && !is_closed);
+
+        // The status is 1 if a torn partition was still to be truncated.
         let status = run(&root, &["--in-place"]).status;
         assert!(status <= 1);
         let after = files(&root);
@@ -506,26 +580,26 @@ fn a_killed_recovery_can_be_rerun_with_the_same_result() {
     assert!(interrupted > 0, "no recovery was interrupted");
 }
 
+/// Copies the top-level files and the given partitions of a store whose journal is ahead of its three logs.
+fn copy_of_journal_fixture(partitions: &[&str]) -> TempDir {
+    let dir = tempfile::tempdir().expect("a directory");
+    let fixture = corpus::fixtures().join("journal-v1");
+    for name in [""].iter().chain(partitions) {
+        fs::create_dir_all(dir.path().join(name)).expect("a directory");
+        for entry in fs::read_dir(fixture.join(name))
+            .expect("the fixture")
+            .flatten()
+            .filter(|entry| entry.path().is_file())
+        {
+            fs::copy(entry.path(), dir.path().join(name).join(entry.file_name())).expect("a copy");
+        }
+    }
+    dir
+}
+
 #[test]
 fn records_that_are_only_in_a_stores_journal_are_reported_until_recovery_adds_them() {
-    let copy = |skipped: &str| {
-        let dir = tempfile::tempdir().expect("a directory");
-        let fixture = corpus::fixtures().join("journal-v1");
-        for name in
-            ["", "__transaction_state-0", "orders-0", "orders-1"].into_iter().filter(|name| *name != skipped)
-        {
-            fs::create_dir_all(dir.path().join(name)).expect("a directory");
-            for entry in fs::read_dir(fixture.join(name))
-                .expect("the fixture")
-                .flatten()
-                .filter(|entry| entry.path().is_file())
-            {
-                fs::copy(entry.path(), dir.path().join(name).join(entry.file_name())).expect("a copy");
-            }
-        }
-        dir
-    };
-    let dir = copy("nothing");
+    let dir = copy_of_journal_fixture(&["__transaction_state-0", "orders-0", "orders-1"]);
     let on = |name: &str, path: &str| finish(command().arg(name).arg(dir.path().join(path)));
     for (name, path) in
         [("list", ""), ("replay", ""), ("read", "orders-0"), ("dump", "orders-0/00000000000000000000.log")]
@@ -535,11 +609,15 @@ fn records_that_are_only_in_a_stores_journal_are_reported_until_recovery_adds_th
     }
     assert!(on("find-hanging", "").expect(3).text().contains("2 partitions not fully checked"));
     assert!(on("verify", "").expect(1).text().contains("redrive recover"));
+
     assert_eq!(run(dir.path(), &["--in-place"]).status, 0);
     let read = on("read", "orders-0").expect(0);
     assert!(!read.stderr.contains("journal") && read.text().matches("key").count() >= 3, "{}", read.text());
+}
 
-    let dir = copy("__transaction_state-0");
+#[test]
+fn a_journal_with_records_of_a_missing_partition_needs_accept_data_loss() {
+    let dir = copy_of_journal_fixture(&["orders-0", "orders-1"]);
     let refused = run(dir.path(), &["--in-place"]);
     assert!(refused.status != 0 && refused.err.contains("--accept-data-loss"), "{refused:?}");
     run(dir.path(), &["--in-place", "--accept-data-loss"]);
@@ -550,10 +628,12 @@ fn records_that_are_only_in_a_stores_journal_are_reported_until_recovery_adds_th
 fn a_partition_with_an_unknown_control_record_is_left_to_its_broker() {
     let dir = tempfile::tempdir().unwrap();
     for (name, code) in [("newer-0", 42), ("known-0", 2)] {
+        // The key of a control record is a version and a type, of two bytes each.
         let control =
             BatchSpec { attributes: CONTROL, ..BatchSpec::single(1, vec![0, 0, 0, code], Some(vec![0, 0])) };
         write_topic(dir.path(), name, &[data(0, 7, &["value"]), control]);
     }
+
     let before = common::files(&dir.path().join("newer-0"));
     let run = finish(command().arg("recover").arg(dir.path()).arg("--in-place")).expect(1);
     assert_says(&run, &["offset 1 has a control record of the unknown type 42", "1 partition refused"]);
@@ -570,6 +650,8 @@ fn a_damaged_store_is_refused_and_then_loses_only_the_batch_that_the_dry_run_lis
         orders.append(0, key, [7; 5000])?;
     }
     store.close()?;
+
+    // Each batch has a little over 5,000 bytes, so byte 7,000 is in the second.
     let path = dir.path().join("orders-0/00000000000000000000.log");
     let mut segment = fs::read(&path)?;
     segment[7000] ^= 1;
@@ -578,7 +660,8 @@ fn a_damaged_store_is_refused_and_then_loses_only_the_batch_that_the_dry_run_lis
 
     let recover = |options: &[&str]| finish(command().arg("recover").arg(dir.path()).args(options));
     let refused = recover(&["--in-place"]).expect(3);
-    assert!(refused.stderr.contains("--accept-data-loss"), "{}", refused.stderr);
+    assert_contains(&refused.stderr, "--accept-data-loss");
+
     let predicted = recover(&["--dry-run", "--accept-data-loss"]).expect(1);
     assert_says(&predicted, &["would be lost: offset 1", "older values", "a transaction may be incomplete"]);
     assert!(common::files(dir.path()) == before);
@@ -588,6 +671,7 @@ fn a_damaged_store_is_refused_and_then_loses_only_the_batch_that_the_dry_run_lis
         report["partitions"][1]["salvage"]["lostOffsets"],
         serde_json::json!([{"start": 1, "end": 2}])
     );
+
     let saved = fs::read(dir.path().join("orders-0/redrive-removed-offsets-1-2"))?;
     assert_eq!(Some(&saved[..]), segment.chunks(segment.len() / 3).nth(1));
     finish(command().arg("verify").arg(dir.path())).expect(0);
@@ -602,6 +686,8 @@ fn a_leader_epoch_without_records_is_not_called_a_repair() {
     let dir = scratch_dir().expect("a directory");
     write_topic(dir.path(), "orders-0", &[data(0, 7, &["value"])]);
     assert_eq!(run(dir.path(), &["--in-place"]).status, 0);
+
+    // Epoch 2 starts at offset 1, which is the log end offset.
     fs::write(dir.path().join("orders-0/leader-epoch-checkpoint"), "0\n2\n0 0\n2 1\n").expect("written");
     let predicted = dry_run(dir.path(), &[]);
     assert!(predicted.status == 0 && !predicted.out.contains("repair"), "{predicted:?}");

@@ -18,7 +18,7 @@ use redrive_tests::harness::hooked::hooked;
 use redrive_tests::logs::BatchSpec;
 use redrive_tests::scale::scratch_dir;
 
-use crate::common::{Run, command, files, finish, write_topic};
+use crate::common::{Run, assert_contains, command, files, finish, write_topic};
 use crate::retention::assert_says;
 
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
@@ -37,6 +37,7 @@ fn recover_listing_files(root: &Path, options: &[&str], code: i32) -> serde_json
     let before = files(root);
     let dry = recover(root, &[options, &["--dry-run", "--format", "json"]].concat()).expect(code).json();
     assert!(files(root) == before, "the dry run has changed a file");
+
     let real = recover(root, &[options, &["--in-place", "--format", "json"]].concat()).expect(code).json();
     assert_eq!(dry, real);
 
@@ -44,14 +45,17 @@ fn recover_listing_files(root: &Path, options: &[&str], code: i32) -> serde_json
     let changed = before.keys().chain(after.keys()).filter(|path| before.get(*path) != after.get(*path));
     let listed = real["files"].as_array().into_iter().flatten();
     let listed = listed.filter_map(|file| Some(root.join(file["path"].as_str()?)));
+
     // `files` has no directories.
     let listed = listed.filter(|path| before.contains_key(path) || after.contains_key(path));
     assert_eq!(BTreeSet::from_iter(listed), BTreeSet::from_iter(changed.cloned()));
     real
 }
 
-/// Opens a store on which every storage call fails from the first that `is_fatal` selects, once the returned function was called.
-fn open_mortal(root: &Path, is_fatal: fn(&str, &Path) -> bool) -> Outcome<(Store, impl Fn() + use<>)> {
+/// Opens a store that can be killed, and returns it with a function that arms the kill.
+///
+/// Once armed, the first storage call that `is_fatal` selects fails, and so does every later one.
+fn open_killable(root: &Path, is_fatal: fn(&str, &Path) -> bool) -> Outcome<(Store, impl Fn() + use<>)> {
     let is_armed = Arc::new(AtomicBool::new(false));
     let armed = Arc::clone(&is_armed);
     let is_dead = AtomicBool::new(false);
@@ -64,7 +68,7 @@ fn open_mortal(root: &Path, is_fatal: fn(&str, &Path) -> bool) -> Outcome<(Store
 
 /// Leaves a killed store whose topic `orders` has three records of `value_bytes` each.
 fn write_killed(root: &Path, value_bytes: usize) -> Outcome {
-    let (store, arm) = open_mortal(root, |_, _| true)?;
+    let (store, arm) = open_killable(root, |_, _| true)?;
     let orders = store.topic("orders", TopicConfig::partitions(1))?;
     for key in ["a", "b", "c"] {
         orders.append(0, key, vec![7; value_bytes])?;
@@ -110,6 +114,7 @@ fn a_damaged_store_whose_last_segment_ends_in_zeros_is_salvaged() -> Outcome {
     // Such batches bypass the journal, which then cannot restore them.
     write_killed(dir.path(), 100_000)?;
     change(dir.path().join("orders-0").join(SEGMENT), |bytes| {
+        // The middle of the second batch.
         bytes[150_000] ^= 1;
         bytes.resize(2 << 20, 0);
     })?;
@@ -140,8 +145,10 @@ fn a_store_opens_after_a_salvage_although_the_affected_producer_has_expired() ->
     // The first salvage has appended to the coordinator's log, so the second rebuilds that log's indexes differently.
     let second = recover_listing_files(&dir.path().canonicalize()?, &["--accept-data-loss"], 0);
     assert!(!second["files"].to_string().contains(".log\""), "{second}");
+
     // The logs agree even without the journal's word for it, as after a broker's run.
     fs::remove_file(dir.path().join("__transaction_state-0/09223372036854775807.index.deleted"))?;
+    // Each record is followed by its marker.
     assert_eq!(offsets_of_orders(dir.path())?, [0, 2, 4, 6, 8]);
     Ok(())
 }
@@ -152,9 +159,11 @@ fn a_deletion_of_a_topic_that_a_kill_has_interrupted_is_completed() -> Outcome {
     let second_partition = |call: &str, path: &Path| call == "rename" && path.ends_with("orders-0");
     for is_fatal in [first_partition, second_partition] {
         let dir = scratch_dir()?;
-        let (store, arm) = open_mortal(dir.path(), is_fatal)?;
+        let (store, arm) = open_killable(dir.path(), is_fatal)?;
         let orders = store.topic("orders", TopicConfig::partitions(2).compacted())?;
-        (0..2).try_for_each(|partition| orders.append(partition, "key", "deleted").map(drop))?;
+        for partition in 0..2 {
+            orders.append(partition, "key", "deleted")?;
+        }
         arm();
         assert!(store.delete_topic("orders").is_err() && store.close().is_err());
 
@@ -170,7 +179,7 @@ fn a_deletion_of_records_that_a_kill_has_interrupted_leaves_the_old_log_start() 
     let dir = scratch_dir()?;
     let writes_journal =
         |call: &str, path: &Path| call == "write_at" && path.to_string_lossy().contains("redrive-journal");
-    let (store, arm) = open_mortal(dir.path(), writes_journal)?;
+    let (store, arm) = open_killable(dir.path(), writes_journal)?;
     let orders = store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 600))?;
     for _ in 0..30 {
         orders.append(0, "key", "value")?;
@@ -204,7 +213,7 @@ fn begin_client_transaction(store: &Store, topic: &Topic) -> Outcome {
 #[test]
 fn an_open_transaction_and_records_beyond_their_retention_are_kept() -> Outcome {
     let dir = scratch_dir()?;
-    let (store, arm) = open_mortal(dir.path(), |_, _| true)?;
+    let (store, arm) = open_killable(dir.path(), |_, _| true)?;
     let orders = store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 200))?;
     for _ in 0..9 {
         orders.append(0, "key", "value")?;
@@ -239,6 +248,7 @@ fn a_topic_id_that_is_restored_is_reported_with_both_ids() -> Outcome {
         &finish(command().arg("verify").arg(dir.path())).expect(1),
         &[OTHER_ID, "move the topic to Kafka"],
     );
+
     let predicted = recover(dir.path(), &["--dry-run"]).expect(0);
     assert_says(&predicted, &["would be repaired: orders-0/partition.metadata", OTHER_ID]);
     assert_says(&predicted, &[&format!("write {OTHER_ID} back before you start the broker")]);
@@ -256,6 +266,8 @@ fn a_topic_id_that_is_restored_is_reported_with_both_ids() -> Outcome {
 fn a_topic_id_that_the_metadata_log_assigns_is_kept() -> Outcome {
     let dir = scratch_dir()?;
     let path = write_with_other_id(dir.path())?;
+
+    // A TopicRecord that gives `orders` the id `OTHER_ID`.
     let topic_record = [&[1, 2, 0, 7][..], b"orders", &1_u128.to_be_bytes(), &[0]].concat();
     write_topic(dir.path(), "__cluster_metadata-0", &[BatchSpec::single(0, vec![], Some(topic_record))]);
 
@@ -267,7 +279,14 @@ fn a_topic_id_that_the_metadata_log_assigns_is_kept() -> Outcome {
 
 #[test]
 fn the_output_of_compact_swaps_in_whatever_the_active_segment_holds() -> Outcome {
-    for active in ["nothing", "records", "an open transaction"] {
+    #[derive(Debug)]
+    enum ActiveSegment {
+        Empty,
+        Records,
+        OpenTransaction,
+    }
+
+    for active in [ActiveSegment::Empty, ActiveSegment::Records, ActiveSegment::OpenTransaction] {
         let dir = scratch_dir()?;
         let [root, out] = ["store", "out"].map(|name| dir.path().join(name));
         let store = Store::options().keep_open_transactions().set("log.cleaner.threads", 0).open(&root)?;
@@ -278,11 +297,13 @@ fn the_output_of_compact_swaps_in_whatever_the_active_segment_holds() -> Outcome
         transaction.send(&orders, 0, "kept", "value")?;
         transaction.delete(&orders, 0, "deleted")?;
         transaction.commit()?;
-        if active == "nothing" {
-            orders.partition(0)?.log().roll(SystemClock.now_ms())?;
-        }
-        if active == "an open transaction" {
-            begin_client_transaction(&store, &orders)?;
+
+        match active {
+            ActiveSegment::Empty => {
+                orders.partition(0)?.log().roll(SystemClock.now_ms())?;
+            }
+            ActiveSegment::Records => {}
+            ActiveSegment::OpenTransaction => begin_client_transaction(&store, &orders)?,
         }
         store.close()?;
 
@@ -304,7 +325,7 @@ fn the_output_of_compact_swaps_in_whatever_the_active_segment_holds() -> Outcome
 
             recover(&root, &["--dry-run"]).expect(0);
             let store = Store::options().keep_open_transactions().open(&root)?;
-            assert_eq!(offsets(&store.get_topic("orders").ok_or("no topic")?)?, expected, "{active}");
+            assert_eq!(offsets(&store.get_topic("orders").ok_or("no topic")?)?, expected, "{active:?}");
             store.close()?;
         }
     }
@@ -355,6 +376,7 @@ fn a_missing_partition_of_a_store_without_a_journal_is_reported() -> Outcome {
     let root = dir.path().join("store");
     let backup = redrive_tests::corpus::fixtures().join("released-8f83a6d/backup");
     assert!(Command::new("cp").arg("-r").arg(backup).arg(&root).status()?.success());
+
     fs::remove_dir_all(root.join("orders-1"))?;
 
     assert!(recover(&root, &["--in-place"]).expect(3).stderr.contains("orders-1 is missing"));
@@ -370,9 +392,13 @@ fn a_copy_over_an_older_copy_is_refused_with_the_files_and_the_remedy() -> Outco
     write_closed(dir.path())?;
     let mut older = files(dir.path());
     older.retain(|path, _| path.to_string_lossy().contains("redrive-journal-"));
+
+    // The store moves on, and the older journal files reappear beside the newer files.
     Store::open(&dir)?.close()?;
     write_closed(dir.path())?;
-    older.iter().try_for_each(|(path, bytes)| fs::write(path, bytes))?;
+    for (path, bytes) in &older {
+        fs::write(path, bytes)?;
+    }
 
     let refused = recover(dir.path(), &["--in-place"]).expect(3).stderr;
     assert!(refused.contains("(redrive-journal-0, ") && refused.contains("rsync --delete"), "{refused}");
@@ -388,7 +414,7 @@ fn ndjson_names_the_changes_outside_the_partitions_on_stderr() -> Outcome {
     write_closed(dir.path())?;
     fs::write(dir.path().join("log-start-offset-checkpoint"), "damaged")?;
     let run = recover(dir.path(), &["--in-place", "--format", "ndjson"]).expect(0);
-    assert!(run.stderr.contains("modified: log-start-offset-checkpoint"), "{}", run.stderr);
+    assert_contains(&run.stderr, "modified: log-start-offset-checkpoint");
     Ok(())
 }
 
@@ -402,7 +428,7 @@ fn a_torn_write_and_a_refused_partition_exit_with_1() -> Outcome {
             bytes.extend(tail);
         })?;
         let run = recover(dir.path(), &["--dry-run"]).expect(1);
-        assert!(run.text().contains("orders-0"), "{}", run.text());
+        assert_contains(run.text(), "orders-0");
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::fs;
 use redrive_tests::logs::{BatchSpec, SegmentFile, write_partition};
 use serde_json::{Value, json};
 
-use crate::common::{Run, batches, redrive, value, write_log};
+use crate::common::{COMPLETE_COMMIT, Run, batches, redrive, value, write_log};
 use crate::startup::node::{METADATA_LOG, Node, compact, metadata_batch, metadata_record, segment};
 use crate::startup::records::commit;
 
@@ -16,12 +16,18 @@ type Settings = &'static [(&'static str, &'static str)];
 
 /// Adds a topic's settings, or with an empty name the brokers' defaults, to the metadata log.
 fn configure(node: &Node, topic: &str, settings: Settings) {
+    const CONFIG_RECORD: u8 = 4;
+    const TOPIC_RESOURCE: u8 = 2;
+    const BROKER_RESOURCE: u8 = 4;
+
     let path = format!("{METADATA_LOG}/{:020}.log", 100);
     let mut log = node.read(&path);
-    let resource_type = if topic.is_empty() { 4 } else { 2 };
+    let resource_type = if topic.is_empty() { BROKER_RESOURCE } else { TOPIC_RESOURCE };
     for ((name, value), offset) in settings.iter().zip(101..) {
-        let record =
-            metadata_record(4, &[&[resource_type], &compact(topic), &compact(name), &compact(value)]);
+        let record = metadata_record(
+            CONFIG_RECORD,
+            &[&[resource_type], &compact(topic), &compact(name), &compact(value)],
+        );
         log.extend(metadata_batch(offset, 0, None, &record));
     }
     node.write(&path, log);
@@ -39,14 +45,18 @@ fn node_without_start() -> Node {
     node
 }
 
+/// Both output streams with single spaces, however they were wrapped.
 fn words(run: &Run) -> String {
     format!("{} {}", run.text(), run.stderr).split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
+/// Asserts that each part is in the standard output or the standard error, ignoring line breaks.
 #[track_caller]
 pub(crate) fn assert_says(run: &Run, parts: &[&str]) {
     let text = words(run);
-    parts.iter().for_each(|part| assert!(text.contains(part), "no {part:?} in {text}"));
+    for part in parts {
+        assert!(text.contains(part), "no {part:?} in {text}");
+    }
 }
 
 fn kinds(run: &Run) -> Vec<Value> {
@@ -59,6 +69,7 @@ fn a_coordinators_log_without_its_start_fails_every_check_and_the_steps_save_the
     let evidence = "Retention has deleted the start of __consumer_offsets-1, which begins at offset 30000. Some committed \
                     offsets may exist only in a coordinator's memory";
     let save = "kafka-consumer-groups.sh --bootstrap-server HOST:PORT --all-groups --reset-offsets --all-topics --to-current";
+
     let profile = node.run("profile").expect(1);
     assert_says(&profile, &["A restart or leader change can lose committed offsets", evidence, save]);
     let verify = node.run("verify").expect(1);
@@ -67,6 +78,7 @@ fn a_coordinators_log_without_its_start_fails_every_check_and_the_steps_save_the
     let export = node.run("offsets --format csv").expect(1);
     assert_eq!(export.text(), "billing,orders,0,30\nshipping,orders,0,11\n");
     assert_says(&export, &["the output may be incomplete, because the log has lost its start"]);
+
     let coverage = node.run("offsets --format json").expect(1).json()["coverage"].take();
     assert_eq!([&coverage[0]["complete"], &coverage[1]["complete"]], [true, false]);
     assert_eq!(coverage[1]["gaps"][0]["reason"], "deleted");
@@ -88,6 +100,7 @@ fn a_policy_that_lets_retention_delete_offsets_is_named_before_anything_is_lost(
             true,
         ),
     ];
+
     for (condition, settings, deletes) in cases {
         let node = Node::healthy();
         configure(&node, OFFSETS, settings);
@@ -95,6 +108,7 @@ fn a_policy_that_lets_retention_delete_offsets_is_named_before_anything_is_lost(
         let cause = &profile["consumerOffsets"]["findings"][0]["cause"];
         assert_eq!(cause == "retention", deletes, "{condition}: {cause}");
         assert_eq!(profile["verdict"]["level"] == "good", !deletes, "{condition}");
+
         let found = kinds(&node.run("verify --format ndjson").expect(0));
         assert_eq!(found.contains(&json!("coordinator-retention")), deletes, "{condition}: {found:?}");
     }
@@ -102,6 +116,7 @@ fn a_policy_that_lets_retention_delete_offsets_is_named_before_anything_is_lost(
 
 #[test]
 fn a_setting_that_keeps_a_topic_from_being_compacted_is_named() {
+    // The topic (empty for the brokers' defaults), its settings, and the warning (empty for none).
     let cases: [(&str, Settings, &str); 6] = [
         ("orders", &[("cleanup.policy", "compact")], ""),
         ("", &[("log.cleanup.policy", "compact")], ""),
@@ -122,9 +137,11 @@ fn a_setting_that_keeps_a_topic_from_being_compacted_is_named() {
             "orders has min.cleanable.dirty.ratio=0.99",
         ),
     ];
+
     for (resource, settings, expected) in cases {
         let node = Node::healthy();
         configure(&node, resource, settings);
+
         let [first, second] = ["disk1", "disk2"].map(|disk| node.path(disk).display().to_string());
         let compaction = redrive(["compact", &first, "--topic", "orders", "--dry-run"]).expect(0);
         let summary =
@@ -138,6 +155,7 @@ fn a_setting_that_keeps_a_topic_from_being_compacted_is_named() {
 
 #[test]
 fn a_future_timestamp_is_noted_once_where_it_stops_retention() {
+    // A time in microseconds, which is far in the future when it is read as milliseconds.
     let microseconds = 1_700_000_000_000_000;
     let cases: [(Settings, bool); 3] =
         [(&[], true), (&[("retention.ms", "-1")], false), (&[("cleanup.policy", "compact")], false)];
@@ -149,6 +167,7 @@ fn a_future_timestamp_is_noted_once_where_it_stops_retention() {
             let batch = BatchSpec { base_timestamp: microseconds, partition_leader_epoch: 1, ..batch };
             node.write(&format!("disk1/orders-0/{base_offset:020}.log"), batch.encode());
         }
+
         let mut found = node.run("verify --format ndjson").expect(0).lines();
         found.retain(|finding| finding["kind"] == "future-timestamp");
         assert_eq!(found.len(), usize::from(is_noted), "{settings:?}: {found:?}");
@@ -168,6 +187,7 @@ fn a_future_timestamp_in_a_coordinators_topic_gets_no_advice_to_delete_records()
         let batch = BatchSpec { base_timestamp: 1_700_000_000_000_000, partition_leader_epoch: 1, ..batch };
         node.write(&format!("disk1/{OFFSETS}-0/{base_offset:020}.log"), batch.encode());
     }
+
     let mut found = node.run("verify --format ndjson").lines();
     found.retain(|finding| finding["kind"] == "future-timestamp");
     let [finding] = &found[..] else { panic!("{found:?}") };
@@ -178,8 +198,9 @@ fn a_future_timestamp_in_a_coordinators_topic_gets_no_advice_to_delete_records()
 #[test]
 fn each_broker_is_charged_for_its_own_replica_and_an_all_clear_says_what_it_lacks() {
     let dir = tempfile::tempdir().unwrap();
-    let log = batches(&vec![(&b"id"[..], Some(value(4))); 20_001]);
+    let log = batches(&vec![(&b"id"[..], Some(value(COMPLETE_COMMIT))); 20_001]);
     let roots = [1, 2].map(|id| dir.path().join(format!("broker-{id}")));
+
     // Broker 1 has the newest record, and has compacted the others away.
     let compacted = SegmentFile { base_offset: 0, bytes: log[20_000].encode() };
     write_partition(&roots[0].join("__transaction_state-0"), &[compacted]).unwrap();
@@ -188,6 +209,7 @@ fn each_broker_is_charged_for_its_own_replica_and_an_all_clear_says_what_it_lack
         let identity = format!("version=1\nnode.id={id}\ncluster.id=AAAAAAAAAAAAAAAAAAAAAQ\n");
         fs::write(root.join("meta.properties"), identity).unwrap();
     }
+
     let [first, second] = roots.each_ref().map(|root| root.to_str().unwrap());
     let profile = redrive(["profile", first, second, "--format", "json"]).expect(0).json();
     let records = |rank: usize| {
@@ -195,6 +217,7 @@ fn each_broker_is_charged_for_its_own_replica_and_an_all_clear_says_what_it_lack
         (broker["broker"].as_i64().unwrap(), broker["partitions"][0]["work"]["records"].as_i64().unwrap())
     };
     assert_eq!([records(0), records(1)], [(2, 20_000), (1, 1)]);
+
     assert_says(
         &redrive(["profile", first]).expect(0),
         &[

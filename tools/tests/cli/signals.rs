@@ -11,6 +11,7 @@ use redrive_tests::corpus;
 
 use crate::common::{command, handles_interrupt, redrive, wait_for};
 
+/// The arguments of a command that runs long enough to be signalled. The output path follows.
 const ENDLESS: [&str; 4] = ["generate", "streams", "--bytes=20G", "--out"];
 
 fn send(child: &Child, signal: Signal) {
@@ -45,9 +46,13 @@ fn any_signal_once_or_twice_leaves_a_volume_ready_for_a_retry() {
             let mut staged = fs::read_dir(volume.path()).unwrap().flatten();
             staged.any(|entry| fs::read_dir(entry.path()).is_ok_and(|mut files| files.next().is_some()))
         });
-        signals.iter().for_each(|signal| send(&child, *signal));
+
+        for signal in signals {
+            send(&child, *signal);
+        }
         assert_eq!(exit_code(&mut child), Some(130), "{signals:?}");
         assert_eq!(entries(volume.path()), 1, "{signals:?}");
+
         redrive([
             "generate",
             "distinct",
@@ -81,6 +86,7 @@ fn sighup_stays_ignored_under_nohup() {
     shell.args(["-c", "trap '' HUP; exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_redrive")]);
     let mut child = shell.args(ENDLESS).arg(dir.path().join("out")).stderr(Stdio::null()).spawn().unwrap();
     wait_for("unfinished output", || entries(dir.path()) > 0 && handles_interrupt(child.id()));
+
     let handles_hangup = handled_signals(&child) & 1 != 0;
     send(&child, Signal::SIGTERM);
     assert_eq!(exit_code(&mut child), Some(130));

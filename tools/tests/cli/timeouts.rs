@@ -5,7 +5,9 @@ use std::path::Path;
 use redrive_tests::logs::{BatchSpec, TopicPartitions, TransactionValue, encode_key};
 use serde_json::{Value, json};
 
-use crate::common::{Run, batches, data, redrive, value, write_log, write_topic};
+use crate::common::{
+    EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, Run, batches, data, redrive, value, write_log, write_topic,
+};
 use crate::offsets_log::{HOUR_MS, OffsetsLog};
 use crate::retention::assert_says;
 
@@ -13,10 +15,6 @@ use crate::retention::assert_says;
 const START_MS: i64 = 1_700_000_000_000;
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 24 * HOUR_MS;
-const EMPTY: i8 = 0;
-const ONGOING: i8 = 1;
-const PREPARE_COMMIT: i8 = 2;
-const PREPARE_ABORT: i8 = 3;
 
 /// A record of producer 1000, some time after its transaction began.
 fn state(status: i8, producer_epoch: i16, after_ms: i64, timeout_ms: i64) -> TransactionValue {
@@ -29,6 +27,7 @@ fn state(status: i8, producer_epoch: i16, after_ms: i64, timeout_ms: i64) -> Tra
     }
 }
 
+/// Writes the records of the transactional id `my sink`.
 fn write_history(root: &Path, values: &[TransactionValue]) {
     let batch = |(value, offset): (&TransactionValue, i64)| BatchSpec {
         base_timestamp: value.last_update_timestamp_ms,
@@ -43,6 +42,7 @@ fn run(command: &str, root: &Path, args: &[&str]) -> Run {
 
 #[test]
 fn a_transaction_is_late_by_its_own_timeout() {
+    // The condition, the state, the timeout, the age, and the kind of finding.
     let cases = [
         ("it is young", ONGOING, MINUTE_MS, 30_000, None),
         ("its coordinator is about to abort it", ONGOING, MINUTE_MS, 2 * MINUTE_MS, None),
@@ -52,10 +52,12 @@ fn a_transaction_is_late_by_its_own_timeout() {
         ("a two-phase commit has no timeout", ONGOING, i32::MAX.into(), 90 * DAY_MS, Some("long-running")),
         ("markers do not wait for a timeout", PREPARE_COMMIT, DAY_MS, 3 * HOUR_MS, Some("late")),
     ];
+
     for (condition, status, timeout_ms, age_ms, kind) in cases {
         let dir = tempfile::tempdir().unwrap();
         write_history(dir.path(), &[state(status, 0, 0, timeout_ms)]);
         write_topic(dir.path(), "orders-0", &[data(0, 1000, &["pending"])]);
+
         let now = (START_MS + age_ms).to_string();
         let found = run("find-hanging", dir.path(), &["--now", &now, "--format", "json"]);
         let report = found.expect((kind == Some("late")).into()).json();
@@ -95,6 +97,7 @@ fn a_long_transaction_is_shown_with_its_id_its_deadline_and_both_ways_to_end_it(
         &search,
         &["transactional id my sink is Ongoing", deadline, restore, terminate, "none hanging"],
     );
+
     let report = run("find-hanging", dir.path(), &["--now", &now, "--format", "json"]).json();
     assert_eq!(report["longRunning"][0]["deadlineMs"], START_MS + DAY_MS);
     assert_says(&run("describe", dir.path(), &["my sink", "--now", &now]).expect(0), &[deadline]);
@@ -109,9 +112,13 @@ fn a_long_transaction_is_shown_with_its_id_its_deadline_and_both_ways_to_end_it(
 
 #[test]
 fn a_history_says_who_began_each_abort() {
+    // Tag 2 is the client's transaction version. With version 2 every abort bumps the epoch; before it, only an abort
+    // by the coordinator does.
     let version_2 = |value| TransactionValue { tags: vec![(2, vec![0, 2])], ..value };
     let ongoing = state(ONGOING, 0, 0, MINUTE_MS);
     let abort = |epoch, after_ms| state(PREPARE_ABORT, epoch, after_ms, MINUTE_MS);
+
+    // The history, its `abortCause`, and a part of the text.
     let cases = [
         (vec![ongoing.clone(), abort(1, 64_000)], json!("timeout"), "(aborted after its timeout had passed"),
         (vec![ongoing.clone(), abort(1, 20_000)], json!("new-producer"), "by a new producer with this id)"),
@@ -125,11 +132,13 @@ fn a_history_says_who_began_each_abort() {
         // Compaction has removed the Ongoing record.
         (vec![abort(1, 20_000)], Value::Null, "orders-0,3 "),
     ];
+
     for (mut values, cause, text) in cases {
         let dir = tempfile::tempdir().unwrap();
         // The timeout of the next producer does not count.
         values.push(state(EMPTY, 2, HOUR_MS, 1000));
         write_history(dir.path(), &values);
+
         let rows =
             run("describe", dir.path(), &["my sink", "--history", "--format", "ndjson"]).expect(0).lines();
         assert_eq!(rows[values.len() - 2]["abortCause"], cause);
@@ -149,6 +158,7 @@ fn an_expired_id_is_told_from_one_that_never_existed() {
         0,
         &[&[BatchSpec::single(0, key, Some(value(EMPTY).encode())), tombstone][..], &others].concat(),
     );
+
     let expiry = "expired at 2023-11-21 22:13:20.000 UTC, after 7";
     assert_says(
         &run("describe", dir.path(), &["nightly"]).expect(1),
@@ -159,12 +169,14 @@ fn an_expired_id_is_told_from_one_that_never_existed() {
         &run("describe", dir.path(), &["typo"]).expect(1),
         &["no transactional id typo: it never existed"],
     );
+
     let report = run("describe", dir.path(), &["nightly", "typo", "--format", "json"]).expect(1).json();
     let expired = json!([{
         "transactionalId": "nightly", "partition": 0, "offset": 1,
         "timestamp": START_MS + 7 * DAY_MS, "lastUsedTimestamp": START_MS,
     }]);
-    assert_eq!((&report["expired"], report["missing"].as_array().unwrap().len()), (&expired, 2));
+    assert_eq!(report["expired"], expired);
+    assert_eq!(report["missing"].as_array().unwrap().len(), 2);
 }
 
 /// Describes an id that expired, and that a batch with a bad CRC has created again.
@@ -203,11 +215,13 @@ fn a_transaction_in_many_partitions_is_counted_and_explained_once() {
     for number in 0..12 {
         write_topic(dir.path(), &format!("orders-{number}"), &[data(0, 1000, &["pending"])]);
     }
+
     let now = (START_MS + HOUR_MS).to_string();
     write_history(
         dir.path(),
         &[TransactionValue { partitions: Some(vec![orders]), ..state(ONGOING, 0, 0, DAY_MS) }],
     );
+
     let running = run("find-hanging", dir.path(), &["--now", &now]).expect(0);
     assert_says(
         &running,
@@ -215,6 +229,7 @@ fn a_transaction_in_many_partitions_is_counted_and_explained_once() {
     );
     assert_eq!(running.text().matches("forceTerminateTransaction").count(), 1);
     assert_says(&run("verify", dir.path(), &[]), &[" 1 open transaction checked"]);
+
     let report = run("find-hanging", dir.path(), &["--now", &now, "--format", "json"]).json();
     assert_eq!([&report["openTransactions"], &report["distinctTransactions"]], [12, 1]);
     assert_eq!(report["longRunning"].as_array().unwrap().len(), 12);

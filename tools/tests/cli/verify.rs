@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::common::{batches, listing, redrive, value, write_log};
+use crate::common::{EMPTY, batches, listing, redrive, value, write_log};
 use redrive_tests::corpus;
 
 #[test]
@@ -13,6 +13,7 @@ fn healthy_directories_have_no_errors() {
         let run = redrive(["verify".as_ref(), root.as_os_str(), "--format".as_ref(), "json".as_ref()]);
         let report = run.expect(0).json();
         assert_eq!(report["errors"], 0, "{}", case.name);
+
         let partitions = report["partitions"].as_array().expect("partitions");
         let sum = |name: &str| -> u64 {
             partitions.iter().map(|partition| partition[name].as_u64().expect("a count")).sum()
@@ -39,6 +40,8 @@ fn damage_is_reported_in_every_format() {
     let root = &corpus::case("txn-state-v0").copy_to(dir.path()).expect("a copy")[0];
     let path = root.join("__transaction_state-0/00000000000000000000.index");
     let mut index = fs::read(&path).expect("an index");
+
+    // The last byte of the first entry's position.
     index[7] ^= 1;
     fs::write(&path, index).expect("a file");
     let root = root.to_str().expect("text");
@@ -56,7 +59,9 @@ fn damage_is_reported_in_every_format() {
     let text = redrive(["verify", root, "--threads", "1"]).expect(1);
     assert!(text.text().contains("index-entry-false") && text.text().contains("1 error, 0 notes"));
     let document = redrive(["verify", root, "--format", "json"]).expect(1).json();
-    assert_eq!((&document["errors"], &document["notes"]), (&1.into(), &0.into()));
+    assert_eq!(document["errors"], 1);
+    assert_eq!(document["notes"], 0);
+
     // The other partitions are intact.
     redrive(["verify", root, "--partition", "1"]).expect(0);
     redrive(["verify", root, "--topic", "nothing"]).expect(3);
@@ -67,11 +72,12 @@ fn damage_is_reported_in_every_format() {
 #[test]
 fn escape_sequences_in_file_names_are_not_printed() {
     let dir = tempfile::tempdir().unwrap();
-    let log = write_log(dir.path(), 0, &batches(&[(b"a", Some(value(0)))]));
+    let log = write_log(dir.path(), 0, &batches(&[(b"a", Some(value(EMPTY)))]));
     fs::write(log.with_file_name("\u{1b}[31mred"), b"x").expect("a file");
     let root = dir.path().to_str().expect("text");
     let run = redrive(["verify", root]).expect(0);
     assert!(run.text().contains("foreign-name") && !run.text().contains('\u{1b}'));
+
     let run = redrive(["verify", root, "--format", "ndjson"]).expect(0);
     assert!(!run.text().contains('\u{1b}'));
     let path = run.lines().into_iter().find(|line| line["kind"] == "foreign-name").expect("a finding");

@@ -9,7 +9,7 @@ use redrive_tests::corpus;
 use redrive_tests::scale::scratch_dir;
 
 use crate::common::{command, finish};
-use crate::profile_causes::write_streams_log;
+use crate::profile_causes::write_blocked_streams_log;
 
 const COLUMNS: u16 = 72;
 
@@ -19,8 +19,11 @@ fn on_terminal(dir: &Path, args: &str) -> String {
     let mut command = command();
     command.current_dir(dir).args(args.split(' ')).args(["--quiet", "--color=never"]).env_remove("COLUMNS");
     let mut child = command.stdout(pty.slave.try_clone().unwrap()).stderr(pty.slave).spawn().unwrap();
+
+    // The command holds the terminal's other end until it is dropped.
     drop(command);
     let mut output = Vec::new();
+
     // Reading fails once the other end is closed.
     let _ = File::from(pty.master).read_to_end(&mut output);
     child.wait().unwrap();
@@ -30,10 +33,11 @@ fn on_terminal(dir: &Path, args: &str) -> String {
 #[test]
 fn sentences_are_wrapped_on_a_terminal_and_commands_are_not() {
     let dir = scratch_dir().unwrap();
-    write_streams_log(dir.path(), true);
+    write_blocked_streams_log(dir.path());
     let hanging = &corpus::case("data-hanging").data_dirs[0];
     let transactions = &corpus::case("txn-state-v0").data_dirs[0];
     let torn = &corpus::case("unclean-torn-data").data_dirs[0];
+
     for (dir, args) in [
         (dir.path(), "profile . --details --runs=0 --max-window=1ms"),
         (dir.path(), "profile . --max-window=1ms"),
@@ -45,6 +49,8 @@ fn sentences_are_wrapped_on_a_terminal_and_commands_are_not() {
         (dir.path(), "list missing-directory"),
     ] {
         let output = on_terminal(dir, args);
+
+        // Commands, tables and long paths may exceed the width.
         let is_command = |line: &str| ["redrive ", "kafka-"].iter().any(|name| line.trim().starts_with(name));
         let is_table =
             |line: &str| line.trim().contains("  ") && !line.starts_with("error") || line.contains(" · ");
@@ -52,11 +58,14 @@ fn sentences_are_wrapped_on_a_terminal_and_commands_are_not() {
         for line in output.lines().filter(|line| !is_command(line) && !is_table(line) && !is_path(line)) {
             assert!(line.chars().count() <= COLUMNS.into(), "{args}: {line}");
         }
+
+        // Some sentence was wrapped, but no command.
         let piped = finish(command().current_dir(dir).args(args.split(' ')));
         assert!(
             output.lines().count() > piped.text().lines().count() + piped.stderr.lines().count(),
             "{args}"
         );
+
         for line in piped.text().lines().filter(|line| line.trim().starts_with("kafka-")) {
             assert!(output.contains(line), "{args}: {line}");
         }
