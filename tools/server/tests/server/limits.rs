@@ -2,10 +2,13 @@
 //!
 //! `--max-in-flight-bytes` sizes separate budgets of memory: for partial requests, whole requests, long polls and
 //! responses. The tests exhaust one budget with slow clients, and check that other clients are still served.
+//!
+//! A large request arrives in parts, which are charged to the budget for partial requests. Once it is complete, or is
+//! refused a part, it is charged in full to the budget for whole requests. A stalled connection is closed when another
+//! waits for its budget. The server's `transfer.rs` has these rules.
 
-use std::io::{ErrorKind, Write};
+use std::io::Write;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use kafka_protocol::ResponseError::{
     PolicyViolation, TransactionalIdAuthorizationFailed, UnknownTopicOrPartition,
@@ -13,12 +16,9 @@ use kafka_protocol::ResponseError::{
 use kafka_protocol::messages::ProduceRequest;
 use redrive::Store;
 use redrive::io::FileSystem;
-use redrive_server::Server;
 use redrive_tests::harness::hooked::hooked;
-use redrive_tests::logs::Rng;
-use redrive_tests::scale::scaled;
 
-use crate::harness::{Socket, TestServer, config, encode, eventually};
+use crate::harness::{Socket, TestServer, encode, eventually};
 use crate::outcome::{HasOutcome, outcome_of};
 use crate::requests::*;
 use crate::versions::{
@@ -30,6 +30,8 @@ fn a_bad_request_closes_only_its_connection() {
     let server = TestServer::start(&["--max-request-bytes=100000"]);
     let mut bystander = server.connect();
 
+    // A frame starts with its size (4 bytes), API key (2), version (2), correlation id (4) and client id length (2).
+    // API 3 is Metadata, whose body starts with the number of topics.
     let cases: [(&str, &[u8]); 8] = [
         ("negative size", b"\xff\xff\xff\xff"),
         ("size above the limit", &100_001_u32.to_be_bytes()),
@@ -72,6 +74,9 @@ fn connections_are_limited() {
     });
 }
 
+/// Slightly more than the 64 KiB of a request's first part, so that the server needs more memory for the request.
+const BEYOND_FIRST_PART: usize = 66_000;
+
 /// Stalled connections would keep their memory for longer than the tests wait.
 const NO_TIMEOUT: &str = "--transfer-timeout-ms=600000";
 
@@ -80,6 +85,7 @@ fn half_sent_requests_are_charged_only_for_what_has_arrived() {
     let server = TestServer::start(&["--max-in-flight-bytes=4000000", NO_TIMEOUT]);
     let large = encode(&produce(None, &[0; 900_000]));
 
+    // In full, these requests would need 45 MB. Their first parts fit in the budget.
     let mut stalled = [(); 50].map(|()| server.connect());
     for socket in &mut stalled {
         socket.0.write_all(&large[..1000]).unwrap();
@@ -130,10 +136,11 @@ fn a_pause_within_a_request_is_tolerated_while_whole_requests_wait() {
 
     // One takes the memory for whole requests, and is closed because the other waits for it.
     for socket in &mut others {
-        socket.0.write_all(&large[..66_000]).unwrap();
+        socket.0.write_all(&large[..BEYOND_FIRST_PART]).unwrap();
     }
     eventually("a closed connection", || !others.iter_mut().all(Socket::is_waiting));
 
+    // The paused request holds only a part, for which no other request has waited.
     pausing.0.write_all(&small[1000..]).unwrap();
     assert_eq!(pausing.receive::<ProduceRequest>().outcome(), Ok(()));
 }
@@ -146,11 +153,12 @@ fn a_whole_request_does_not_queue_behind_every_stalled_one() {
 
     // Each outgrows its share of the memory for partial requests.
     for socket in &mut stalled {
-        socket.0.write_all(&large[..66_000]).unwrap();
+        socket.0.write_all(&large[..BEYOND_FIRST_PART]).unwrap();
     }
     // This wait gives the server time to read those requests.
     assert!(server.connect().is_waiting());
 
+    // The whole request is answered before all stalled ones have been closed.
     assert_eq!(server.connect().produce(&produce(None, &[0; 20_000])), Ok(0));
     assert!(stalled.iter_mut().any(Socket::is_waiting));
 }
@@ -297,75 +305,4 @@ fn abandoned_requests_cannot_exceed_the_partition_limit() {
     // Once this write is acknowledged, all earlier proposals are applied.
     assert_eq!(socket.produce(&produce(None, b"")), Ok(0));
     assert_eq!(socket.call(&metadata(&[]), METADATA_OLDEST).topics.len(), 3);
-}
-
-#[derive(Clone, Copy)]
-enum Mutation {
-    Truncate,
-    InsertByte,
-    FlipBit,
-    /// Overwrites up to eight bytes with the start of an extreme integer or varint.
-    WriteExtreme,
-}
-
-fn mutate(rng: &mut Rng, request: &mut Vec<u8>) {
-    use Mutation::*;
-
-    const EXTREMES: [&[u8]; 5] =
-        [&[0; 4], &[0xff; 8], b"\x7f\xff\xff\xff\xff\xff\xff\xff", b"\x80\0\0\0", b"\xff\xff\xff\xff\x0f"];
-
-    let position = rng.below(request.len() as u64) as usize;
-    match rng.pick_weighted(&[(Truncate, 1), (InsertByte, 1), (FlipBit, 3), (WriteExtreme, 3)]) {
-        Truncate => request.truncate(position + 1),
-        InsertByte => request.insert(position, rng.draw() as u8),
-        FlipBit => request[position] ^= 1 << rng.below(8),
-        WriteExtreme => {
-            let extreme = *rng.pick(&EXTREMES);
-            let width = *rng.pick(&[1, 2, 4, 8]);
-            for (byte, new) in request[position..].iter_mut().zip(extreme).take(width) {
-                *byte = *new;
-            }
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn mutated_requests_are_answered_or_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(config(&dir, &["--max-partitions=8"]), Store::options()).await.unwrap();
-    let samples = samples();
-    for sample in &samples {
-        server.respond(sample.clone()).await.unwrap();
-    }
-
-    let mut rng = Rng::new(1);
-    let mut answered = 0;
-    let mut refused = 0;
-    for _ in 0..scaled(4000, 200_000) {
-        let mut request = rng.pick(&samples).to_vec();
-        for _ in 0..=rng.below(3) {
-            mutate(&mut rng, &mut request);
-        }
-
-        // The timeout ends long polls.
-        match tokio::time::timeout(Duration::from_millis(10), server.respond(request.clone().into())).await {
-            Ok(Ok(response)) => {
-                // A response repeats the correlation id, which is at the same position in both.
-                assert!(response.is_empty() || response[4..8] == request[4..8], "{request:?}");
-                answered += 1;
-            }
-            Ok(Err(error)) => {
-                assert_eq!(error.kind(), ErrorKind::InvalidData, "{error}: {request:?}");
-                refused += 1;
-            }
-            Err(_) => {}
-        }
-    }
-    assert!(answered > 300, "{answered} answered");
-    assert!(refused > 300, "{refused} refused");
-
-    // Whatever the requests have written, the node shuts down and starts again.
-    server.run(async {}).await.unwrap();
-    let restarted = Server::start(config(&dir, &[]), Store::options()).await.unwrap();
-    restarted.run(async {}).await.unwrap();
 }

@@ -16,6 +16,7 @@ mod clients;
 mod groups;
 mod limits;
 mod loading;
+mod mutations;
 mod protocol;
 
 // Scripts that run against both the server and Kafka.

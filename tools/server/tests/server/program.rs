@@ -159,6 +159,8 @@ fn an_invented_producer_id_does_not_exhaust_the_ids_of_an_adopted_directory() {
     let (_process, [address, _]) = start(dir.path());
     Client::new(&[address]).find_coordinator("billing").unwrap();
     let producer_id = Socket::connect(address).init_producer().id.0;
+
+    // An adoption skips 2^32 ids, which earlier writers may hold. The next id must still be far from `i64::MAX`.
     assert!((1 << 32..1 << 53).contains(&producer_id), "{producer_id}");
 }
 
@@ -175,7 +177,8 @@ fn unused_producer_ids_are_not_handed_out_again_after_the_raft_files_are_deleted
     let path = dir.path().join("redrive-producer-ids");
     let mut last = -1;
 
-    // The file protects ids that are ahead of the clock. The clock protects those that the file has missed.
+    // A node without Raft files derives its first id from the clock and from the file. The first two starts have only
+    // the clock. The last two need the file, because 2^60 is far ahead of the clock.
     for file in [IdFile::Deleted, IdFile::Deleted, IdFile::SetTo(1 << 60), IdFile::Kept] {
         match file {
             IdFile::Deleted => _ = fs::remove_file(&path),

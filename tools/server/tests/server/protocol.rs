@@ -1,4 +1,6 @@
-//! Responses and error codes, by request version.
+//! One node's answers about API versions, transactions, records and topics, and the effects of those requests.
+//!
+//! [`error_codes`](crate::error_codes) goes through the errors of every version, and compares them with Kafka's.
 
 use std::collections::BTreeSet;
 
@@ -61,6 +63,12 @@ fn exactly_the_advertised_versions_are_served() {
         advertised.extend((api.min_version..=api.max_version).map(|version| (api.api_key, version)));
     }
     assert_eq!(served, advertised);
+}
+
+#[test]
+fn api_versions_refuses_a_future_version_and_a_nameless_client() {
+    let server = TestServer::start(&[]);
+    let mut socket = server.connect();
 
     // A client that is too new learns, in the oldest format, which versions of ApiVersions it can use.
     let key = (ApiKey::ApiVersions as i16).to_be_bytes();
@@ -285,7 +293,7 @@ fn a_long_poll_waits_for_the_commit() {
 }
 
 #[test]
-fn fetch_checks_sizes_offsets_and_epochs() {
+fn fetch_exceeds_its_size_limit_only_for_the_first_batch() {
     let server = TestServer::start(&[]);
     let mut socket = server.connect();
     assert_eq!(socket.produce(&produce(None, b"apples")), Ok(0));
@@ -299,6 +307,13 @@ fn fetch_checks_sizes_offsets_and_epochs() {
         assert_eq!(bytes(0), APPLES_BATCH_BYTES, "max_bytes {max_bytes}");
         assert_eq!(bytes(1), second_bytes, "max_bytes {max_bytes}");
     }
+}
+
+#[test]
+fn fetch_refuses_wrong_offsets_epochs_and_sessions() {
+    let server = TestServer::start(&[]);
+    let mut socket = server.connect();
+    assert_eq!(socket.produce(&produce(None, b"apples")), Ok(0));
 
     let epoch = leader_epoch(&mut socket);
     for (case, offset, epoch, expected) in [
@@ -319,8 +334,7 @@ fn fetch_checks_sizes_offsets_and_epochs() {
 
 #[test]
 fn topics_are_validated_and_auto_created() {
-    let server =
-        TestServer::start(&["--default-partitions=3", "--max-partitions=8", "--advertise=localhost:1234"]);
+    let server = TestServer::start(&["--default-partitions=3", "--max-partitions=8"]);
     let mut socket = server.connect();
 
     let valid = ("min.insync.replicas", "1");
@@ -355,8 +369,13 @@ fn topics_are_validated_and_auto_created() {
     // The topics are now `__transaction_state`, `new` and `orders`.
     assert_eq!(partition_counts(socket.call(&metadata(&[]), METADATA_OLDEST)), [Ok(1), Ok(3), Ok(2)]);
     assert_eq!(partition_counts(socket.call(&metadata(&[]), METADATA_WITH_NULL_TOPICS)), []);
+}
 
-    // Clients are sent to the advertised address.
+#[test]
+fn clients_are_sent_to_the_advertised_address() {
+    let server = TestServer::start(&["--advertise=localhost:1234"]);
+    let mut socket = server.connect();
+
     let find = FindCoordinatorRequest::default().with_key_type(TRANSACTION_KEY).with_key(text("billing"));
     let coordinator = socket.call(&find, FIND_COORDINATOR_WITH_KEY_TYPE);
     assert_eq!(coordinator.host.as_str(), "localhost");

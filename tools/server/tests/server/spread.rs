@@ -1,5 +1,9 @@
 //! Real clients on three stores with spread leaders: the engine's example cluster, behind the example broker's
 //! handlers.
+//!
+//! Each [`Node`] has a store on a simulated disk, and a socket. Two clients run one transaction for each line of their
+//! input, while their coordinator repeatedly loses power. In the end, every replica of every partition must have each
+//! committed value exactly once.
 
 #[path = "../../../../engine/examples/cluster.rs"]
 mod example;
@@ -145,9 +149,19 @@ impl Node {
     }
 }
 
-/// The value of a client's transaction. Its first word tells the client how to end the transaction.
+/// The value of a client's transaction. Its first word tells the client how to end the transaction: two of
+/// every seven abort.
 fn value(id: &str, number: usize) -> String {
     format!("{}-{id}-{number}", if number % 7 >= 5 { "abort" } else { "commit" })
+}
+
+/// The sorted values of all transactions that the clients are told to commit.
+fn committed_values() -> Vec<String> {
+    let total = DEATHS * TRANSACTIONS_PER_DEATH;
+    let mut values = Vec::from_iter(IDS.iter().flat_map(|id| (0..total).map(|number| value(id, number))));
+    values.retain(|value| value.starts_with("commit"));
+    values.sort();
+    values
 }
 
 /// Gives each client these transactions to run.
@@ -195,14 +209,16 @@ fn java_and_librdkafka_commit_exactly_once_while_the_coordinator_dies_ten_times(
     ];
 
     for death in 0..DEATHS {
-        let dead = coordinator(&nodes[0].store, IDS[0]);
+        // The first half of the transactions runs without a fault.
+        let victim = coordinator(&nodes[0].store, IDS[0]);
         let first = death * TRANSACTIONS_PER_DEATH;
         let end = first + TRANSACTIONS_PER_DEATH;
         let middle = first.midpoint(end);
         send(&mut clients, first..middle);
         wait_for_ended(&mut clients, middle);
 
-        let broker = nodes[dead].store.broker();
+        // Transaction version 2 bumps the epoch with each transaction, so the epoch shows a client's version.
+        let broker = nodes[victim].store.broker();
         let describe = |id: &str| block_on(broker.describe_transaction(id.as_bytes())).unwrap();
         let has_epoch_bumps = IDS.map(|id| describe(id).producer().producer_epoch as usize >= middle);
         assert_eq!(has_epoch_bumps, [true, false], "only Java uses transaction version 2");
@@ -212,13 +228,14 @@ fn java_and_librdkafka_commit_exactly_once_while_the_coordinator_dies_ten_times(
         cluster.loses_markers.store(death % 2 == 0, SeqCst);
         send(&mut clients, middle..end);
         wait_for_ended(&mut clients, middle + 1);
-        println!("broker {dead} dies in {:?}", IDS.map(|id| describe(id).state()));
-        let storage = nodes.remove(dead).cut_power(death as u64);
+        println!("broker {victim} dies in {:?}", IDS.map(|id| describe(id).state()));
+
+        let storage = nodes.remove(victim).cut_power(death as u64);
         cluster.loses_markers.store(false, SeqCst);
-        cluster.fail_over(dead as i32).unwrap();
+        cluster.fail_over(victim as i32).unwrap();
 
         // The node returns, and catches up before the next death.
-        nodes.insert(dead, Node::start(&cluster, addresses, dead, storage));
+        nodes.insert(victim, Node::start(&cluster, addresses, victim, storage));
         wait_for_ended(&mut clients, end);
         eventually("all replicas", || {
             cluster.in_sync.lock().values().all(|in_sync| in_sync.followers.len() == 2)
@@ -228,10 +245,7 @@ fn java_and_librdkafka_commit_exactly_once_while_the_coordinator_dies_ten_times(
         client.finish().unwrap();
     }
 
-    let total = DEATHS * TRANSACTIONS_PER_DEATH;
-    let mut expected = Vec::from_iter(IDS.iter().flat_map(|id| (0..total).map(|number| value(id, number))));
-    expected.retain(|value| value.starts_with("commit"));
-    expected.sort();
+    let expected = committed_values();
     for node in &nodes {
         assert_each_partition_has(&node.store, &expected);
     }

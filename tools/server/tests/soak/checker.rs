@@ -1,4 +1,8 @@
-//! Verifies images, and counts what they show of the workload.
+//! Runs `verify` on the images of a soak. The soak passes if three things hold:
+//!
+//! - Every [alarm](is_alarm) has a known cause: a defect of Kafka, or records that a kill left only in the journal.
+//! - `verify` finds the [damage](crate::damage) that is planted in copies of the healthy directories.
+//! - Enough directories show each *event*, such as retention or a kill. Otherwise the soak has exercised too little.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -17,12 +21,22 @@ use crate::image::{Image, base_offset};
 /// The number of failures whose images are saved.
 const SAVED_MAX: usize = 10;
 
+/// The number of random partitions in which a suitable file for one kind of damage is sought.
+const PLANT_ATTEMPTS: usize = 20;
+
+struct Verified {
+    report: VerifyReport,
+    /// Whether the report or the cross-check has an error, even one with a known cause.
+    has_error: bool,
+}
+
 /// The offsets before a partition's first segment that a stopped node has left in `.log.deleted` files.
 struct Deletion {
     partition: PathBuf,
     offsets: Range<i64>,
 }
 
+/// Collects failures and events over all images. [`finish`](Self::finish) gives the verdict.
 pub(crate) struct Checker {
     /// The name of the program that writes the directories.
     writer: &'static str,
@@ -33,6 +47,7 @@ pub(crate) struct Checker {
     pub(crate) dropped_markers: BTreeSet<String>,
     /// The partition directories whose last records a kill really left only in the journal.
     pub(crate) behind_journal: BTreeSet<PathBuf>,
+    /// The deletions that can explain [outdated epochs](Self::has_outdated_epochs) in later images.
     deleted_before_stop: Vec<Deletion>,
     rng: Rng,
 }
@@ -99,7 +114,7 @@ impl Checker {
     /// Verifies each directory alone and, if there are several, all together.
     pub(crate) fn check(&mut self, image: &Image) {
         for root in &image.roots {
-            let (report, has_error) = self.verify(image, std::slice::from_ref(root));
+            let Verified { report, has_error } = self.verify(image, std::slice::from_ref(root));
             let is_clean = image.files.contains_key(&root.join(".kafka_cleanshutdown"));
             self.count("healthy directories", !has_error);
             self.count("clean shutdowns", is_clean);
@@ -110,14 +125,14 @@ impl Checker {
         }
 
         if image.roots.len() > 1 {
-            // `verify` has itself recorded any false alarm in its report.
+            // Only the failures that this call records matter here.
             let _ = self.verify(image, &image.roots);
             self.count("clusters", true);
         }
     }
 
-    /// Records a failure if an alarm has no known cause. Returns the report, and whether it has any error.
-    fn verify(&mut self, image: &Image, roots: &[PathBuf]) -> (VerifyReport, bool) {
+    /// Records a failure if an alarm has no known cause, or a log that is behind the journal is not reported.
+    fn verify(&mut self, image: &Image, roots: &[PathBuf]) -> Verified {
         let inspector = Inspector::open(image.storage(), roots).unwrap().threads(NonZero::<usize>::MIN);
         let (report, cross_check) = inspector.verify(None, &mut |_| {}).unwrap();
 
@@ -164,7 +179,7 @@ impl Checker {
 
         let has_error =
             report.errors() > 0 || cross_check.is_some_and(|check| check.count(Severity::Error) > 0);
-        (report, has_error)
+        Verified { report, has_error }
     }
 
     /// Counts the effects of the workload, so that a soak that exercises too little cannot pass.
@@ -177,29 +192,30 @@ impl Checker {
 
         let mut retention = false;
         let mut compaction = false;
-        let mut delete_records = false;
+        let mut starts_inside_segment = false;
         let mut old_snapshots = false;
         for log in &report.partitions {
             let start = log.log_start_offset.0;
             let topic = &log.topic_partition.topic;
-            let first = |extension| image.list(&log.path, extension).first().map(|path| base_offset(path));
+            let first_file_offset =
+                |extension| image.list(&log.path, extension).first().map(|path| base_offset(path));
             retention |= topic.starts_with("limited") && start > 0;
             compaction |= topic == "compacted" && (log.counts.records as i64) < log.log_end_offset.0 - start;
-            delete_records |= first("log").is_some_and(|base| base < start);
-            old_snapshots |= first("snapshot").is_some_and(|offset| offset < start);
+            starts_inside_segment |= first_file_offset("log").is_some_and(|base| base < start);
+            old_snapshots |= first_file_offset("snapshot").is_some_and(|offset| offset < start);
         }
 
         self.count("retention", retention);
         self.count("compaction", compaction);
-        self.count("log start inside a segment", delete_records);
+        self.count("log start inside a segment", starts_inside_segment);
         self.count("snapshots below the log start", old_snapshots);
     }
 
     /// Plants each kind of damage in a copy of a healthy partition, and requires that `verify` finds it.
     fn plant_damage(&mut self, image: &Image, root: &Path, report: &VerifyReport, is_clean: bool) {
         // Startup may discard the files of a partition in the middle of a swap.
-        let logs = report.partitions.iter().filter(|log| image.list(&log.path, "swap").is_empty());
-        let logs: Vec<_> = logs.filter(|log| log.topic_partition.topic != "__cluster_metadata").collect();
+        let settled = report.partitions.iter().filter(|log| image.list(&log.path, "swap").is_empty());
+        let logs: Vec<_> = settled.filter(|log| log.topic_partition.topic != "__cluster_metadata").collect();
         if logs.is_empty() {
             return;
         }
@@ -212,7 +228,7 @@ impl Checker {
 
             // Not every partition has a suitable file. Each attempt starts with the log directory's own files and
             // one intact partition.
-            let planted = (0..20).find_map(|_| {
+            let planted = (0..PLANT_ATTEMPTS).find_map(|_| {
                 let log = *self.rng.pick(&logs);
                 damaged.files.retain(|path, _| path.parent() == Some(root));
                 let files = image.files.iter().filter(|(path, _)| path.starts_with(&log.path));

@@ -1,4 +1,7 @@
 //! Damage that `verify` must find in any directory.
+//!
+//! A snapshot, an epoch or a transaction index can be proved wrong only by batches that are still in the log. Damage
+//! to those files therefore concerns offsets from [`intact_from`] on.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -29,6 +32,9 @@ pub(crate) const DAMAGE: [Damage; 6] = [
     },
     Damage { finding: "checkpoint-beyond-log", needs_clean_shutdown: true, plant: empty_the_last_segment },
 ];
+
+/// A distance in offsets that spans several batches, because each has at most three records.
+const MARGIN: i64 = 10;
 
 fn choose(files: Vec<PathBuf>, rng: &mut Rng) -> Option<PathBuf> {
     (!files.is_empty()).then(|| rng.pick(&files).clone())
@@ -62,7 +68,11 @@ fn flip_a_bit_in_a_batch(image: &mut Image, log: &PartitionReport, rng: &mut Rng
 
     // An empty batch may have -1 here. A value below that is reported as a bad frame, before the CRC is checked.
     let timestamp = bytes.get_mut(MAX_TIMESTAMP..MAX_TIMESTAMP + 8).filter(|field| int64(field, 0) >= 0)?;
-    timestamp[2 + rng.below(6) as usize] ^= 1 << rng.below(8);
+
+    // Only the six low bytes change, so the timestamp does not become negative.
+    let bit = rng.below(8);
+    let byte = 2 + rng.below(6) as usize;
+    timestamp[byte] ^= 1 << bit;
     Some(())
 }
 
@@ -82,7 +92,7 @@ fn rewind_a_producer(image: &mut Image, log: &PartitionReport, rng: &mut Rng) ->
     // The producer's last batch must still be in the log, to contradict the snapshot.
     let entries = bytes.len().checked_sub(HEADER_BYTES)? / ENTRY_BYTES;
     let mut positions = (0..entries).map(|entry| HEADER_BYTES + entry * ENTRY_BYTES + LAST_OFFSET_IN_ENTRY);
-    let at = positions.find(|at| int64(bytes, *at) > start + 10)?;
+    let at = positions.find(|at| int64(bytes, *at) > start + MARGIN)?;
     let lowered = int64(bytes, at) - 1;
     bytes[at..at + 8].copy_from_slice(&lowered.to_be_bytes());
 
@@ -92,8 +102,10 @@ fn rewind_a_producer(image: &mut Image, log: &PartitionReport, rng: &mut Rng) ->
 }
 
 fn raise_the_first_epoch(image: &mut Image, log: &PartitionReport, _: &mut Rng) -> Option<()> {
-    let start = intact_from(image, log).filter(|start| start + 10 < log.log_end_offset.0)?;
+    let start = intact_from(image, log).filter(|start| start + MARGIN < log.log_end_offset.0)?;
     let checkpoint = image.files.get_mut(&log.path.join("leader-epoch-checkpoint"))?;
+
+    // The lines are the version, the number of entries, and an epoch that no batch has with its start offset.
     *checkpoint = format!("0\n1\n9999 {start}\n").into();
     Some(())
 }
@@ -117,7 +129,11 @@ fn delete_a_transaction_index(image: &mut Image, log: &PartitionReport, rng: &mu
     // The index is needed only if the log still has the records of one of its aborted transactions.
     let mut entries = image.files[&path].chunks_exact(ENTRY_BYTES);
     let has_records = entries.any(|entry| int64(entry, FIRST_OFFSET_IN_ENTRY) >= start);
-    has_records.then(|| drop(image.files.remove(&path)))
+    if !has_records {
+        return None;
+    }
+    image.files.remove(&path);
+    Some(())
 }
 
 fn empty_the_last_segment(image: &mut Image, log: &PartitionReport, _: &mut Rng) -> Option<()> {

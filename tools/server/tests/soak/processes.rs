@@ -1,4 +1,6 @@
-//! Clusters of `redrive-server` and of Kafka.
+//! The soak of clusters of `redrive-server` and of Kafka.
+//!
+//! Both implement [`Nodes`], so that [`soak`] can restart and freeze their processes while a thread sends the workload.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -23,6 +25,9 @@ use crate::workload::{SETTINGS, Workload};
 /// On a small machine, two clusters would time each other out.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
+/// The number of directories without an error that each test must have checked.
+const HEALTHY_DIRECTORIES_MIN: u64 = 200;
+
 /// The size of one cluster's soak.
 #[derive(Clone, Copy)]
 struct Plan {
@@ -32,11 +37,28 @@ struct Plan {
     images: usize,
 }
 
+impl Plan {
+    /// The node that a restart stops, and how. Each node is shut down cleanly, from the last to the first. Then each is
+    /// killed, and so on.
+    fn restart(self, number: usize) -> (usize, Stop) {
+        let node = self.nodes - 1 - number % self.nodes;
+        let pass = number / self.nodes;
+        let stop = if pass.is_multiple_of(2) { Stop::Clean } else { Stop::Kill };
+        (node, stop)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Stop {
+    Clean,
+    Kill,
+}
+
 /// The processes of a cluster, numbered from 0.
 trait Nodes {
     fn pid(&mut self, node: usize) -> u32;
     /// Returns when the process has exited.
-    fn stop(&mut self, node: usize, is_killed: bool);
+    fn stop(&mut self, node: usize, stop: Stop);
     /// Returns when the node answers.
     fn start(&mut self, node: usize);
     /// The lines in which a node has admitted to dropping markers since its start.
@@ -97,7 +119,7 @@ fn soak(nodes: &mut dyn Nodes, roots: &[PathBuf], mut client: Client, plan: Plan
     checker.dropped_markers.clear();
 
     thread::scope(|scope| {
-        let _stop = StopOnDrop(&is_done);
+        let _end_workload = StopOnDrop(&is_done);
         scope.spawn(|| {
             while !is_done.load(Ordering::Relaxed) {
                 if !is_paused.load(Ordering::Relaxed) {
@@ -114,9 +136,7 @@ fn soak(nodes: &mut dyn Nodes, roots: &[PathBuf], mut client: Client, plan: Plan
             }
 
             if round < plan.restarts {
-                // Each node is shut down cleanly, from the last to the first. Then each is killed, and so on.
-                let node = plan.nodes - 1 - round % plan.nodes;
-                let is_killed = round / plan.nodes % 2 == 1;
+                let (node, stop) = plan.restart(round);
 
                 // A single broker would drop the markers of a prepared transaction at startup, so let them complete.
                 if plan.nodes == 1 {
@@ -124,8 +144,8 @@ fn soak(nodes: &mut dyn Nodes, roots: &[PathBuf], mut client: Client, plan: Plan
                     thread::sleep(Duration::from_secs(1));
                 }
 
-                nodes.stop(node, is_killed);
-                checker.count("kills", is_killed);
+                nodes.stop(node, stop);
+                checker.count("kills", stop == Stop::Kill);
                 check(nodes, roots, Some(node), checker);
                 nodes.start(node);
                 is_paused.store(false, Ordering::Relaxed);
@@ -176,10 +196,13 @@ impl Nodes for Servers {
         self.processes[node].0.id()
     }
 
-    fn stop(&mut self, node: usize, is_killed: bool) {
-        let signal = if is_killed { Signal::SIGKILL } else { Signal::SIGTERM };
+    fn stop(&mut self, node: usize, stop: Stop) {
+        let signal = match stop {
+            Stop::Clean => Signal::SIGTERM,
+            Stop::Kill => Signal::SIGKILL,
+        };
         kill(Pid::from_raw(self.pid(node).cast_signed()), signal).unwrap();
-        assert_eq!(self.processes[node].0.wait().unwrap().success(), !is_killed);
+        assert_eq!(self.processes[node].0.wait().unwrap().success(), stop == Stop::Clean);
     }
 
     fn start(&mut self, node: usize) {
@@ -203,7 +226,10 @@ fn directories_of_servers_have_no_errors() {
         soak(&mut servers, &roots, client, plan, &mut checker);
     }
 
-    checker.finish(200, &[("kills", 8), ("clean shutdowns", 8), ("unfinished deletions or swaps", 20)]);
+    checker.finish(
+        HEALTHY_DIRECTORIES_MIN,
+        &[("kills", 8), ("clean shutdowns", 8), ("unfinished deletions or swaps", 20)],
+    );
 }
 
 /// Kafka's broker ids start at 1.
@@ -212,9 +238,12 @@ impl Nodes for Cluster {
         self.broker(node as i32 + 1).pid()
     }
 
-    fn stop(&mut self, node: usize, is_killed: bool) {
+    fn stop(&mut self, node: usize, stop: Stop) {
         let broker = self.broker(node as i32 + 1);
-        if is_killed { broker.kill() } else { broker.stop().unwrap() }
+        match stop {
+            Stop::Clean => broker.stop().unwrap(),
+            Stop::Kill => broker.kill(),
+        }
     }
 
     fn start(&mut self, node: usize) {
@@ -234,7 +263,7 @@ fn directories_of_kafka_have_no_errors() {
     let _alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     kafka.archive_classes().unwrap();
 
-    let own = [
+    let kafka_only = [
         "min.insync.replicas=1",
         "transaction.state.log.min.isr=1",
         "broker.session.timeout.ms=4000",
@@ -251,7 +280,7 @@ fn directories_of_kafka_have_no_errors() {
         "metadata.log.max.snapshot.interval.ms=20000",
     ];
     let mut settings = Vec::from(SETTINGS.map(|(name, value)| format!("{name}={value}")));
-    settings.extend(own.map(str::to_owned));
+    settings.extend(kafka_only.map(str::to_owned));
 
     let mut checker = Checker::new("Kafka");
     for plan in [Plan { nodes: 1, restarts: 3, images: 51 }, Plan { nodes: 2, restarts: 4, images: 5 }] {
@@ -272,5 +301,5 @@ fn directories_of_kafka_have_no_errors() {
         ("kills", 3),
         ("clean shutdowns", 4),
     ];
-    checker.finish(200, &floors);
+    checker.finish(HEALTHY_DIRECTORIES_MIN, &floors);
 }

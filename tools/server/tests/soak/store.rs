@@ -1,4 +1,7 @@
-//! `Store` on simulated storage, which can stop at any operation.
+//! The soak of `Store`, on simulated storage that can stop at any operation.
+//!
+//! [`run`] sends the workload through [`Embedded`], skips time so that timers fire, and checks the directory after
+//! every shutdown or kill.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -150,7 +153,7 @@ fn run(seed: u64, starts: u64, checker: &mut Checker) {
             step(&mut workload);
         }
 
-        // A kill stops the storage at one of its next 200 operations.
+        // Three of four starts end with a kill, which stops the storage at one of its next 200 operations.
         let is_killed = start % 4 != 0;
         if is_killed {
             let last = storage.operations() + workload.rng.below(200) as usize;
@@ -180,13 +183,15 @@ fn run(seed: u64, starts: u64, checker: &mut Checker) {
     }
 }
 
-/// A kill between the journal's sync and the logs' writes is an error in exactly the logs that the journal extends.
+/// A kill between the journal's sync and the logs' writes leaves records only in the journal. `verify` must report
+/// exactly the logs that lack such records, and nothing once the journal is applied.
 fn check_killed(image: &Image, checker: &mut Checker) {
     // Discarding the journal first applies it to the logs.
     let copy = image.storage();
     LogDir::open(copy.clone(), ROOT.as_ref()).unwrap().discard_journal().unwrap();
     let applied = Image::read(&*copy, &image.roots);
 
+    // A log was behind the journal if that has made one of its segments longer.
     let segments = applied.files.iter().filter(|(path, _)| path.extension().is_some_and(|own| own == "log"));
     let extended = segments.filter(|(path, bytes)| bytes.len() > image.files.get(*path).map_or(0, Vec::len));
     checker.behind_journal = extended.map(|(path, _)| path.parent().unwrap().to_owned()).collect();

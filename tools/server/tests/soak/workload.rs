@@ -1,10 +1,17 @@
 //! Random requests of plain, idempotent and transactional producers.
+//!
+//! [`Workload`] chooses each request, and a [`Writer`] delivers it to a store or a cluster. The settings are small
+//! enough that rolls, retention, compaction and expiration all happen within seconds.
 
 use std::collections::HashMap;
 
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, Rng, TRANSACTIONAL};
 
 pub(crate) const PARTITIONS: i32 = 2;
+
+const PRODUCERS: usize = 16;
+/// The first producers take most steps. The others are mostly idle, so they expire.
+const BUSY_PRODUCERS: usize = 4;
 
 /// Broker properties that all writers understand.
 pub(crate) const SETTINGS: [(&str, &str); 9] = [
@@ -68,6 +75,7 @@ pub(crate) struct Producer {
     /// Whether it has an identity, and no request has failed since it got it.
     is_ready: bool,
     is_in_transaction: bool,
+    /// The next sequence number of each partition that it has written in this epoch.
     sequences: HashMap<Partition, i32>,
 }
 
@@ -107,21 +115,20 @@ impl Workload {
             bumps_epoch: number.is_multiple_of(2),
             ..Producer::default()
         };
-        Self { rng: Rng::new(seed), producers: (0..16).map(producer).collect() }
+        Self { rng: Rng::new(seed), producers: (0..PRODUCERS).map(producer).collect() }
     }
 
     /// Takes one step of one producer. After a failure, the producer starts again like a new process.
     pub(crate) fn step(&mut self, writer: &mut dyn Writer) {
         let rng = &mut self.rng;
-        // The last producers are mostly idle, so they expire.
-        let busy = if rng.once_in(4) { self.producers.len() } else { 4 };
-        let producer = &mut self.producers[rng.below(busy as u64) as usize];
-        producer.is_ready = step(producer, writer, rng).is_some();
+        let candidates = if rng.once_in(4) { PRODUCERS } else { BUSY_PRODUCERS };
+        let producer = &mut self.producers[rng.below(candidates as u64) as usize];
+        producer.is_ready = end_or_write(producer, writer, rng).is_some();
     }
 }
 
 /// Ends the producer's transaction or writes a batch, sometimes after a restart of the producer.
-fn step(producer: &mut Producer, writer: &mut dyn Writer, rng: &mut Rng) -> Option<()> {
+fn end_or_write(producer: &mut Producer, writer: &mut dyn Writer, rng: &mut Rng) -> Option<()> {
     if !producer.is_ready || rng.once_in(60) {
         producer.identity = writer.init(producer)?;
         producer.is_in_transaction = false;
@@ -158,6 +165,7 @@ fn random_batch(record_count: i32, base_timestamp: i64, rng: &mut Rng) -> BatchS
 fn write_batch(producer: &mut Producer, writer: &mut dyn Writer, rng: &mut Rng) -> Option<()> {
     let topic = rng.pick(&TOPICS).name;
     let partition = (topic, rng.below(PARTITIONS as u64) as i32);
+    // The size cycles from one to three records as the producer reaches new partitions.
     let record_count = 1 + producer.sequences.len() as i32 % 3;
     let mut batch = random_batch(record_count, writer.now_ms(), rng);
 
@@ -173,6 +181,7 @@ fn write_batch(producer: &mut Producer, writer: &mut dyn Writer, rng: &mut Rng) 
         }
     }
 
+    // A producer without a transactional id sends a third of its batches as a plain producer.
     let is_idempotent = producer.transactional_id.is_some() || !rng.once_in(3);
     if is_idempotent {
         let sequence = producer.sequences.entry(partition).or_default();

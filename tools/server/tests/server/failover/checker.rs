@@ -11,7 +11,7 @@ use redrive_tests::logs::TRANSACTIONAL;
 use redrive_tests::naive::{NaiveOptions, load_partition, next_batch};
 
 use super::cluster::{Cluster, LOGS, NODES, PARTITIONS, REPLICAS, TOPIC, client};
-use super::workload::{Acknowledgements, Writer};
+use super::workload::{Acknowledgements, Decision, Writer};
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Violation {
@@ -65,12 +65,10 @@ impl History {
             let verify = Verify::open(Arc::new(FileSystem), [cluster.dir(node)]).unwrap();
             let report = verify.run(&AtomicBool::new(false), &mut |_| {}).unwrap();
             assert_eq!(report.errors(), 0, "{:?}", report.all_findings().collect::<Vec<_>>());
-            assert_eq!(report.partitions.len(), LOGS.len() + 1);
+            assert_eq!(report.partitions.len(), LOGS.len() + 1, "the logs, and the topic `barrier`");
         }
 
-        let load =
-            |name| load_partition(&cluster.dir(0).join(name), &NaiveOptions::default()).unwrap().entries;
-        let states = LOGS[PARTITIONS.len()..].iter().flat_map(load).map(|(_, entry)| entry.state).collect();
+        let states = transaction_states(cluster);
         Self { acknowledgements, consumed, logs: NODES.map(|node| cluster.logs(node)), states }
     }
 
@@ -84,7 +82,7 @@ impl History {
 
         // `visible` lists, for each committed value, the partitions in which it occurs.
         let topic_logs = &self.logs[0][..PARTITIONS.len()];
-        let committed = topic_logs.iter().map(|log| committed(log)).collect::<Result<Vec<_>, _>>()?;
+        let committed = topic_logs.iter().map(|log| committed_values(log)).collect::<Result<Vec<_>, _>>()?;
         let mut visible = BTreeMap::<_, Vec<_>>::new();
         for (values, partition) in committed.iter().zip(PARTITIONS) {
             for value in values {
@@ -93,12 +91,13 @@ impl History {
         }
         require(visible.values().all(|partitions| *partitions == PARTITIONS), Violation::NotExactlyOnce)?;
 
-        let were_committed = visible.keys().all(|value| self.acknowledgements.get(*value) == Some(&true));
+        let were_committed =
+            visible.keys().all(|value| self.acknowledgements.get(*value) == Some(&Decision::Commit));
         require(were_committed, Violation::UncommittedVisible)?;
 
         let mut lost = Vec::new();
-        for (value, is_committed) in &self.acknowledgements {
-            if *is_committed && !visible.contains_key(value) {
+        for (value, decision) in &self.acknowledgements {
+            if *decision == Decision::Commit && !visible.contains_key(value) {
                 lost.push(value.clone());
             }
         }
@@ -108,8 +107,15 @@ impl History {
     }
 }
 
+/// The last state of each transactional id on node 0, which stands for all nodes unless the replicas differ.
+fn transaction_states(cluster: &Cluster) -> Vec<&'static str> {
+    let transaction_logs = &LOGS[PARTITIONS.len()..];
+    let load = |name| load_partition(&cluster.dir(0).join(name), &NaiveOptions::default()).unwrap().entries;
+    transaction_logs.iter().flat_map(load).map(|(_, entry)| entry.state).collect()
+}
+
 /// The values of a log that are committed or not transactional, in log order.
-fn committed(mut log: &[u8]) -> Result<Vec<String>, Violation> {
+fn committed_values(mut log: &[u8]) -> Result<Vec<String>, Violation> {
     /// The key of a COMMIT marker.
     const COMMIT: &[u8] = &[0, 0, 0, 1];
 
@@ -119,17 +125,20 @@ fn committed(mut log: &[u8]) -> Result<Vec<String>, Violation> {
     while let Some(batch) = next_batch(log, log.len() as u64).unwrap() {
         let payload = batch.decompress(1 << 20).unwrap();
         for record in batch.records(&payload).unwrap() {
-            if !batch.header.is_control() {
+            let producer_id = batch.header.producer_id;
+            if batch.header.is_control() {
+                // A repeated marker finds no open transaction.
+                let ended = open.remove(&producer_id).unwrap_or_default();
+                if record.key != Some(COMMIT) {
+                    for index in ended {
+                        values[index] = None;
+                    }
+                }
+            } else {
                 if batch.header.attributes & TRANSACTIONAL != 0 {
-                    open.entry(batch.header.producer_id).or_default().push(values.len());
+                    open.entry(producer_id).or_default().push(values.len());
                 }
                 values.push(record.value.map(text));
-            } else if let Some(ended) = open.remove(&batch.header.producer_id)
-                && record.key != Some(COMMIT)
-            {
-                for index in ended {
-                    values[index] = None;
-                }
             }
         }
         log = &log[batch.bytes.len()..];

@@ -28,6 +28,8 @@ pub(super) const LOGS: [&str; 5] =
     ["orders-0", "orders-1", "orders-2", "__transaction_state-0", "__transaction_state-1"];
 /// The only segment of each log, because the tests write too little for a second one.
 pub(super) const SEGMENT: &str = "00000000000000000000.log";
+/// The size of a batch that holds a transaction marker.
+pub(super) const MARKER_BYTES: usize = 78;
 const ELECTION_TIMEOUT_MS: u32 = 500;
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
 
@@ -228,7 +230,7 @@ impl Cluster {
     }
 
     /// Counts a message in the output of all nodes.
-    pub(super) fn count(&self, message: &str) -> usize {
+    pub(super) fn times_logged(&self, message: &str) -> usize {
         NODES.iter().map(|node| self.output(*node).matches(message).count()).sum()
     }
 }

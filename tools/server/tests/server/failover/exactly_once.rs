@@ -1,4 +1,7 @@
 //! Unmodified exactly-once applications, while leaders and the applications are killed.
+//!
+//! Each application reads the topic `input` and writes the topic `output`. [`run`] feeds it, does the kills, and
+//! returns the committed records of both topics, which the test then compares.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -132,6 +135,9 @@ fn word_count(kafka: &Kafka, guarantee: &str, plan: Plan) -> Topics {
     let classes = TempDir::new().unwrap();
     let jars = kafka.compile_word_count(classes.path()).unwrap();
 
+    // 100 ms is the default for exactly-once. The other interval is long enough that each kill repeats records.
+    let commit_interval_ms = if guarantee == "at_least_once" { 2000 } else { 100 };
+
     run(plan, |Launch { instance, servers, dir, .. }| {
         let mut java = kafka.java(&[classes.path(), &jars]);
         // RocksDB unpacks its library there at each start.
@@ -140,8 +146,7 @@ fn word_count(kafka: &Kafka, guarantee: &str, plan: Plan) -> Topics {
             format!("bootstrap.servers={servers}"),
             format!("processing.guarantee={guarantee}"),
             format!("state.dir={}/{instance}", dir.display()),
-            // The default for exactly-once. Otherwise it is long enough that each kill repeats records.
-            format!("commit.interval.ms={}", if guarantee == "at_least_once" { 2000 } else { 100 }),
+            format!("commit.interval.ms={commit_interval_ms}"),
             "session.timeout.ms=6000".to_owned(),
             "heartbeat.interval.ms=500".to_owned(),
         ]);
@@ -173,24 +178,26 @@ fn run(Plan { kills, instances }: Plan, command: impl Fn(Launch) -> Command) -> 
         Application { processes: (0..instances).map(start).collect(), start: &start, log: &log };
 
     let mut rng = Rng::new(1);
+    let mut pause = || thread::sleep(Duration::from_millis(400 + rng.below(200)));
     thread::scope(|scope| {
         let _stop = SetOnDrop(&are_kills_over);
         scope.spawn(|| feed(&addresses, &are_kills_over));
 
-        for kill in 0..2 * kills {
+        for round in 0..kills {
             application.run_until_progress(&cluster);
-            thread::sleep(Duration::from_millis(400 + rng.below(200)));
-            if kill % 2 == 0 {
-                let leader = cluster.leader();
-                cluster.kill(leader);
-                cluster.start(leader);
-            } else {
-                application.processes[kill / 2 % instances].0.kill().unwrap();
-            }
+            pause();
+            let leader = cluster.leader();
+            cluster.kill(leader);
+            cluster.start(leader);
+
+            // The application's next wait restarts the killed instance.
+            application.run_until_progress(&cluster);
+            pause();
+            application.processes[round % instances].0.kill().unwrap();
         }
     });
 
-    // Repeated work can make the output long enough early, but is then a duplicate that the checker finds.
+    // Each input record gives one output record. Duplicates could end this wait early, but the test then finds them.
     let mut input = read(&addresses, "input");
     application.run_until("the output", || {
         thread::sleep(Duration::from_millis(300));
@@ -199,8 +206,13 @@ fn run(Plan { kills, instances }: Plan, command: impl Fn(Launch) -> Command) -> 
     });
     drop(application);
 
-    let elections = cluster.count("started leading");
-    println!("{} records, {elections} elections, {} rebalances", count(&input), cluster.count("rebalanced"));
+    // The run proves something only if each kill of a leader caused an election, and there was enough input.
+    let elections = cluster.times_logged("started leading");
+    println!(
+        "{} records, {elections} elections, {} rebalances",
+        count(&input),
+        cluster.times_logged("rebalanced")
+    );
     assert!(elections > kills);
     assert!(count(&input) > 10 * kills);
     Topics { input, output: read(&addresses, "output") }
@@ -238,7 +250,7 @@ impl Application<'_> {
         let mut highest = None;
         let mut rises = 0;
         self.run_until("progress", || {
-            let sum = committed(cluster);
+            let sum = committed_offset_sum(cluster);
             if sum > highest {
                 highest = sum;
                 rises += 1;
@@ -271,7 +283,7 @@ fn count(records: &Records) -> usize {
 }
 
 /// The sum of the group's committed offsets, if a node coordinates it.
-fn committed(cluster: &Cluster) -> Option<i64> {
+fn committed_offset_sum(cluster: &Cluster) -> Option<i64> {
     cluster.addresses.into_iter().find_map(|address| {
         let mut connection = Connection::connect(address, WAIT_LIMIT).ok()?;
         let response = connection.call(&Member::new(GROUP).fetch_all()).ok()?;

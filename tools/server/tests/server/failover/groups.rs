@@ -124,12 +124,12 @@ fn on_cluster(StepDowns(planned): StepDowns, scenario: impl Fn(&mut Cluster)) {
 
     for attempt in 1..=ATTEMPTS {
         let mut cluster = Cluster::running(&[]);
-        let expected = cluster.count("stopped leading") + planned;
+        let expected = cluster.times_logged("stopped leading") + planned;
         let Err(panic) = catch_unwind(AssertUnwindSafe(|| scenario(&mut cluster))) else { return };
 
         // A leader refuses requests before it logs that it has stepped down.
         std::thread::sleep(Duration::from_secs(1));
-        let had_spurious_election = cluster.count("stopped leading") > expected;
+        let had_spurious_election = cluster.times_logged("stopped leading") > expected;
         if attempt == ATTEMPTS || !had_spurious_election {
             resume_unwind(panic);
         }

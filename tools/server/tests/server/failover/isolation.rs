@@ -91,6 +91,7 @@ fn a_node_that_is_behind_does_not_send_keys_to_the_wrong_partitions() {
         kcat.finish().unwrap();
     }
 
+    // The consumer prints `KEY=PARTITION` for each record.
     let arguments = format!("-C -t {TOPIC} -e -q -X fetch.wait.max.ms=10 -f %k=%p\\n");
     let printed = Program::kcat(&cluster.addresses, &arguments).finish().unwrap();
     let mut partitions = BTreeMap::<_, Vec<_>>::new();
@@ -99,7 +100,7 @@ fn a_node_that_is_behind_does_not_send_keys_to_the_wrong_partitions() {
     }
 
     assert_eq!(partitions.len(), 20);
-    // A producer's retry can add a duplicate.
+    // Each key has a record from each of the three producers, and a retry can add a duplicate.
     let is_in_one_partition = |found: &Vec<&str>| found.len() >= 3 && found.iter().all(|it| *it == found[0]);
     assert!(partitions.values().all(is_in_one_partition), "{partitions:?}");
 }
@@ -109,7 +110,7 @@ fn every_node_describes_a_change_that_another_has_acknowledged() {
     let cluster = Cluster::running(&[]);
     let leader = cluster.leader();
     let [slow, _] = others(leader);
-    *cluster.link(leader, slow) = Link::Delay(100);
+    *cluster.link(leader, slow) = Link::DelayMs(100);
     let mut sockets = cluster.addresses.map(Socket::connect);
 
     // Each node in turn adds a partition.

@@ -16,5 +16,6 @@ mod full_disks;
 mod groups;
 mod inspection;
 mod isolation;
+mod planted_bugs;
 mod scenarios;
 mod upgrade;

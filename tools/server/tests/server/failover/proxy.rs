@@ -13,6 +13,9 @@ const BATCH_HEADER_BYTES: u32 = 61;
 /// The first byte after the size prefix of an AppendEntries request.
 const APPEND_ENTRIES: u8 = 0;
 
+const SLOW_APPEND_DELAY: Duration = Duration::from_millis(700);
+
+/// The treatment that a proxy gives to requests. A test can change it at any time.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Link {
     Open,
@@ -23,7 +26,7 @@ pub(super) enum Link {
     /// Delays each AppendEntries request with batches, but not for long enough to time out.
     Slow,
     /// Delays every request by this many ms.
-    Delay(u64),
+    DelayMs(u64),
 }
 
 pub(super) struct Proxy {
@@ -58,6 +61,7 @@ fn relay(caller: &TcpStream, target: SocketAddr, link: &Mutex<Link>) -> io::Resu
     })
 }
 
+/// Copies requests until the connection fails or the link loses one.
 fn forward(mut caller: &TcpStream, mut callee: &TcpStream, link: &Mutex<Link>) -> io::Result<()> {
     loop {
         let mut prefix = [0; 4];
@@ -66,28 +70,30 @@ fn forward(mut caller: &TcpStream, mut callee: &TcpStream, link: &Mutex<Link>) -
         let mut frame = prefix.to_vec();
         caller.take(size.into()).read_to_end(&mut frame)?;
 
-        if !admit(&mut link.lock(), size) {
+        let has_batches = size >= BATCH_HEADER_BYTES;
+        if !admit(&mut link.lock(), has_batches) {
+            // The connection stays open and silent, so the caller notices the loss only by a timeout.
             while *link.lock() == Link::Cut {
                 thread::sleep(Duration::from_millis(50));
             }
             return Ok(());
         }
 
-        if *link.lock() == Link::Slow && size >= BATCH_HEADER_BYTES && frame[4] == APPEND_ENTRIES {
-            thread::sleep(Duration::from_millis(700));
+        if *link.lock() == Link::Slow && has_batches && frame[prefix.len()] == APPEND_ENTRIES {
+            thread::sleep(SLOW_APPEND_DELAY);
         }
         let link = *link.lock();
-        if let Link::Delay(ms) = link {
+        if let Link::DelayMs(ms) = link {
             thread::sleep(Duration::from_millis(ms));
         }
         callee.write_all(&frame)?;
     }
 }
 
-/// Counts a request of this size against [`Link::CutAfter`], and returns whether it may pass.
-fn admit(link: &mut Link, size: u32) -> bool {
+/// Counts a request with batches against [`Link::CutAfter`], and returns whether it may pass.
+fn admit(link: &mut Link, has_batches: bool) -> bool {
     if let Link::CutAfter(left) = *link
-        && size >= BATCH_HEADER_BYTES
+        && has_batches
     {
         *link = left.checked_sub(1).map_or(Link::Cut, Link::CutAfter);
     }

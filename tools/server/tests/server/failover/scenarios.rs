@@ -1,4 +1,7 @@
-//! The faults, and what must hold after each.
+//! Faults of processes, links and disks, and what must hold after each.
+//!
+//! Most tests end with [`History::check`]. A small `--raft-log-bytes` makes the leader purge the entries of its Raft
+//! log early, so that a node that lacks them needs a snapshot.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -9,21 +12,19 @@ use std::{fs, thread};
 
 use nix::sys::signal::Signal;
 use redrive_kafka::{Kafka, output};
-use redrive_tests::logs::reseal;
 use redrive_tests::scale::{scaled, setting};
 
 use super::checker::{History, Violation};
-use super::cluster::{Cluster, LOGS, NODES, PARTITIONS, REPLICAS, SEGMENT, TOPIC, client, others, until};
+use super::cluster::{
+    Cluster, LOGS, MARKER_BYTES, NODES, PARTITIONS, REPLICAS, SEGMENT, TOPIC, client, others, until,
+};
 use super::proxy::Link;
-use super::workload::{Workload, Writer};
+use super::workload::{Decision, Workload, Writer};
 use crate::outcome::HasOutcome;
 use crate::requests::{
     EARLIEST, NO_LEADER_EPOCH, create_partitions, delete_records, delete_topics, epoch_end, list_offsets,
     metadata,
 };
-
-/// The size of a batch that holds a transaction marker.
-const MARKER_BYTES: usize = 78;
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -32,6 +33,7 @@ enum Fault {
     IsolateLeader,
     /// The leader receives requests, but its own are lost.
     MuteLeader,
+    /// Kills all nodes, and restarts only the followers.
     KillAll,
     StopLeader,
     KillFollower,
@@ -88,14 +90,14 @@ fn transactions_survive_kills_pauses_and_partitions() {
 
     let history = History::collect(&mut cluster, workload.finish());
     let transactions = history.acknowledgements.len();
-    let elections = cluster.count("started leading");
-    let snapshots = cluster.count("installed a snapshot");
+    let elections = cluster.times_logged("started leading");
+    let snapshots = cluster.times_logged("installed a snapshot");
     println!("{transactions} transactions, {elections} elections, {snapshots} snapshots");
     assert_eq!(history.check(), Ok(()));
 
     // Each fixed fault causes an election. Four writers end two transactions during each of the four faults.
     assert!(elections >= 3 * rounds);
-    assert!(transactions >= 32 * rounds);
+    assert!(transactions >= 4 * 2 * 4 * rounds);
 }
 
 /// With one batch per entry, a commit takes five entries: PrepareCommit, three markers and CompleteCommit.
@@ -107,31 +109,33 @@ fn a_commit_is_redriven_after_a_kill_at_each_step() {
     for round in 0..scaled(1, 4) {
         // The new leader writes all three markers, in addition to those that were replicated. After CompleteCommit,
         // it writes none.
-        for (entries, expected) in [(0, 3), (1, 3), (2, 4), (3, 5), (4, 6), (5, 3)] {
+        for (entries, markers) in [(0, 3), (1, 3), (2, 4), (3, 5), (4, 6), (5, 3)] {
             let writer = &mut writers[(round + entries) % 2];
             // On a busy machine, a spurious election or a retransmission can move the kill to another step.
-            let hit = (0..8).any(|_| kill_after(&mut cluster, writer, entries) == expected);
-            assert!(hit, "no kill after {entries} entries left {expected} markers");
+            let hit = (0..8).any(|_| kill_after(&mut cluster, writer, entries) == markers);
+            assert!(hit, "no kill after {entries} entries left {markers} markers");
         }
     }
 
-    assert!(cluster.count("truncating to the applied offset") > 0);
+    assert!(cluster.times_logged("truncating to the applied offset") > 0);
     assert_eq!(History::collect(&mut cluster, writers).check(), Ok(()));
 }
 
-/// Kills the leader when one follower has that many entries of a commit. Returns the number of markers in the end.
+/// Kills the leader when one follower has that many entries of a commit. Returns the number of markers that the
+/// transaction has once it is complete.
 fn kill_after(cluster: &mut Cluster, writer: &mut Writer, entries: usize) -> usize {
     let leader = cluster.leader();
     writer.send();
     cluster.until_in_sync();
 
+    // Only `ahead` gets entries of the commit. Its link cuts itself at the first entry beyond that number.
     let [ahead, behind] = others(leader);
     let bytes_before = cluster.topic_bytes(ahead);
     *cluster.link(leader, ahead) = Link::CutAfter(entries);
     *cluster.link(leader, behind) = Link::Cut;
     thread::scope(|scope| {
         let commit = scope.spawn(|| {
-            writer.end(true);
+            writer.end(Decision::Commit);
             writer.until_complete();
         });
         until("the step is reached", || *cluster.link(leader, ahead) == Link::Cut || commit.is_finished());
@@ -167,9 +171,9 @@ fn a_minority_acknowledges_nothing() {
 
     // With a majority again, both transactions can end.
     cluster.start(others(leader)[0]);
-    for (writer, commit) in [(&mut committing, true), (&mut sending, false)] {
+    for (writer, decision) in [(&mut committing, Decision::Commit), (&mut sending, Decision::Abort)] {
         writer.producer.client = client(&cluster.addresses);
-        writer.end(commit);
+        writer.end(decision);
     }
 
     assert_eq!(History::collect(&mut cluster, [committing, sending]).check(), Ok(()));
@@ -192,7 +196,8 @@ fn lagging_and_replaced_nodes_catch_up_from_a_snapshot() {
         writer.run(30);
         until("the Raft log is purged", || {
             let log = fs::read(cluster.dir(leader).join("redrive-raft-log")).unwrap();
-            log.iter().rposition(|byte| *byte != 0) < Some(4096)
+            let last_written_byte = log.iter().rposition(|byte| *byte != 0);
+            last_written_byte < Some(4096)
         });
 
         cluster.until_brokers(leader, 2);
@@ -211,6 +216,7 @@ fn lagging_and_replaced_nodes_catch_up_from_a_snapshot() {
         writers.push(writer);
     }
 
+    // The change of leader between the two writers has not handed out a producer id twice.
     let producer_ids = BTreeSet::from_iter(writers.iter().map(|writer| writer.producer.producer_id()));
     assert_eq!(producer_ids.len(), 2);
     assert_eq!(History::collect(&mut cluster, writers).check(), Ok(()));
@@ -221,12 +227,12 @@ fn a_slow_follower_gets_snapshots_instead_of_postponing_purges() {
     let mut cluster = Cluster::running(&["--raft-log-bytes=4096"]);
     let workload = Workload::start(&cluster);
 
-    let before = cluster.count("installed a snapshot");
+    let before = cluster.times_logged("installed a snapshot");
     until("the entries that a follower lacks are purged", || {
         // Leadership can move on a busy machine.
         let leader = cluster.leader();
         *cluster.link(leader, others(leader)[0]) = Link::Slow;
-        cluster.count("installed a snapshot") > before
+        cluster.times_logged("installed a snapshot") > before
     });
 
     cluster.reconnect();
@@ -240,20 +246,21 @@ fn a_slow_network_keeps_its_leader_and_is_reported() {
     let mut writer = Writer::new(&cluster, 0);
     for from in NODES {
         for to in others(from) {
-            *cluster.link(from, to) = Link::Delay(70);
+            *cluster.link(from, to) = Link::DelayMs(70);
         }
     }
 
     // Without writes, only heartbeats keep the lease. A busy machine can cause an election too.
     until("a leader lasts for four election timeouts", || {
         let leader = cluster.leader();
-        let changes = cluster.count(" leading");
+        // This matches both "started leading" and "stopped leading".
+        let changes = cluster.times_logged(" leading");
         thread::sleep(Duration::from_secs(2));
-        cluster.leader() == leader && cluster.count(" leading") == changes
+        cluster.leader() == leader && cluster.times_logged(" leading") == changes
     });
 
     writer.run(1);
-    assert!(cluster.count("a round trip to a peer took") > 0);
+    assert!(cluster.times_logged("a round trip to a peer took") > 0);
     assert_eq!(History::collect(&mut cluster, [writer]).check(), Ok(()));
 }
 
@@ -286,13 +293,14 @@ fn topic_changes_and_epochs_survive_a_leader_kill() {
     writer.run(1);
     cluster.heal();
 
+    // The new leader knows the log start, and that the old epoch ended after those four offsets.
     let mut socket = cluster.connect(cluster.leader());
     assert_eq!(socket.offset_for(EARLIEST), LOG_START);
     let ended = socket.ask(&epoch_end(0, NO_LEADER_EPOCH, old_epoch));
     assert_eq!(ended.topics[0].partitions[0].end_offset, 4);
 
     for node in NODES {
-        // Only the transaction log and the grown topic remain.
+        // Only the transaction log, with two partitions, and the grown topic remain.
         until("every node has the changes", || {
             let Some(metadata) = cluster.metadata(node) else { return false };
             metadata.topics.iter().map(|topic| topic.partitions.len()).eq([2, 4])
@@ -367,7 +375,8 @@ fn a_power_loss_is_repaired_from_the_raft_log() {
     cluster.kill_all();
 
     for node in NODES {
-        // Nothing has synced the partitions, so any part of them may be lost.
+        // Nothing has synced the partitions, so any part of them may be lost. The nodes keep none, a third and two
+        // thirds of each log.
         for (name, log) in LOGS.iter().zip(cluster.logs(node)) {
             let kept_bytes = log.len() * node / 3;
             fs::write(cluster.dir(node).join(name).join(SEGMENT), &log[..kept_bytes]).unwrap();
@@ -441,58 +450,11 @@ fn losing_a_majority_of_disks_loses_whole_transactions() {
         fs::remove_dir_all(cluster.dir(node)).unwrap();
     }
 
-    // Two empty nodes would form a majority of their own.
+    // Node 1 stays down for now, because two empty nodes would form a majority of their own.
     cluster.start(2);
     cluster.start(0);
     writer.until_complete();
 
     let lost = ["billing-0 000001", "billing-0 000002"].map(String::from).into();
     assert_eq!(History::collect(&mut cluster, [writer]).check(), Err(Violation::Lost(lost)));
-}
-
-#[test]
-fn the_checker_finds_planted_bugs() {
-    /// The byte of a marker's batch that tells COMMIT from ABORT.
-    const MARKER_TYPE: usize = 69;
-
-    let mut cluster = Cluster::running(&[]);
-    let mut writer = Writer::new(&cluster, 0);
-    writer.run(5);
-    let history = History::collect(&mut cluster, [writer]);
-    assert_eq!(history.check(), Ok(()));
-
-    // These plant a bug in a copy of the history, or in every replica of its partition 0, and return the verdict.
-    let planted = |plant: &dyn Fn(&mut History)| {
-        let mut history = history.clone();
-        plant(&mut history);
-        history.check().unwrap_err()
-    };
-    let in_log = |plant: &dyn Fn(&mut Vec<u8>)| {
-        planted(&|history| history.logs.iter_mut().for_each(|logs| plant(&mut logs[0])))
-    };
-
-    // The checker finds logs that are wrong in themselves.
-    let value = b"billing-0 000004";
-    // The last marker follows the last value and its header count.
-    let marker =
-        history.logs[0][0].windows(value.len()).position(|bytes| bytes == value).unwrap() + value.len() + 1;
-    let flip_marker = |log: &mut Vec<u8>| {
-        log[marker + MARKER_TYPE] ^= 1;
-        reseal(&mut log[marker..marker + MARKER_BYTES]);
-    };
-    assert_eq!(in_log(&flip_marker), Violation::NotExactlyOnce);
-    assert_eq!(in_log(&|log| log.extend_from_within(..)), Violation::NotExactlyOnce);
-    assert_eq!(in_log(&|log| log.truncate(marker)), Violation::Hanging);
-    assert_eq!(planted(&|history| history.states.push("PrepareCommit")), Violation::Hanging);
-    assert_eq!(planted(&|history| history.logs[2][1].truncate(1)), Violation::ReplicasDiffer);
-
-    // It also finds logs that contradict what the clients saw.
-    assert_eq!(planted(&|history| history.acknowledgements.clear()), Violation::UncommittedVisible);
-    let with_acknowledgement = |value: &str, committed| {
-        planted(&|history| _ = history.acknowledgements.insert(value.into(), committed))
-    };
-    let aborted = "billing-0 000003";
-    assert_eq!(with_acknowledgement("billing-0 000000", false), Violation::UncommittedVisible);
-    assert_eq!(with_acknowledgement(aborted, true), Violation::Lost(vec![aborted.into()]));
-    assert_eq!(planted(&|history| history.consumed[1].push(aborted.into())), Violation::WrongRead);
 }

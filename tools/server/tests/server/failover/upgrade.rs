@@ -23,14 +23,12 @@ fn old_and_new_nodes_replicate_to_each_other_during_a_rolling_upgrade() {
     client(&cluster.addresses).create_topic(TOPIC, 3, REPLICAS, &[]).unwrap();
     let workload = Workload::start(&cluster);
 
-    // Node 0 is upgraded, rolled back and upgraded again. Every other step converts the files of a crash.
-    let steps = [(0, &new), (0, &old), (0, &new), (1, &new), (2, &new)];
-    for (step, (node, program)) in steps.into_iter().enumerate() {
-        if step % 2 == 0 {
-            cluster.stop(node)
-        } else {
-            cluster.kill(node)
-        }
+    // Node 0 is upgraded, rolled back and upgraded again. After a kill, the next program gets the files of a crash.
+    let stop: fn(&mut Cluster, usize) = Cluster::stop;
+    let kill: fn(&mut Cluster, usize) = Cluster::kill;
+    let steps = [(0, stop, &new), (0, kill, &old), (0, stop, &new), (1, kill, &new), (2, stop, &new)];
+    for (node, take_down, program) in steps {
+        take_down(&mut cluster, node);
         workload.until_progress();
         cluster.commands[node] = vec![program.clone()];
         cluster.start(node);

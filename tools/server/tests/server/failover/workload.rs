@@ -10,8 +10,15 @@ use redrive_wire::{Producer, Protocol};
 
 use super::cluster::{Cluster, PARTITIONS, TOPIC, client, until};
 
-/// Whether each value was acknowledged as committed (`true`) or as aborted. Producers retry until they know.
-pub(super) type Acknowledgements = BTreeMap<String, bool>;
+/// The way in which a transaction ends.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Decision {
+    Commit,
+    Abort,
+}
+
+/// The acknowledged decision of each transaction, by its value. Producers retry until they know it.
+pub(super) type Acknowledgements = BTreeMap<String, Decision>;
 
 pub(super) struct Writer {
     pub id: String,
@@ -28,20 +35,22 @@ impl Writer {
         Self { id, producer, acknowledgements: Acknowledgements::new() }
     }
 
+    /// Begins a transaction, and writes its value to every partition.
     pub(super) fn send(&mut self) {
         self.producer.send(TOPIC, &PARTITIONS, self.value().as_bytes()).unwrap();
     }
 
-    pub(super) fn end(&mut self, commit: bool) {
-        self.producer.end(commit).unwrap();
-        self.acknowledgements.insert(self.value(), commit);
+    pub(super) fn end(&mut self, decision: Decision) {
+        self.producer.end(decision == Decision::Commit).unwrap();
+        self.acknowledgements.insert(self.value(), decision);
     }
 
     /// Runs whole transactions. Every fourth one of a writer aborts.
     pub(super) fn run(&mut self, transactions: usize) {
         for _ in 0..transactions {
             self.send();
-            self.end(self.acknowledgements.len() % 4 != 3);
+            let is_fourth = self.acknowledgements.len() % 4 == 3;
+            self.end(if is_fourth { Decision::Abort } else { Decision::Commit });
         }
     }
 
