@@ -131,8 +131,10 @@ fn a_failed_sync_marks_pages_clean_without_persisting_them() {
         found.insert(storage.content("/d/a").expect("a file"));
     }
     assert!(found.contains(&Vec::new()), "the second sync persisted nothing");
+}
 
-    // A write dirties the whole page again.
+#[test]
+fn a_write_after_a_failed_sync_dirties_the_whole_page_again() {
     let found = outcomes("/d/a", |storage| {
         let file = create(storage, "/d/a");
         storage.sync_directory(Path::new("/d")).expect("synced");
@@ -166,24 +168,27 @@ fn a_kill_keeps_written_data_and_invalidates_handles_and_locks() {
 }
 
 #[test]
-fn each_fault_fails_the_operations_that_it_covers() {
-    // An I/O error fails one operation.
-    let one = storage(0);
-    one.set_fault(0, CrashFault::Io);
-    assert!(one.create_file(Path::new("/d/a")).is_err());
-    create(&one, "/d/a");
+fn an_io_error_fails_one_operation() {
+    let disk = storage(0);
+    disk.set_fault(0, CrashFault::Io);
+    assert!(disk.create_file(Path::new("/d/a")).is_err());
+    create(&disk, "/d/a");
+}
 
-    // A read-only file system fails every later change.
-    let all = storage(0);
-    all.set_fault(0, CrashFault::ReadOnly);
+#[test]
+fn a_read_only_file_system_fails_every_later_change() {
+    let disk = storage(0);
+    disk.set_fault(0, CrashFault::ReadOnly);
     for name in ["/d/a", "/d/b"] {
-        let error = all.create_file(Path::new(name)).expect_err("read-only");
+        let error = disk.create_file(Path::new(name)).expect_err("read-only");
         assert_eq!(error.kind(), ErrorKind::ReadOnlyFilesystem);
     }
-    all.clear_fault();
-    create(&all, "/d/a");
+    disk.clear_fault();
+    create(&disk, "/d/a");
+}
 
-    // A full disk fails writes and file creation, but allows syncs and truncation.
+#[test]
+fn a_full_disk_fails_writes_and_file_creation_but_allows_syncs_and_truncation() {
     for seed in 0..50 {
         let full = storage(seed);
         let file = create(&full, "/d/a");
@@ -197,8 +202,10 @@ fn each_fault_fails_the_operations_that_it_covers() {
         full.clear_fault();
         file.write_at(0, &[1; 3]).expect("written");
     }
+}
 
-    // After a stop every operation fails.
+#[test]
+fn after_a_stop_every_operation_fails() {
     let stopped = storage(0);
     let file = create(&stopped, "/d/a");
     stopped.set_fault(stopped.operations(), CrashFault::Stop);

@@ -1,5 +1,8 @@
 //! The copy-on-write overlay, compared with the file system and the in-memory storage on random operations. The
 //! underlying storage must stay unchanged.
+//!
+//! A [`Pair`] applies each random [`Step`] to the overlay and to a [`Reference`] that starts with the same files. The
+//! tests after the two random ones cover memory use, locks, symlinks and relative paths.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -16,6 +19,7 @@ use redrive::types::{Offset, TopicPartition};
 use redrive_tests::logs::{BatchSpec, Rng};
 use redrive_tests::scale::{scaled, scratch_dir};
 
+/// The paths that steps pick from. Each may be a file, a directory or missing.
 const NAMES: [&str; 9] = ["a", "b", "d", "e", "d/a", "d/b", "d/f", "e/a", "d/f/a"];
 
 /// The initial files of each storage.
@@ -61,12 +65,12 @@ impl Tree {
     }
 
     /// Every file and directory below a directory, files with their bytes.
-    fn tree(&self, name: &str, found: &mut BTreeMap<String, Option<Vec<u8>>>) {
+    fn collect_contents(&self, name: &str, found: &mut BTreeMap<String, Option<Vec<u8>>>) {
         for (child, kind) in self.list(name).expect("a directory") {
             let child = if name.is_empty() { child } else { format!("{name}/{child}") };
             if kind == EntryKind::Directory {
                 found.insert(child.clone(), None);
-                self.tree(&child, found);
+                self.collect_contents(&child, found);
             } else {
                 let bytes = self.read(&child).expect("a file");
                 assert_eq!(kind, EntryKind::File { len: bytes.len() as u64 });
@@ -78,7 +82,7 @@ impl Tree {
 
 /// Asserts that both succeed with the same value or both fail. Error kinds that callers inspect must match.
 #[track_caller]
-fn same<T: PartialEq + std::fmt::Debug>(
+fn assert_same_outcome<T: PartialEq + std::fmt::Debug>(
     what: &str,
     found: io::Result<T>,
     expected: io::Result<T>,
@@ -106,7 +110,7 @@ enum Reference {
     /// A file with a borrowed region cannot be truncated through any handle.
     Memory {
         /// Whether the test borrows regions. If not, it truncates files.
-        shares: bool,
+        borrows_regions: bool,
     },
 }
 
@@ -157,6 +161,9 @@ enum FileStep {
     Borrow,
 }
 
+/// How often each of the [`OPERATIONS`] has succeeded.
+type Successes = BTreeMap<&'static str, usize>;
+
 type Opened = io::Result<Arc<dyn WritableFile>>;
 
 /// The overlay (`ours`) and the reference (`theirs`), which get the same operations.
@@ -168,8 +175,7 @@ struct Pair<'a> {
     open: Vec<Handles>,
     /// Borrowed regions, with the bytes that they must keep.
     regions: Vec<(Region, Vec<u8>)>,
-    /// How often each operation has succeeded.
-    done: BTreeMap<&'static str, usize>,
+    successes: Successes,
 }
 
 impl Pair<'_> {
@@ -180,13 +186,13 @@ impl Pair<'_> {
 
         match self.rng.pick_weighted(&STEP_WEIGHTS) {
             Step::CreateFile => {
-                self.open("create_file", name, |tree| tree.storage.create_file(&tree.path(name)))
+                self.open_both("create_file", name, |tree| tree.storage.create_file(&tree.path(name)))
             }
             Step::OpenWritable if is_directory => {
                 self.both_fail(|tree| tree.storage.open_writable(&tree.path(name)))
             }
             Step::OpenWritable => {
-                self.open("open_writable", name, |tree| tree.storage.open_writable(&tree.path(name)))
+                self.open_both("open_writable", name, |tree| tree.storage.open_writable(&tree.path(name)))
             }
             Step::CreateDir => {
                 self.compare("create_dir", name, |tree| tree.storage.create_dir(&tree.path(name)))
@@ -211,15 +217,15 @@ impl Pair<'_> {
         }
     }
 
-    /// Asserts that a call has the [`same`] result on both storages.
+    /// Asserts that a call has the same outcome on both storages, and counts a success.
     fn compare<T: PartialEq + std::fmt::Debug>(
         &mut self,
         operation: &'static str,
         name: &str,
         mut call: impl FnMut(&Tree) -> io::Result<T>,
     ) {
-        let result = same(&format!("{operation} {name}"), call(self.ours), call(self.theirs));
-        *self.done.entry(operation).or_default() += usize::from(result.is_some());
+        let result = assert_same_outcome(&format!("{operation} {name}"), call(self.ours), call(self.theirs));
+        *self.successes.entry(operation).or_default() += usize::from(result.is_some());
     }
 
     /// For a file operation on a directory, whose error kind is unspecified.
@@ -229,7 +235,7 @@ impl Pair<'_> {
     }
 
     /// Compares a call that opens a file, and keeps the handles.
-    fn open(&mut self, operation: &'static str, name: &str, call: impl Fn(&Tree) -> Opened) {
+    fn open_both(&mut self, operation: &'static str, name: &str, call: impl Fn(&Tree) -> Opened) {
         let mut files = Vec::new();
         self.compare(operation, name, |tree| call(tree).map(|file| files.push(file)));
         if let [ours, theirs] = &files[..] {
@@ -243,9 +249,9 @@ impl Pair<'_> {
 
     fn rename(&mut self, from: &str, to: &str) {
         // Only the file system is a reference for a rename onto a directory, or of a directory onto a file or into itself.
-        let is_odd = self.theirs.is_directory(to)
+        let needs_file_system = self.theirs.is_directory(to)
             || self.theirs.is_directory(from) && (self.theirs.exists(to) || to.starts_with(from));
-        if self.reference == Reference::FileSystem || !is_odd {
+        if self.reference == Reference::FileSystem || !needs_file_system {
             self.compare("rename", &format!("{from} to {to}"), |tree| {
                 tree.storage.rename(&tree.path(from), &tree.path(to))
             });
@@ -270,7 +276,7 @@ impl Pair<'_> {
         if self.theirs.is_directory(from) {
             self.both_fail(copy);
         } else {
-            self.open("copy_start", to, copy);
+            self.open_both("copy_start", to, copy);
         }
     }
 
@@ -285,7 +291,7 @@ impl Pair<'_> {
         if !self.open.is_empty() {
             let handles = self.rng.pick(&self.open);
             let mut count = |operation: &'static str, succeeded: bool| {
-                *self.done.entry(operation).or_default() += usize::from(succeeded)
+                *self.successes.entry(operation).or_default() += usize::from(succeeded)
             };
             step_file(&mut self.rng, handles, self.reference, &mut self.regions, &mut count);
         }
@@ -308,7 +314,7 @@ impl Pair<'_> {
 
         let tree = |dir: &Tree| {
             let mut found = BTreeMap::new();
-            dir.tree("", &mut found);
+            dir.collect_contents("", &mut found);
             found
         };
         assert_eq!(tree(self.ours), tree(self.theirs));
@@ -316,13 +322,7 @@ impl Pair<'_> {
 }
 
 /// Applies random operations to both storages. Returns how often each succeeded.
-fn walk(
-    seed: u64,
-    steps: usize,
-    ours: &Tree,
-    theirs: &Tree,
-    reference: Reference,
-) -> BTreeMap<&'static str, usize> {
+fn run_random_steps(seed: u64, steps: usize, ours: &Tree, theirs: &Tree, reference: Reference) -> Successes {
     let mut pair = Pair {
         rng: Rng::new(seed),
         ours,
@@ -330,13 +330,13 @@ fn walk(
         reference,
         open: Vec::new(),
         regions: Vec::new(),
-        done: BTreeMap::new(),
+        successes: BTreeMap::new(),
     };
     for _ in 0..steps {
         pair.step();
     }
     pair.check_contents();
-    pair.done
+    pair.successes
 }
 
 /// Applies a random operation to both handles, and tells `count` whether it succeeded.
@@ -359,16 +359,20 @@ fn step_file(
             let bytes: Vec<u8> = (0..rng.below(200)).map(|_| rng.below(256) as u8).collect();
             // The storages treat an empty write past the end differently.
             if !bytes.is_empty() {
-                let written = same(name, ours.write_at(position, &bytes), theirs.write_at(position, &bytes));
+                let written = assert_same_outcome(
+                    name,
+                    ours.write_at(position, &bytes),
+                    theirs.write_at(position, &bytes),
+                );
                 count("write_at", written.is_some());
             }
         }
         FileStep::SetLen => {
             let len = match reference {
-                Reference::Memory { shares: true } => size + rng.below(3000),
+                Reference::Memory { borrows_regions: true } => size + rng.below(3000),
                 _ => rng.below(size + 3000),
             };
-            count("set_len", same(name, ours.set_len(len), theirs.set_len(len)).is_some());
+            count("set_len", assert_same_outcome(name, ours.set_len(len), theirs.set_len(len)).is_some());
         }
         FileStep::Read => {
             let position = rng.below(size + 10);
@@ -379,9 +383,9 @@ fn step_file(
                 buffer.truncate(read);
                 Ok(buffer)
             };
-            count("read_at", same(name, read(&**ours), read(&**theirs)).is_some());
+            count("read_at", assert_same_outcome(name, read(&**ours), read(&**theirs)).is_some());
         }
-        FileStep::Borrow if reference == (Reference::Memory { shares: false }) => {}
+        FileStep::Borrow if reference == (Reference::Memory { borrows_regions: false }) => {}
         FileStep::Borrow => {
             let end = theirs.written().min(size);
             let from = rng.below(end + 1);
@@ -393,7 +397,10 @@ fn step_file(
                     regions.push((region.clone(), region.to_vec()));
                 }
                 let expected = theirs.region(range).map(|region| region.to_vec());
-                count("region", same(name, found.map(|region| region.to_vec()), expected).is_some());
+                count(
+                    "region",
+                    assert_same_outcome(name, found.map(|region| region.to_vec()), expected).is_some(),
+                );
             }
             let beyond = theirs.written() + 1;
             assert!(ours.region(0..beyond).is_err());
@@ -419,17 +426,18 @@ const OPERATIONS: [&str; 14] = [
     "copy_start",
 ];
 
-fn assert_all_seen(done: &BTreeMap<&'static str, usize>) {
+/// Guards against runs in which the storages agree only because an operation always fails.
+fn assert_all_seen(successes: &Successes) {
     for step in OPERATIONS {
         assert!(
-            done.get(step).is_some_and(|&times| times > scaled(5, 20)),
-            "{step} was hardly seen: {done:?}"
+            successes.get(step).is_some_and(|&times| times > scaled(5, 20)),
+            "{step} was hardly seen: {successes:?}"
         );
     }
 }
 
-fn add(sum: &mut BTreeMap<&'static str, usize>, done: BTreeMap<&'static str, usize>) {
-    for (step, times) in done {
+fn add_successes(sum: &mut Successes, successes: Successes) {
+    for (step, times) in successes {
         *sum.entry(step).or_insert(0) += times;
     }
 }
@@ -453,13 +461,13 @@ fn random_operations_match_the_in_memory_storage() {
         let root = PathBuf::from("/logs");
         let ours = Tree { storage: Arc::new(Overlay::new(Arc::new(base.clone()))), root: root.clone() };
         let theirs = Tree { storage: Arc::new(theirs), root: root.clone() };
-        let reference = Reference::Memory { shares: seed % 2 == 0 };
-        add(&mut sum, walk(seed, 150, &ours, &theirs, reference));
+        let reference = Reference::Memory { borrows_regions: seed % 2 == 0 };
+        add_successes(&mut sum, run_random_steps(seed, 150, &ours, &theirs, reference));
 
         // The storage below the overlay is unchanged.
         assert_eq!(base.operations(), []);
         let mut found = BTreeMap::new();
-        Tree { storage: Arc::new(base), root }.tree("", &mut found);
+        Tree { storage: Arc::new(base), root }.collect_contents("", &mut found);
         found.retain(|_, bytes| bytes.is_some());
         let before = initial_files().into_iter().map(|(name, bytes)| (name.to_owned(), Some(bytes)));
         assert_eq!(found, before.collect());
@@ -508,7 +516,7 @@ fn random_operations_match_the_file_system() {
         let ours = tree(Arc::new(Overlay::new(Arc::new(FileSystem))), below.path());
         let theirs = tree(Arc::new(FileSystem), copy.path());
 
-        add(&mut sum, walk(seed, 200, &ours, &theirs, Reference::FileSystem));
+        add_successes(&mut sum, run_random_steps(seed, 200, &ours, &theirs, Reference::FileSystem));
         assert!(snapshot(below.path()) == before, "seed {seed}");
     }
     assert_all_seen(&sum);

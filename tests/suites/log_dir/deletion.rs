@@ -57,7 +57,7 @@ fn a_deleted_partition_is_removed_after_the_delay() {
     assert_eq!(manager.remove_deleted(NOW + delay_ms).expect("removed"), 1);
     assert_eq!(directories(), 0);
 
-    // Their deletion delay restarts at startup.
+    // The deletion delay restarts at startup.
     assert!(manager.delete(&partition(1), NOW - delay_ms).expect("deleted"));
     drop(manager);
     let (manager, _) = opened(&storage);
@@ -101,7 +101,7 @@ fn deleted_partitions_and_segments_are_removed_despite_a_clock_set_back() {
 
     let earlier = NOW - 10 * delay_ms;
     assert_eq!(manager.remove_deleted(earlier).expect("nothing yet"), 0);
-    assert_eq!(left(), 4);
+    assert_eq!(left(), 4, "the partition directory, and the log file and two indexes of the segment");
     assert_eq!(manager.remove_deleted(earlier + delay_ms).expect("removed"), 1);
     assert_eq!(left(), 0);
 }

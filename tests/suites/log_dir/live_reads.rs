@@ -1,4 +1,6 @@
 //! Reading a log directory while its owner appends, rolls and compacts.
+//!
+//! The log is a transaction log, and an id is a transactional id. The races are deterministic: see [`at_every_access`].
 
 use std::num::NonZero;
 use std::ops::ControlFlow;
@@ -84,6 +86,7 @@ fn three_segments(storage: &Arc<dyn Storage>, log_dir: &Path, tombstones: usize,
 
     put(&log, "last", LIVE);
     if !merges {
+        // This limit is too small for the first two segments together.
         log.set_config(LogConfig { segment_bytes: before as u32 + 100, ..log.config() }).expect("a size");
     }
     log
@@ -109,6 +112,7 @@ fn load(storage: Arc<dyn Storage>, log_dir: &Path, io: IoChoice) -> Loaded {
 }
 
 /// Runs `read` repeatedly, with a compaction pass and a roll before its first file access, then its second, and so on.
+/// `read` also gets the number of tombstones in the log.
 fn at_every_access(read: impl Fn(Arc<dyn Storage>, usize)) {
     for (tombstones, merges, removes_files) in [
         (ALIGNED_TOMBSTONES, SEPARATE, REMOVE_FILES),
@@ -131,6 +135,8 @@ fn at_every_access(read: impl Fn(Arc<dyn Storage>, usize)) {
             };
 
             read(with_open_hook(storage, hook), tombstones);
+
+            // The read ended before the chosen access, so every access has had its turn.
             if accesses.load(SeqCst) <= at {
                 assert!(at > 10, "only {at} accesses");
                 break;

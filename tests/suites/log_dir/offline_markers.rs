@@ -17,15 +17,27 @@ use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::harness::faults::{Case, Ending, Sweep};
 use redrive_tests::harness::log::{
-    self as harness, NOW, batches_from, lead, produced, producers, timed, transactional,
+    self as harness, NOW, batches_from, lead, producers, timed, transactional,
 };
 use redrive_tests::scale::scaled;
 
-use crate::support::open_options;
+use crate::support::{LEADER_EPOCH_FIELD, from_producer, open_options};
 
 const LOG_DIR: &str = "/d";
 const PARTITION_DIR: &str = "/d/t-0";
 const CLEAN: &str = "/d/.kafka_cleanshutdown";
+
+const BROKER_EPOCH: i64 = 5;
+const MARKER_TIME: i64 = NOW + 9;
+
+/// The last segment of the stopped log.
+#[derive(Clone, Copy, PartialEq)]
+enum LastSegment {
+    /// The markers get a new segment after this one.
+    Filled,
+    /// The log has just rolled, so the markers' segment has the same name as this one.
+    Empty,
+}
 
 fn partition() -> TopicPartition {
     TopicPartition::new("t", 0)
@@ -45,22 +57,25 @@ fn open_manager(storage: &CrashStorage) -> Result<(LogManager, LogDirRecovery), 
     )
 }
 
-/// A directory that was cleanly shut down. Two transactions are open in its log, whose last segment may be empty.
-fn stopped(seed: u64, ends_empty: bool) -> CrashStorage {
+/// A directory that was cleanly shut down. Its log ends at offset 6 and has two open transactions: that of producer 7
+/// (epoch 3) from offset 2, and that of producer 8 (epoch 0) from offset 4.
+fn stopped(seed: u64, last_segment: LastSegment) -> CrashStorage {
     let storage = CrashStorage::new(seed);
     storage.create_dir(Path::new(LOG_DIR)).expect("a directory");
     storage.sync_directory(Path::new("/")).expect("synced");
     let (manager, _) = open_manager(&storage).expect("a log directory");
     let log = manager.create(&partition(), None, config(), NOW).expect("a log");
+
     lead(&log, &timed(0, &[NOW, NOW]));
-    lead(&log, &transactional(produced(0, 2, 7, 3, 0)));
-    lead(&log, &transactional(produced(0, 1, 8, 0, 0)));
+    lead(&log, &transactional(from_producer(7).epoch(3).records(2).batch()));
+    lead(&log, &transactional(from_producer(8).batch()));
     lead(&log, &timed(0, &[NOW]));
-    if ends_empty {
+    if last_segment == LastSegment::Empty {
         assert!(log.roll(NOW).expect("a roll"));
     }
+
     drop(log);
-    manager.close(5).expect("a close");
+    manager.close(BROKER_EPOCH).expect("a close");
     storage
 }
 
@@ -70,9 +85,9 @@ fn abort(producer_id: i64, producer_epoch: i16) -> MarkerRequest {
     MarkerRequest { marker, transaction_version: 0 }
 }
 
-fn add(storage: &CrashStorage, markers: &[MarkerRequest]) -> Result<AddedMarkers, AppendError> {
+fn append_offline(storage: &CrashStorage, markers: &[MarkerRequest]) -> Result<AddedMarkers, AppendError> {
     let dir = LogDir::open(Arc::new(storage.clone()), Path::new(LOG_DIR))?;
-    dir.open_stopped(&dir.partitions()[0])?.append_markers(markers, NOW + 9)
+    dir.open_stopped(&dir.partitions()[0])?.append_markers(markers, MARKER_TIME)
 }
 
 /// The partition's files, except redrive's own.
@@ -97,10 +112,10 @@ struct Observed {
     producers: Vec<ProducerEntry>,
 }
 
-fn find(log: &Log) -> Observed {
+fn observe(log: &Log) -> Observed {
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    let lock = log.view();
-    let aborted = lock.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("entries"));
+    let view = log.view();
+    let aborted = view.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("entries"));
     Observed {
         offsets: log.offsets(),
         batches: batches_from(log, log.log_start_offset().0),
@@ -110,25 +125,28 @@ fn find(log: &Log) -> Observed {
 }
 
 /// Opens the directory and returns its state. Fails if the shutdown was unclean or records were lost.
-fn start(storage: &CrashStorage) -> Result<Observed, String> {
+fn observe_next_startup(storage: &CrashStorage) -> Result<Observed, String> {
     let (manager, recovery) = open_manager(storage).map_err(|error| error.to_string())?;
     let Some(log) = manager.log(&partition()) else { return Err(format!("{:?}", manager.failed())) };
-    let done = &recovery.partitions[&partition()];
-    if recovery.was_clean && !done.lost_records() { Ok(find(&log)) } else { Err(format!("{done:?}")) }
+    let report = &recovery.partitions[&partition()];
+    if recovery.was_clean && !report.lost_records() { Ok(observe(&log)) } else { Err(format!("{report:?}")) }
 }
 
 #[test]
 fn offline_markers_match_those_that_a_running_log_appends() {
-    for ends_empty in [false, true] {
-        let [storage, running] = [0, 1].map(|seed| stopped(seed, ends_empty));
+    for last_segment in [LastSegment::Filled, LastSegment::Empty] {
+        let storage = stopped(0, last_segment);
+        let running = stopped(1, last_segment);
         let before = files(&storage);
         let clean = storage.content(CLEAN);
+
+        // The second marker has a stale epoch and is refused. The third, of an unknown producer, is accepted.
         let markers = [abort(7, 3), abort(7, 2), abort(99, 0)];
-        let added = add(&storage, &markers).expect("markers");
+        let added = append_offline(&storage, &markers).expect("markers");
 
         let (manager, _) = open_manager(&running).expect("a log directory");
         let log = manager.log(&partition()).expect("a log");
-        let expected = log.append_markers(&markers, 0, NOW + 9).expect("markers");
+        let expected = log.append_markers(&markers, 0, MARKER_TIME).expect("markers");
         assert_eq!(format!("{:?}", added.results), format!("{:?}", expected.results));
         let offsets: Vec<_> = added.results.iter().map(|result| result.as_ref().ok()).collect();
         assert_eq!(offsets, [Some(&Offset(6)), None, Some(&Offset(7))]);
@@ -136,59 +154,76 @@ fn offline_markers_match_those_that_a_running_log_appends() {
         assert_eq!(added.segment.as_deref(), Some(Path::new("/d/t-0/00000000000000000006.log")));
 
         // Existing files are unchanged, except those of an empty segment.
+        let ends_empty = last_segment == LastSegment::Empty;
         let after = files(&storage);
         for (name, bytes) in &before {
             let is_of_segment = name.starts_with("00000000000000000006.") && !name.ends_with(".snapshot");
             assert!(is_of_segment && ends_empty || after.get(name) == Some(bytes), "{name}");
         }
+
+        // The markers need a log file and three indexes. An empty segment lacked only the transaction index.
         let new: Vec<_> = after.keys().filter(|name| !before.contains_key(*name)).collect();
         assert_eq!(new.len(), if ends_empty { 1 } else { 4 }, "{new:?}");
-        assert_eq!((storage.content(CLEAN), clean.is_some()), (clean, true));
+        assert!(clean.is_some());
+        assert_eq!(storage.content(CLEAN), clean);
 
-        let expected = find(&log);
+        let expected = observe(&log);
         assert_eq!(added.offsets, expected.offsets);
         assert_eq!(expected.offsets.last_stable_offset, Offset(4), "the other transaction is open");
+
+        // The markers are durable.
         storage.power_loss(3);
         let (manager, recovery) = open_manager(&storage).expect("a log directory");
-        let done = &recovery.partitions[&partition()];
-        assert!(done.segments.is_empty() && done.tidied.is_empty(), "nothing needs repair: {done:?}");
-        assert_eq!(find(&manager.log(&partition()).expect("a log")), expected);
+        let report = &recovery.partitions[&partition()];
+        assert!(report.segments.is_empty() && report.tidied.is_empty(), "nothing needs repair: {report:?}");
+        assert_eq!(observe(&manager.log(&partition()).expect("a log")), expected);
     }
 }
 
 #[test]
 fn refused_markers_write_nothing() {
-    let storage = stopped(0, false);
-    let before = (files(&storage), storage.operations());
-    let added = add(&storage, &[abort(7, 2)]).expect("an answer");
+    let storage = stopped(0, LastSegment::Filled);
+    let files_before = files(&storage);
+    let operations_before = storage.operations();
+
+    let stale_epoch = 2;
+    let added = append_offline(&storage, &[abort(7, stale_epoch)]).expect("an answer");
     assert!(added.results[0].is_err() && added.segment.is_none());
     assert_eq!(added.offsets.last_stable_offset, Offset(2));
-    assert_eq!((files(&storage), storage.operations()), before);
+    assert_eq!(files(&storage), files_before);
+    assert_eq!(storage.operations(), operations_before);
 }
 
 #[test]
 fn a_log_that_needs_recovery_or_is_locked_is_refused() {
     let refused = |storage: &CrashStorage, part: &str| {
         let before = files(storage);
-        let error = add(storage, &[abort(7, 3)]).expect_err("refused");
+        let error = append_offline(storage, &[abort(7, 3)]).expect_err("refused");
         assert!(matches!(error, AppendError::Log(Error::NeedsRecovery { .. })), "{error}");
         assert!(error.to_string().contains(part), "{error}");
         assert_eq!(files(storage), before);
     };
-    let storage = stopped(0, false);
+
+    // The log ends with a partial batch.
+    let storage = stopped(0, LastSegment::Filled);
     let log = storage.open_writable(Path::new("/d/t-0/00000000000000000000.log")).expect("a file");
-    let torn = transactional(produced(6, 1, 7, 3, 2)).encode();
+    let torn = transactional(from_producer(7).epoch(3).sequence(2).at(6).batch()).encode();
     log.write_at(log.size().expect("a length"), &torn[..70]).expect("written");
     refused(&storage, "last batches");
-    let storage = stopped(0, false);
+
+    // An earlier run has recorded a failed sync.
+    let storage = stopped(0, LastSegment::Filled);
     let note = Path::new("/d/t-0/redrive-sync-failed");
     storage.create_file(note).expect("a file");
     refused(&storage, "a sync had failed");
     storage.remove_file(note).expect("removed");
+
+    // A broker holds the directory.
     let lock = storage.lock_file(Path::new("/d/.lock")).expect("free");
-    let error = add(&storage, &[abort(7, 3)]).expect_err("locked");
+    let error = append_offline(&storage, &[abort(7, 3)]).expect_err("locked");
     assert!(matches!(error, AppendError::Log(Error::HeldByBroker { .. })), "{error}");
     drop(lock);
+
     remove_if_there(&storage, Path::new(CLEAN)).expect("removed");
     refused(&storage, "it was not cleanly shut down");
 }
@@ -196,19 +231,21 @@ fn a_log_that_needs_recovery_or_is_locked_is_refused() {
 /// Without a leader epoch checkpoint, the epoch is read from the batches.
 #[test]
 fn a_marker_has_the_leader_epoch_of_the_last_batch() {
+    const LEADER_EPOCH: i32 = 6;
     for has_file in [true, false] {
-        let storage = stopped(0, false);
+        let storage = stopped(0, LastSegment::Filled);
         let (manager, _) = open_manager(&storage).expect("a log directory");
         let log = manager.log(&partition()).expect("a log");
-        harness::lead_at(&log, &timed(0, &[NOW]), 6, NOW).expect("an append");
+        harness::lead_at(&log, &timed(0, &[NOW]), LEADER_EPOCH, NOW).expect("an append");
         drop(log);
-        manager.close(5).expect("a close");
+        manager.close(BROKER_EPOCH).expect("a close");
         if !has_file {
             storage.remove_file(Path::new("/d/t-0/leader-epoch-checkpoint")).expect("removed");
         }
-        assert_eq!(add(&storage, &[abort(7, 3)]).expect("a marker").leader_epoch, 6);
-        let last = start(&storage).expect("a start").batches.pop().expect("a marker");
-        assert_eq!(last[12..16], 6_i32.to_be_bytes());
+
+        assert_eq!(append_offline(&storage, &[abort(7, 3)]).expect("a marker").leader_epoch, LEADER_EPOCH);
+        let last = observe_next_startup(&storage).expect("a start").batches.pop().expect("a marker");
+        assert_eq!(last[LEADER_EPOCH_FIELD], LEADER_EPOCH.to_be_bytes());
     }
 }
 
@@ -223,40 +260,48 @@ struct Tally {
 
 /// Injects each fault at each storage operation. Also returns the cases where the next startup found neither the old
 /// log nor the log with the marker, or lost an acknowledged marker.
-fn fail_everywhere(ends_empty: bool, sabotage: Option<Sabotage>) -> (Tally, Vec<String>) {
-    let [old, new] = [false, true].map(|is_added| {
-        let storage = stopped(0, ends_empty);
-        if is_added {
-            let added = add(&storage, &[abort(7, 3)]).expect("a marker");
-            assert!(added.results[0].is_ok());
-        }
-        start(&storage)
-    });
-    let (mut tally, mut wrong) = (Tally::default(), Vec::new());
+fn fail_everywhere(last_segment: LastSegment, sabotage: Option<Sabotage>) -> (Tally, Vec<String>) {
+    let without_marker = observe_next_startup(&stopped(0, last_segment));
+    let with_marker = {
+        let storage = stopped(0, last_segment);
+        let added = append_offline(&storage, &[abort(7, 3)]).expect("a marker");
+        assert!(added.results[0].is_ok());
+        observe_next_startup(&storage)
+    };
+
+    let mut tally = Tally::default();
+    let mut wrong = Vec::new();
     // The command has exited by the next startup, so nothing can continue.
     Sweep::of_all_failures().except(|_, ending| ending == Ending::Continue).until_unreached(|case| {
-        let storage = stopped((case.number as u64) << 32 | case.at as u64, ends_empty);
+        let seed = (case.number as u64) << 32 | case.at as u64;
+        let storage = stopped(seed, last_segment);
         let before = files(&storage);
+
         let fault = case.inject(&storage);
         if let Some(sabotage) = sabotage {
             storage.sabotage(sabotage);
         }
-        let result = add(&storage, &[abort(7, 3)]);
+        let result = append_offline(&storage, &[abort(7, 3)]);
         let is_reached = fault.is_reached();
         storage.clear_fault();
         let what = format!("{case:?}: {result:?}");
+
+        // A failed append must remove its new segment, unless the fault also prevents that.
         let is_lasting =
             matches!(case.fault, CrashFault::IoFromHere | CrashFault::ReadOnly | CrashFault::Stop);
-        if result.is_err() && !is_lasting && !ends_empty && files(&storage) != before {
+        if result.is_err() && !is_lasting && last_segment == LastSegment::Filled && files(&storage) != before
+        {
             wrong.push(format!("{what}: files were changed"));
         }
+
         // Each kind of fault loses other unsynced data.
         Case { seed: case.number as u64, ..case }.end(&storage);
-        match start(&storage) {
-            found if found == new => tally.with += 1,
-            found if found == old && result.is_err() => tally.without += 1,
+        match observe_next_startup(&storage) {
+            found if found == with_marker => tally.with += 1,
+            found if found == without_marker && result.is_err() => tally.without += 1,
             other => wrong.push(format!("{what}: {other:?}")),
         }
+
         tally.faults += usize::from(is_reached);
         is_reached
     });
@@ -265,14 +310,17 @@ fn fail_everywhere(ends_empty: bool, sabotage: Option<Sabotage>) -> (Tally, Vec<
 
 #[test]
 fn after_any_fault_the_log_has_the_marker_or_is_unchanged() {
-    for ends_empty in [false, true] {
-        let (tally, wrong) = fail_everywhere(ends_empty, None);
+    for last_segment in [LastSegment::Filled, LastSegment::Empty] {
+        let (tally, wrong) = fail_everywhere(last_segment, None);
         assert_eq!(wrong, [""; 0]);
         assert!(tally.faults > 100 && tally.with > 20 && tally.without > 60, "{tally:?}");
     }
-    // The check detects a missing sync.
+}
+
+#[test]
+fn the_fault_sweep_detects_a_missing_sync() {
     for sabotage in [Sabotage::NoSync, Sabotage::NoDirectorySync] {
-        let (_, wrong) = fail_everywhere(false, Some(sabotage));
+        let (_, wrong) = fail_everywhere(LastSegment::Filled, Some(sabotage));
         assert!(!wrong.is_empty(), "{sabotage:?}");
     }
 }
@@ -280,30 +328,36 @@ fn after_any_fault_the_log_has_the_marker_or_is_unchanged() {
 /// Retention does not wait for transactions, so only the producer state records that these are open.
 #[test]
 fn a_transaction_whose_data_was_deleted_can_be_aborted() {
-    let storage = stopped(0, true);
+    let storage = stopped(0, LastSegment::Empty);
     let open_manager = || open_manager(&storage).expect("a log directory").0;
-    let (manager, start) = (open_manager(), Offset(6));
+
+    // Delete the first segment, which has the data of both transactions.
+    let start = Offset(6);
+    let manager = open_manager();
     let log = manager.log(&partition()).expect("a log");
     lead(&log, &timed(0, &[NOW]));
     log.update_high_watermark(Offset(7)).expect("an offset");
     assert!(log.increment_log_start_offset(start).expect("an offset"));
     assert_eq!(log.delete_old_segments(NOW).expect("deleted").count(), 1);
     drop(log);
-    manager.close(5).expect("a close");
-    for (producer, epoch, open, stable) in [(7, 3, 1, start), (8, 0, 0, Offset(9))] {
-        let added = add(&storage, &[abort(producer, epoch)]).expect("a marker");
+    manager.close(BROKER_EPOCH).expect("a close");
+
+    // The last stable offset stays at the log start until both markers, at offsets 7 and 8, are written.
+    for (marker, still_open, stable) in [(abort(7, 3), 1, start), (abort(8, 0), 0, Offset(9))] {
+        let added = append_offline(&storage, &[marker]).expect("a marker");
         assert_eq!(added.offsets.last_stable_offset, stable);
         let manager = open_manager();
-        assert_eq!(manager.log(&partition()).expect("a log").ongoing_transactions().len(), open);
-        manager.close(5).expect("a close");
+        assert_eq!(manager.log(&partition()).expect("a log").ongoing_transactions().len(), still_open);
+        manager.close(BROKER_EPOCH).expect("a close");
     }
 }
 
 #[test]
 fn a_partition_directory_renamed_after_listing_is_not_found() {
-    let storage = stopped(0, false);
+    let storage = stopped(0, LastSegment::Filled);
     let dir = LogDir::open(Arc::new(storage.clone()), Path::new(LOG_DIR)).expect("a directory");
     storage.rename(Path::new(PARTITION_DIR), Path::new("/d/t-1")).expect("renamed");
+
     let error = dir.open_stopped(&dir.partitions()[0]).expect_err("gone");
     assert!(matches!(&error, Error::Io { source, .. } if source.kind() == ErrorKind::NotFound), "{error}");
 }

@@ -9,11 +9,10 @@ use redrive::log::{RecoveryPoint, retry_if_changed};
 use redrive::log_dir::LogDir;
 use redrive::segment::{Access, Next, SegmentFileName, SegmentReader};
 use redrive::{Error, FetchLimits, Isolation, Offset, ProducerId};
-use redrive_tests::harness::log::{
-    fill, lead, lead_marker, log_name, on_disk, produced, range, transactional,
-};
+use redrive_tests::harness::log::{fill, lead, lead_marker, log_name, on_disk, range, transactional};
 
 use super::support::{LOG_DIR, create, memory_storage, opened};
+use crate::support::{ABORT, from_producer};
 
 const NO_BROKER_EPOCH: i64 = -1;
 
@@ -23,9 +22,9 @@ fn stopped_directory() -> (Arc<dyn Storage>, LogDir) {
     let (_, storage) = memory_storage();
     let (manager, _) = opened(&storage);
     let log = create(&manager, 0);
-    lead(&log, &transactional(produced(0, 1, 1, 0, 0)));
-    lead_marker(&log, 1, 0, false);
-    lead(&log, &transactional(produced(0, 1, 2, 0, 0)));
+    lead(&log, &transactional(from_producer(1).batch()));
+    lead_marker(&log, 1, 0, ABORT);
+    lead(&log, &transactional(from_producer(2).batch()));
     log.update_high_watermark(Offset(2)).unwrap();
     drop(log);
     manager.close(NO_BROKER_EPOCH).unwrap();

@@ -22,31 +22,45 @@ fn retention_skips_compacted_logs_and_continues_after_a_failed_one() {
         CleanupPolicy { compact: false, delete: false },
         CleanupPolicy::DELETE,
     ];
+
+    // Each log gets four segments of one record. The first is below the log start, and the size limit allows one.
     for (log, cleanup_policy) in manager.logs().iter().zip(policies) {
         let segment_bytes = range(0, 0).encode().len() as u32;
         let retention_bytes = i64::from(segment_bytes);
         let config = LogConfig { cleanup_policy, segment_bytes, retention_bytes, ..config(&partition(0)) };
         log.set_config(config).expect("settings");
-        (0..4).for_each(|_| _ = lead(log, &range(0, 0)));
+        for _ in 0..4 {
+            lead(log, &range(0, 0));
+        }
         log.update_high_watermark(Offset(4)).expect("an offset");
         log.increment_log_start_offset(Offset(1)).expect("raised");
     }
+
     // Retention fails on a closed log.
     manager.logs()[0].close().expect("closed");
     let mut results = manager.delete_old_segments(NOW);
     assert!(matches!(results.remove(&partition(0)), Some(Err(Error::Closed { .. }))));
-    let counts = results.into_iter().map(|(partition, result)| {
-        let deleted = result.expect("a run");
-        (partition.partition, deleted.log_start.count, deleted.size.count)
-    });
-    assert_eq!(counts.collect::<Vec<_>>(), [(2, 1, 0), (3, 1, 2)]);
+
+    // The compacted partition 1 is skipped. The size limit applies only under the delete policy.
+    assert_eq!(Vec::from_iter(results.keys().cloned()), [partition(2), partition(3)]);
+    let without_policy = results[&partition(2)].as_ref().expect("a run");
+    assert_eq!(without_policy.log_start.count, 1);
+    assert_eq!(without_policy.size.count, 0);
+    let with_delete_policy = results[&partition(3)].as_ref().expect("a run");
+    assert_eq!(with_delete_policy.log_start.count, 1);
+    assert_eq!(with_delete_policy.size.count, 2);
+
+    // The log start offsets of partitions 1 to 3.
     let starts = |manager: &LogManager| -> Vec<i64> {
         manager.logs().iter().skip(1).map(|log| log.log_start_offset().0).collect()
     };
     assert_eq!(starts(&manager), [1, 1, 3]);
+
+    // Retention does apply to the compacted log when it is asked directly.
     manager.logs()[1].delete_old_segments(NOW).expect("retention of a compacted log");
     assert_eq!(starts(&manager), [3, 1, 3]);
-    // No checkpoint was written since.
+
+    // The log start offsets survive a crash, although no checkpoint was written since.
     drop(manager);
     assert_eq!(starts(&opened(&storage).0), [3, 1, 3]);
 }
@@ -59,6 +73,7 @@ fn retention_spares_the_transaction_log_under_the_default_policy() {
         let log = manager.create(&TopicPartition::new(topic, 0), None, config, NOW).unwrap();
         lead(&log, &range(0, 0));
         log.update_high_watermark(Offset(1)).unwrap();
+
         assert!(manager.delete_old_segments(i64::MAX / 2).values().all(Result::is_ok));
         assert_eq!(log.log_start_offset(), Offset(start), "{topic}");
     }
@@ -67,6 +82,7 @@ fn retention_spares_the_transaction_log_under_the_default_policy() {
 #[test]
 fn a_checkpoint_after_a_failed_retention_keeps_the_log_start_offset() {
     let mut kept_segments = 0;
+    // Each storage operation of the retention fails in turn, until the retention succeeds.
     for at in 0.. {
         let disk = CrashStorage::new(0);
         disk.create_dir(LOG_DIR.as_ref()).expect("a directory");
@@ -75,7 +91,9 @@ fn a_checkpoint_after_a_failed_retention_keeps_the_log_start_offset() {
         let log = Arc::clone(&manager.logs()[0]);
         let segment_bytes = range(0, 0).encode().len() as u32;
         log.set_config(LogConfig { segment_bytes, ..config(&partition(0)) }).expect("settings");
-        (0..2).for_each(|_| _ = lead(&log, &range(0, 0)));
+        for _ in 0..2 {
+            lead(&log, &range(0, 0));
+        }
         log.update_high_watermark(Offset(2)).expect("an offset");
         log.increment_log_start_offset(Offset(1)).expect("raised");
         manager.checkpoint().expect("a checkpoint");
@@ -86,6 +104,8 @@ fn a_checkpoint_after_a_failed_retention_keeps_the_log_start_offset() {
         }
         manager.checkpoint().expect("a checkpoint");
         drop((log, manager));
+
+        // If the first segment is still there, only the checkpoint keeps its record deleted.
         kept_segments += usize::from(disk.content(format!("{LOG_DIR}/t-0/{:020}.log", 0)).is_some());
         assert_eq!(opened(&storage).0.logs()[0].log_start_offset(), Offset(1), "operation {at}");
     }

@@ -17,6 +17,14 @@ pub(crate) const DIRECTORY: &str = "/log/data-0";
 pub(crate) const INDEXES: [SegmentFileKind; 3] =
     [SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex, SegmentFileKind::TransactionIndex];
 
+/// The base offset and the length field of a batch. The length counts only the bytes after them.
+const PREFIX_BYTES: usize = 12;
+/// The position of a marker's key: after the batch header, and one byte each for the record's length, attributes, two
+/// deltas and key length.
+const MARKER_KEY_AT: usize = 61 + 5;
+/// Version 0 and the type ABORT.
+const ABORT_KEY: [u8; 4] = [0; 4];
+
 pub(crate) fn memory() -> MemoryStorage {
     let memory = MemoryStorage::new();
     memory.create_directory(DIRECTORY);
@@ -47,8 +55,9 @@ pub(crate) fn path(base: i64, kind: SegmentFileKind) -> PathBuf {
 /// Splits a segment into its whole batches.
 pub(crate) fn batches(mut bytes: &[u8]) -> Vec<&[u8]> {
     let mut batches = Vec::new();
-    while let Some(prefix) = bytes.first_chunk::<12>() {
-        let length = u32::from_be_bytes([prefix[8], prefix[9], prefix[10], prefix[11]]) as usize + 12;
+    while let Some(prefix) = bytes.first_chunk::<PREFIX_BYTES>() {
+        let length =
+            u32::from_be_bytes([prefix[8], prefix[9], prefix[10], prefix[11]]) as usize + PREFIX_BYTES;
         let Some((batch, rest)) = bytes.split_at_checked(length) else { break };
         batches.push(batch);
         bytes = rest;
@@ -64,6 +73,7 @@ pub(crate) fn append(writer: &mut SegmentWriter, batch: &[u8]) {
     writer.append(batch, &[BatchFacts::of(&frame(batch))]).expect("an append");
 }
 
+/// A recovery callback that reports no aborted transaction.
 pub(crate) fn no_producers(_: &BatchFrame<'_>, _: u64) -> Result<Option<AbortedTransaction>, Error> {
     Ok(None)
 }
@@ -73,6 +83,7 @@ pub(crate) fn no_producers(_: &BatchFrame<'_>, _: u64) -> Result<Option<AbortedT
 pub(crate) struct OpenTransactions(pub(crate) BTreeMap<i64, i64>);
 
 impl OpenTransactions {
+    /// Applies a batch. Returns the transaction index entry if the batch aborts an open transaction.
     pub(crate) fn observe(&mut self, frame: &BatchFrame<'_>) -> Option<AbortedTransaction> {
         let producer = frame.producer_id().0;
         if !frame.is_transactional() {
@@ -82,9 +93,9 @@ impl OpenTransactions {
             self.0.entry(producer).or_insert(frame.base_offset().0);
             return None;
         }
+
         let first = self.0.remove(&producer)?;
-        // The record: length, attributes, two deltas, key length, then a version and the type of the marker.
-        let is_abort = frame.bytes()[61 + 5..61 + 9] == [0, 0, 0, 0];
+        let is_abort = frame.bytes()[MARKER_KEY_AT..][..ABORT_KEY.len()] == ABORT_KEY;
         let stable = self.0.values().min().copied().unwrap_or(frame.last_offset().0 + 1);
         is_abort.then_some(AbortedTransaction {
             producer_id: ProducerId(producer),

@@ -1,6 +1,7 @@
 //! Index files, compared byte for byte with those that Kafka wrote.
+//!
+//! Each test appends the batches of Kafka's segments to new ones, and then also rebuilds the indexes by recovery.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
@@ -13,6 +14,7 @@ use serde_json::Value;
 
 use super::in_memory::{INDEXES, OpenTransactions, append, batches, create, frame, memory, open, path};
 
+/// Appends a batch, and its transaction index entry if it has one.
 fn append_observed(writer: &mut SegmentWriter, open: &mut OpenTransactions, batch: &[u8]) {
     append(writer, batch);
     if let Some(aborted) = open.observe(&frame(batch)) {
@@ -22,25 +24,29 @@ fn append_observed(writer: &mut SegmentWriter, open: &mut OpenTransactions, batc
 
 #[test]
 fn indexes_match_those_written_by_kafkas_classes() {
+    const ACTIVE_BASE: i64 = 86;
+
+    // Kafka's files at three stages: "live", "closed", and "recovered" after the log lost its last 5 bytes.
     let golden = vectors::group("golden_log_dir");
     let config =
         SegmentConfig { index_bytes_max: 1003, index_interval_bytes: 300, ..SegmentConfig::default() };
-    let file = |part: &str, base: i64, kind: SegmentFileKind| {
+    let file = |stage: &str, base: i64, kind: SegmentFileKind| {
         let name = path(base, kind);
         let name = name.file_name().and_then(|name| name.to_str()).expect("a name");
-        golden[part][name].as_str().map(hex)
+        golden[stage][name].as_str().map(hex)
     };
     let log = |base| file("closed", base, SegmentFileKind::Log).expect("a log");
 
     let mut open_transactions = OpenTransactions::default();
-    for base in [0, 51, 86] {
-        let before = open_transactions.clone();
+    for base in [0, 51, ACTIVE_BASE] {
+        let open_at_base = open_transactions.clone();
         let storage = memory();
         let mut writer = create(&storage, base, &config);
         for batch in batches(&log(base)) {
             append_observed(&mut writer, &mut open_transactions, batch);
         }
-        if base == 86 {
+
+        if base == ACTIVE_BASE {
             writer.flush().expect("flushed");
             for kind in [SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex] {
                 assert_eq!(
@@ -58,9 +64,9 @@ fn indexes_match_those_written_by_kafkas_classes() {
         assert_eq!(storage.content(path(base, SegmentFileKind::Log)), Some(log(base)));
 
         // Recovery writes the same indexes. The last segment is also recovered with a torn tail.
-        let torn_lengths = if base == 86 { &[0, 5][..] } else { &[0] };
-        for &torn in torn_lengths {
-            let mut open_transactions = before.clone();
+        let missing_lengths = if base == ACTIVE_BASE { &[0, 5][..] } else { &[0] };
+        for &torn in missing_lengths {
+            let mut open_transactions = open_at_base.clone();
             let storage = memory();
             let bytes = log(base);
             storage.write(path(base, SegmentFileKind::Log), &bytes[..bytes.len() - torn]);
@@ -68,20 +74,30 @@ fn indexes_match_those_written_by_kafkas_classes() {
                 .recover(&config, |frame, _| Ok(open_transactions.observe(frame)))
                 .expect("recovered");
             assert_eq!(recovered.cut.is_some(), torn > 0);
-            let part = if torn > 0 { "recovered" } else { "closed" };
+
+            let stage = if torn > 0 { "recovered" } else { "closed" };
             for kind in INDEXES {
                 assert_eq!(
                     storage.content(path(base, kind)),
-                    file(part, base, kind),
-                    "{part} {base} {kind:?}"
+                    file(stage, base, kind),
+                    "{stage} {base} {kind:?}"
                 );
             }
             assert_eq!(
                 storage.content(path(base, SegmentFileKind::Log)),
-                file(part, base, SegmentFileKind::Log)
+                file(stage, base, SegmentFileKind::Log)
             );
         }
     }
+}
+
+/// Counts of what was compared with the brokers' files.
+#[derive(Debug, Default)]
+struct Compared {
+    /// Each has an offset index and a time index.
+    segments: usize,
+    preallocated_indexes: usize,
+    transaction_indexes: usize,
 }
 
 /// A setting in the form `name=value`.
@@ -94,7 +110,7 @@ fn setting(case: &Case, name: &str) -> Option<u32> {
 }
 
 /// The offset at which the broker was restarted, if that happened in the middle of the data.
-fn restart(case: &Case, data: &Path, partition: &str) -> Option<i64> {
+fn restart_offset(case: &Case, data: &Path, partition: &str) -> Option<i64> {
     if !matches!(&case.name[..], "unclean-stop" | "unclean-stop-small-index") {
         return None;
     }
@@ -107,7 +123,7 @@ fn restart(case: &Case, data: &Path, partition: &str) -> Option<i64> {
 
 #[test]
 fn indexes_match_those_of_real_brokers() {
-    let mut compared = BTreeMap::<&str, usize>::new();
+    let mut compared = Compared::default();
     for case in corpus::cases() {
         let config = SegmentConfig {
             index_interval_bytes: setting(&case, "log.index.interval.bytes").unwrap_or(4096),
@@ -123,21 +139,24 @@ fn indexes_match_those_of_real_brokers() {
             }
         }
     }
+
     // Guard against files being skipped silently.
     println!("{compared:?}");
-    assert!(compared["index"] > 500 && compared["timeindex"] > 500, "{compared:?}");
-    assert!(compared["preallocated"] > 20 && compared["txnindex"] > 50, "{compared:?}");
+    assert!(compared.segments > 500, "{compared:?}");
+    assert!(compared.preallocated_indexes > 20, "{compared:?}");
+    assert!(compared.transaction_indexes > 50, "{compared:?}");
 }
 
+/// Rewrites each segment of a partition of the log directory `data`, and compares the indexes with the broker's.
 fn compare_partition(
     case: &Case,
     data: &Path,
     partition: &Path,
     config: &SegmentConfig,
-    compared: &mut BTreeMap<&str, usize>,
+    compared: &mut Compared,
 ) {
     let name = partition.file_name().and_then(|name| name.to_str()).expect("a name");
-    let restart = restart(case, data, name);
+    let restart = restart_offset(case, data, name);
     let mut logs: Vec<_> = fs::read_dir(partition)
         .expect("a directory")
         .map(|entry| entry.expect("an entry").file_name().into_string().expect("ASCII"))
@@ -146,21 +165,22 @@ fn compare_partition(
     logs.sort();
 
     // A transaction index cannot be rebuilt if data was deleted.
-    let is_whole = logs.first().is_some_and(|first| first.starts_with("00000000000000000000."))
+    let has_all_records = logs.first().is_some_and(|first| first.starts_with("00000000000000000000."))
         && !["compacted", "expired", "50", "rotation"].iter().any(|word| case.name.contains(word));
     let mut open_transactions = OpenTransactions::default();
     for file in logs {
         let base = file[..20].parse().expect("an offset");
-        let broker = |kind: SegmentFileKind| {
+        let brokers_file = |kind: SegmentFileKind| {
             let name = path(base, kind);
             fs::read(partition.join(name.file_name().expect("a name"))).ok()
         };
-        let bytes = broker(SegmentFileKind::Log).expect("a log");
+        let bytes = brokers_file(SegmentFileKind::Log).expect("a log");
 
-        let before = open_transactions.clone();
+        let open_at_base = open_transactions.clone();
         let storage = memory();
         let mut writer = create(&storage, base, config);
         for batch in batches(&bytes) {
+            // The first batch after a restart is not indexed, so the writer restarts where the broker did.
             if restart == Some(frame(batch).base_offset().0) && writer.size() > 0 {
                 let segment = writer.close().expect("closed");
                 writer = SegmentWriter::resume(segment, config.clone(), 0).expect("resumed");
@@ -169,29 +189,30 @@ fn compare_partition(
         }
 
         // The active segment of a killed broker has preallocated indexes.
-        let full = (config.index_bytes_max / 8 * 8) as usize;
-        let is_live = broker(SegmentFileKind::OffsetIndex).is_some_and(|index| index.len() == full);
+        let entry_bytes = 8;
+        let preallocated_bytes = (config.index_bytes_max / entry_bytes * entry_bytes) as usize;
+        let is_live =
+            brokers_file(SegmentFileKind::OffsetIndex).is_some_and(|index| index.len() == preallocated_bytes);
         if is_live {
             writer.flush().expect("flushed");
         } else {
             drop(writer.close().expect("closed"));
         }
 
-        for (kind, word) in
-            [(SegmentFileKind::OffsetIndex, "index"), (SegmentFileKind::TimeIndex, "timeindex")]
-        {
+        compared.segments += 1;
+        for kind in [SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex] {
             assert!(
-                storage.content(path(base, kind)) == broker(kind),
+                storage.content(path(base, kind)) == brokers_file(kind),
                 "{} {name} {base} {kind:?}",
                 case.name
             );
-            *compared.entry(word).or_default() += 1;
-            *compared.entry("preallocated").or_default() += usize::from(is_live);
+            compared.preallocated_indexes += usize::from(is_live);
         }
-        if is_whole {
+
+        if has_all_records {
             let ours = storage.content(path(base, SegmentFileKind::TransactionIndex));
-            let broker = broker(SegmentFileKind::TransactionIndex);
-            *compared.entry("txnindex").or_default() += usize::from(broker.is_some());
+            let broker = brokers_file(SegmentFileKind::TransactionIndex);
+            compared.transaction_indexes += usize::from(broker.is_some());
             // Kafka's recovery may leave an empty file.
             let is_same = ours.unwrap_or_default() == broker.unwrap_or_default();
             assert!(is_same, "{} {name} {base} transaction index", case.name);
@@ -204,7 +225,7 @@ fn compare_partition(
             for kind in INDEXES {
                 storage.remove(path(base, kind));
             }
-            let mut open_transactions = before;
+            let mut open_transactions = open_at_base;
             open(&storage, base)
                 .recover(config, |frame, _| Ok(open_transactions.observe(frame)))
                 .expect("recovered");

@@ -1,4 +1,6 @@
 //! Compares segments of random batches with a plain list, under lookups, truncations, faults and concurrent readers.
+//!
+//! [`random_batches`] makes the list, which the tests call `known`. [`check_lookups`] compares a segment with it.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -25,6 +27,8 @@ use super::support::AT_LEAST_ONE;
 
 /// The time around which the records' timestamps wander.
 const START_MS: i64 = 1_000_000;
+/// The base offset of the segments that do not start at 0.
+const BASE: i64 = 100;
 /// The default size of a preallocated index.
 const INDEX_BYTES: usize = 10 << 20;
 
@@ -95,6 +99,19 @@ fn random_batches(rng: &mut Rng, base: i64, count: usize) -> Vec<ExpectedBatch> 
             known
         })
         .collect()
+}
+
+/// Appends up to five batches at a time.
+fn append_in_random_groups(writer: &mut SegmentWriter, known: &[ExpectedBatch], rng: &mut Rng) {
+    let mut rest = known;
+    while !rest.is_empty() {
+        let (now, later) = rest.split_at(1 + rng.below(5.min(rest.len() as u64)) as usize);
+        let bytes = bytes_of(now);
+        let facts: Vec<_> = now.iter().map(|batch| BatchFacts::of(&frame(&batch.bytes))).collect();
+        let position = writer.append(&bytes, &facts).expect("an append");
+        assert_eq!(position, now[0].position);
+        rest = later;
+    }
 }
 
 /// Compares every kind of lookup with a linear scan of the batches.
@@ -180,65 +197,68 @@ fn check_timestamps(segment: &Segment, known: &[ExpectedBatch], end: i64, rng: &
 fn searches_do_not_depend_on_the_index_interval() {
     for seed in 0..scaled(1, 12) {
         let mut rng = Rng::new(seed);
-        let known = random_batches(&mut rng, 100, 80);
+        let known = random_batches(&mut rng, BASE, 80);
         for interval in [0, 1, 150, 700, 4096, u32::MAX] {
             let config = SegmentConfig { index_interval_bytes: interval, ..SegmentConfig::default() };
             let storage = memory();
-            let mut writer = create(&storage, 100, &config);
-            let mut rest = &known[..];
-            while !rest.is_empty() {
-                // Appending several batches at once yields the same entries as one by one.
-                let (now, later) = rest.split_at(1 + rng.below(5.min(rest.len() as u64)) as usize);
-                let bytes = bytes_of(now);
-                let facts: Vec<_> = now.iter().map(|batch| BatchFacts::of(&frame(&batch.bytes))).collect();
-                let position = writer.append(&bytes, &facts).expect("an append");
-                assert_eq!(position, now[0].position);
-                rest = later;
-            }
+            let mut writer = create(&storage, BASE, &config);
+            append_in_random_groups(&mut writer, &known, &mut rng);
             check_lookups(writer.segment(), &known, &mut rng);
             drop(writer.close().expect("closed"));
-            let closed = INDEXES.map(|kind| storage.content(path(100, kind)));
+            let closed = INDEXES.map(|kind| storage.content(path(BASE, kind)));
 
-            // Check after reopening and after recovery.
-            check_lookups(&open(&storage, 100), &known, &mut rng);
-            let recovered = open(&storage, 100).recover(&config, no_producers).expect("recovered");
+            // Reopening changes no result. Recovery indexes the batches one by one, and must write the same files.
+            check_lookups(&open(&storage, BASE), &known, &mut rng);
+            let recovered = open(&storage, BASE).recover(&config, no_producers).expect("recovered");
             assert_eq!(recovered.cut, None);
             assert_eq!(recovered.batches, known.len() as u64);
             check_lookups(&recovered.segment, &known, &mut rng);
-            assert_eq!(INDEXES.map(|kind| storage.content(path(100, kind))), closed);
+            assert_eq!(INDEXES.map(|kind| storage.content(path(BASE, kind))), closed);
 
-            // Truncation at any offset undoes the later appends, except for the index interval counter.
-            let at = rng.below(known.last().expect("a batch").last_offset as u64 - 98) as i64 + 100;
-            let kept = known.iter().take_while(|batch| batch.last_offset < at).count();
-            let mut writer = SegmentWriter::resume(recovered.segment, config.clone(), 0).expect("resumed");
-            let entries = |segment: &Segment| {
-                let index = segment.offset_index().expect("an index");
-                index.entries().filter(|entry| entry.offset.0 < at).collect::<Vec<_>>()
-            };
-            let before = entries(writer.segment());
-
-            writer.truncate_to(Offset(at), 0).expect("a truncation");
-            check_lookups_or_empty(writer.segment(), &known[..kept], &mut rng);
-            assert_eq!(entries(writer.segment()), before);
-            assert_eq!(writer.segment().offset_index().expect("an index").len(), before.len());
-            assert_eq!(index_file(&storage), padded(writer.segment(), INDEX_BYTES));
-
-            // Appending the removed batches again restores the segment.
-            known[kept..].iter().for_each(|batch| append(&mut writer, &batch.bytes));
-            check_lookups(writer.segment(), &known, &mut rng);
-            let segment = writer.close().expect("closed");
-            assert_eq!(index_file(&storage), padded(&segment, 0));
-            check_lookups(&open(&storage, 100), &known, &mut rng);
+            let writer = SegmentWriter::resume(recovered.segment, config, 0).expect("resumed");
+            check_random_truncation(&storage, writer, &known, &mut rng);
         }
     }
 }
 
+/// Truncates at a random offset up to the segment's end. That must undo the later appends, except for the index interval
+/// counter.
+fn check_random_truncation(
+    storage: &MemoryStorage,
+    mut writer: SegmentWriter,
+    known: &[ExpectedBatch],
+    rng: &mut Rng,
+) {
+    let end = known.last().expect("a batch").last_offset + 1;
+    let at = BASE + rng.below((end - BASE + 1) as u64) as i64;
+    let kept = known.iter().take_while(|batch| batch.last_offset < at).count();
+    let entries = |segment: &Segment| {
+        let index = segment.offset_index().expect("an index");
+        index.entries().filter(|entry| entry.offset.0 < at).collect::<Vec<_>>()
+    };
+    let before = entries(writer.segment());
+
+    writer.truncate_to(Offset(at), 0).expect("a truncation");
+    check_lookups_or_empty(writer.segment(), &known[..kept], rng);
+    assert_eq!(entries(writer.segment()), before);
+    assert_eq!(writer.segment().offset_index().expect("an index").len(), before.len());
+    assert_eq!(index_file(storage), encoded_index(writer.segment(), INDEX_BYTES));
+
+    // Appending the removed batches again restores the segment.
+    known[kept..].iter().for_each(|batch| append(&mut writer, &batch.bytes));
+    check_lookups(writer.segment(), known, rng);
+    let segment = writer.close().expect("closed");
+    assert_eq!(index_file(storage), encoded_index(&segment, 0));
+    check_lookups(&open(storage, BASE), known, rng);
+}
+
+/// The offset index file of the segment at [`BASE`].
 fn index_file(storage: &MemoryStorage) -> Vec<u8> {
-    storage.content(path(100, SegmentFileKind::OffsetIndex)).expect("an index file")
+    storage.content(path(BASE, SegmentFileKind::OffsetIndex)).expect("an index file")
 }
 
 /// Encodes a segment's offset index, padded to at least `bytes`.
-fn padded(segment: &Segment, bytes: usize) -> Vec<u8> {
+fn encoded_index(segment: &Segment, bytes: usize) -> Vec<u8> {
     let mut file = Vec::new();
     let entries = segment.offset_index().expect("an index").entries();
     entries.for_each(|entry| entry.encode(segment.base_offset(), &mut file).expect("in reach"));
@@ -295,6 +315,7 @@ fn borrowed_regions_survive_truncation_recovery_and_deletion() {
             segment.read(Offset(offset), u32::MAX, Some(segment.size()), AT_LEAST_ONE).expect("a read");
         found.expect("a batch").bytes
     };
+    // Each borrowed region, with the bytes that it must still have at the end.
     let mut borrowed: Vec<(Region, Vec<u8>)> = vec![(read(writer.segment(), 0), all.clone())];
 
     // A reader that has the segment keeps all of it through a truncation.
@@ -311,7 +332,7 @@ fn borrowed_regions_survive_truncation_recovery_and_deletion() {
     check_lookups(writer.segment(), &known[..300], &mut rng);
     drop(writer.close().expect("closed"));
 
-    // Recovered with a damaged batch while regions are borrowed.
+    // Recovery truncates at a damaged batch. Borrowed bytes cannot be overwritten, so a damaged copy replaces the file.
     let segment = disk.open();
     borrowed.push((read(&segment, 0), all[..known[300].position as usize].to_vec()));
     let damaged = disk.temp.path().join("copy");
@@ -337,14 +358,16 @@ fn borrowed_regions_survive_truncation_recovery_and_deletion() {
     assert_eq!(fs::read_dir(disk.temp.path()).expect("a directory").count(), 0);
     check_lookups(&recovered.segment, &known[..250], &mut rng);
 
-    drop((recovered.segment, segment, reader, writer_of(&disk)));
+    // The regions outlive every segment, and the reuse of the file name.
+    let replacement = create_replacement(&disk);
+    drop((recovered.segment, segment, reader, replacement));
     for (region, bytes) in &borrowed {
         assert!(**region == **bytes, "a borrowed region of {} bytes", bytes.len());
     }
 }
 
 /// Creates a different segment with the same file names.
-fn writer_of(disk: &OnDisk) -> SegmentWriter {
+fn create_replacement(disk: &OnDisk) -> SegmentWriter {
     let mut writer = disk.create();
     append(&mut writer, &BatchSpec::single(0, b"other".to_vec(), None).encode());
     writer
@@ -447,6 +470,30 @@ fn lookups_are_correct_despite_wrong_index_entries() {
     }
 }
 
+/// Reads and looks up random batches of a growing segment. Some regions are kept, and checked again at the end.
+fn read_until_done(segment: &Segment, known: &[ExpectedBatch], seed: u64, is_done: &AtomicBool) {
+    let mut rng = Rng::new(seed);
+    let mut borrowed = Vec::new();
+    while !is_done.load(Ordering::Relaxed) {
+        let size = segment.size();
+        let appended = known.partition_point(|batch| batch.position < size);
+        let batch = &known[rng.below(appended as u64) as usize];
+        let read = segment.read(Offset(batch.last_offset), 2000, Some(size), AT_LEAST_ONE).expect("a read");
+        let read = read.expect("a batch that was there");
+        assert_eq!(read.position, batch.position);
+        assert!(read.bytes.starts_with(&batch.bytes));
+
+        if rng.once_in(50) {
+            borrowed.push((read.bytes, batch));
+        }
+        let found = segment.find_by_timestamp(batch.max_timestamp, Offset(0), &Limits::default());
+        assert!(found.expect("a search").is_some_and(|found| found.timestamp >= batch.max_timestamp));
+    }
+    for (bytes, batch) in borrowed {
+        assert!(bytes.starts_with(&batch.bytes));
+    }
+}
+
 #[test]
 fn concurrent_readers_see_whole_batches() {
     let disk = OnDisk::new();
@@ -461,32 +508,7 @@ fn concurrent_readers_see_whole_batches() {
             let segment = &segment;
             let is_done = &is_done;
             let known = &known;
-            scope.spawn(move || {
-                let mut rng = Rng::new(seed);
-                let mut borrowed = Vec::new();
-                while !is_done.load(Ordering::Relaxed) {
-                    let size = segment.size();
-                    let there = known.partition_point(|batch| batch.position < size);
-                    let batch = &known[rng.below(there as u64) as usize];
-                    let read = segment
-                        .read(Offset(batch.last_offset), 2000, Some(size), AT_LEAST_ONE)
-                        .expect("a read");
-                    let read = read.expect("a batch that was there");
-                    assert_eq!(read.position, batch.position);
-                    assert!(read.bytes.starts_with(&batch.bytes));
-
-                    if rng.once_in(50) {
-                        borrowed.push((read.bytes, batch));
-                    }
-                    let found = segment.find_by_timestamp(batch.max_timestamp, Offset(0), &Limits::default());
-                    assert!(
-                        found.expect("a search").is_some_and(|found| found.timestamp >= batch.max_timestamp)
-                    );
-                }
-                for (bytes, batch) in borrowed {
-                    assert!(bytes.starts_with(&batch.bytes));
-                }
-            });
+            scope.spawn(move || read_until_done(segment, known, seed, is_done));
         }
 
         for (number, batch) in known.iter().enumerate().skip(1) {
@@ -521,17 +543,22 @@ fn index_entries_are_written_in_batches() {
 
     writer.flush().expect("flushed");
     let file = storage.content(path(0, SegmentFileKind::OffsetIndex)).expect("a file");
-    assert_eq!(file.as_chunks::<8>().0.iter().filter(|entry| **entry != [0; 8]).count(), 599);
+    assert_eq!(
+        file.as_chunks::<8>().0.iter().filter(|entry| **entry != [0; 8]).count(),
+        599,
+        "every batch but the first"
+    );
 }
 
 #[test]
 fn a_failed_append_leaves_no_bytes_in_the_segment() {
     let batch = |offset| BatchSpec::single(offset, b"k".to_vec(), Some(vec![1; 50])).encode();
     let size = batch(0).len() as u64;
-    for bad in [2 * size, 2 * size + 20, 3 * size - 1] {
+    // The write fails at the first byte of the third batch, in its header, or at its last byte.
+    for failing_position in [2 * size, 2 * size + 20, 3 * size - 1] {
         let storage = memory();
         // The fault holds for files that are opened after it was injected.
-        storage.inject(path(0, SegmentFileKind::Log), Fault::WriteAt(bad));
+        storage.inject(path(0, SegmentFileKind::Log), Fault::WriteAt(failing_position));
         let mut writer = create(&storage, 0, &SegmentConfig::default());
         (0..2).for_each(|offset| append(&mut writer, &batch(offset)));
 
@@ -563,6 +590,8 @@ fn a_truncation_interrupted_at_any_operation_is_recoverable() {
         let storage = memory();
         let mut writer = create(&storage, 0, &config);
         known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
+
+        // One aborted transaction ends before the truncation point, and one after it.
         for offset in [known[10].last_offset, known[30].last_offset] {
             let last_offset = Offset(offset);
             let producer_id = ProducerId(1);
@@ -611,7 +640,7 @@ fn check_offset_lookups(segment: &Segment, known: &[ExpectedBatch]) {
 
 #[test]
 fn a_flush_during_a_truncation_does_not_restore_index_entries() {
-    let known = random_batches(&mut Rng::new(9), 100, 60);
+    let known = random_batches(&mut Rng::new(9), BASE, 60);
     let config = SegmentConfig { index_interval_bytes: 0, ..SegmentConfig::default() };
     let storage = memory();
     let to_flush = Arc::new(OnceLock::<Weak<Segment>>::new());
@@ -625,18 +654,18 @@ fn a_flush_during_a_truncation_does_not_restore_index_entries() {
     });
 
     let mut writer =
-        SegmentWriter::create(flushing, Path::new(DIRECTORY), Offset(100), config, 0).expect("a segment");
+        SegmentWriter::create(flushing, Path::new(DIRECTORY), Offset(BASE), config, 0).expect("a segment");
     known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
 
     // A segment that is held is truncated by a copy and a rename.
     let held = Arc::clone(writer.segment());
     to_flush.set(Arc::downgrade(&held)).expect("set once");
     writer.truncate_to(Offset(known[20].last_offset), 0).expect("a truncation");
-    assert_eq!(index_file(&storage), padded(writer.segment(), INDEX_BYTES));
+    assert_eq!(index_file(&storage), encoded_index(writer.segment(), INDEX_BYTES));
 
     append(&mut writer, &known[20].bytes);
     writer.flush().expect("flushed");
-    assert_eq!(index_file(&storage), padded(writer.segment(), INDEX_BYTES));
+    assert_eq!(index_file(&storage), encoded_index(writer.segment(), INDEX_BYTES));
 }
 
 #[test]
@@ -651,6 +680,7 @@ fn a_truncation_syncs_the_copy_and_indexes_before_the_rename_and_the_directory_a
     writer.truncate_to(Offset(known[20].last_offset), 0).expect("a truncation");
 
     let log = path(0, SegmentFileKind::Log);
+    // The copy is named after the largest offset, so that it cannot replace the output of the cleaner.
     let copy = Path::new(DIRECTORY).join("09223372036854775807.log.cleaned");
     let operations = &storage.operations()[from..];
     let position = |wanted: Operation| {
@@ -661,10 +691,10 @@ fn a_truncation_syncs_the_copy_and_indexes_before_the_rename_and_the_directory_a
     };
     let synced = position(Operation::SyncData(copy.clone()));
     let renamed = position(Operation::Rename { from: copy, to: log });
-    let listed = position(Operation::SyncDirectory(DIRECTORY.into()));
+    let directory_synced = position(Operation::SyncDirectory(DIRECTORY.into()));
     assert!(synced < renamed);
-    assert!(renamed < listed);
-    assert_eq!(listed + 1, operations.len(), "the directory is synced last");
+    assert!(renamed < directory_synced);
+    assert_eq!(directory_synced + 1, operations.len(), "the directory is synced last");
     for kind in [SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex] {
         assert!(position(Operation::SyncData(path(0, kind))) < renamed);
     }

@@ -57,7 +57,7 @@ fn recovery_rebuilds_a_corrupt_time_index() {
 fn recovery_truncates_at_the_first_corrupt_batch() {
     let batches = 20;
     for dir in segment_dirs() {
-        for (bad, kept_of_it) in (0..batches).map(|bad| (bad, (bad * 7) as usize % 60)) {
+        for bad in 0..batches {
             let mut writer = dir.create(0, &interval(100));
             let mut start = 0;
             for offset in 0..batches {
@@ -72,7 +72,8 @@ fn recovery_truncates_at_the_first_corrupt_batch() {
             drop(segment);
 
             // The garbage starts inside the header of the bad batch, and fills the rest of the file.
-            let garbage_at = start + kept_of_it as u64;
+            let intact_header_bytes = (bad * 7) as u64 % 60;
+            let garbage_at = start + intact_header_bytes;
             dir.overwrite(&path, garbage_at, &vec![0xa5; (size - garbage_at) as usize]);
 
             let recovered = dir.open(0).recover(&interval(100), no_producers).expect("recovered");
@@ -93,6 +94,9 @@ fn recovery_truncates_at_the_first_corrupt_batch() {
 /// Recovers a segment in which producer 10 aborts while producer 5 is open. `open` is the state before the segment.
 /// Returns the rebuilt transaction index and the next offset.
 fn recover_transactions(dir: &SegmentDir, mut open: OpenTransactions) -> (Vec<AbortedTransaction>, i64) {
+    const COMMIT: bool = true;
+    const ABORT: bool = false;
+
     let data = |offset: i64, producer_id: i64| BatchSpec {
         producer_id,
         producer_epoch: 0,
@@ -107,8 +111,8 @@ fn recover_transactions(dir: &SegmentDir, mut open: OpenTransactions) -> (Vec<Ab
         data(100, 5),
         data(102, 10),
         BatchSpec { producer_epoch: -1, base_sequence: -1, ..data(104, -1) },
-        BatchSpec::marker(106, 10, 0, false, 0),
-        BatchSpec::marker(107, 5, 0, true, 0),
+        BatchSpec::marker(106, 10, 0, ABORT, 0),
+        BatchSpec::marker(107, 5, 0, COMMIT, 0),
     ] {
         append(&mut writer, &spec.encode());
     }
@@ -160,13 +164,14 @@ fn recovery_passes_each_batch_with_its_leader_epoch_to_the_caller() {
             append(&mut writer, &spec.encode());
         }
 
-        let mut epochs: Vec<Vec<i64>> = Vec::new();
+        // Each new epoch, and its start offset.
+        let mut epochs: Vec<[i64; 2]> = Vec::new();
         let segment = writer.close().expect("closed");
         segment
             .recover(&SegmentConfig::default(), |frame, _| {
                 let epoch = i64::from(frame.partition_leader_epoch());
-                if epochs.last().is_none_or(|last| last[0] < epoch) {
-                    epochs.push(vec![epoch, frame.base_offset().0]);
+                if epochs.last().is_none_or(|&[last_epoch, _]| last_epoch < epoch) {
+                    epochs.push([epoch, frame.base_offset().0]);
                 }
                 Ok(None)
             })
@@ -193,7 +198,7 @@ fn a_missing_offset_index_or_invalid_transaction_index_requires_recovery() {
         let path = segment.path(SegmentFileKind::TransactionIndex);
         drop(segment);
 
-        // Byte 18 is where the marker's offset begins.
+        // Byte 18 is where the marker's offset begins. 99 is below the segment's base offset.
         dir.overwrite(&path, 18, &99i64.to_be_bytes());
         let needs = dir.open(100).check(0).expect("a check");
         assert!(matches!(needs, Some(NeedsRecovery::TransactionIndex(_))), "{needs:?}");
@@ -216,6 +221,7 @@ fn a_missing_offset_index_or_invalid_transaction_index_requires_recovery() {
 fn recovery_reports_offset_overflow_and_truncates_at_a_decreasing_offset() {
     for dir in segment_dirs() {
         let size = range(0, 0).len() as u64;
+        // Recovers batches at these offsets. Also returns whether the file is unchanged.
         let recover = |offsets: &[i64]| {
             let path = dir.create(0, &interval(0)).close().expect("closed").path(SegmentFileKind::Log);
             let bytes: Vec<u8> = offsets.iter().flat_map(|&offset| range(offset, offset)).collect();

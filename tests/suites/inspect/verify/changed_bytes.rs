@@ -11,6 +11,9 @@ use redrive_tests::scale::scaled;
 
 use super::root::Root;
 
+const OFFSET_ENTRY_BYTES: usize = 8;
+const TIME_ENTRY_BYTES: usize = 12;
+
 /// A cleanly shut down log directory with one partition of a corpus case.
 fn partition_of(case: &str, partition: &str) -> Root {
     let dir = corpus::case(case).data_dirs[0].join(partition);
@@ -23,15 +26,17 @@ fn partition_of(case: &str, partition: &str) -> Root {
     root
 }
 
-/// The reference model of a segment's indexes: last offsets by byte position, and each new max timestamp with its offset.
+/// The entries that the indexes of a segment may have.
 struct IndexModel {
+    /// The last offset of each batch, by its byte position.
     batches: BTreeMap<u64, i64>,
-    largest: BTreeSet<(i64, i64)>,
+    /// The max timestamp and the last offset of each batch that raises the segment's max timestamp.
+    time_entries: BTreeSet<(i64, i64)>,
 }
 
 impl IndexModel {
     fn new(log: &[u8]) -> Self {
-        let mut model = Self { batches: BTreeMap::new(), largest: BTreeSet::new() };
+        let mut model = Self { batches: BTreeMap::new(), time_entries: BTreeSet::new() };
         let mut at = 0;
         let mut largest = i64::MIN;
         while let Some(batch) = naive::next_batch(&log[at..], (log.len() - at) as u64).expect("a good log") {
@@ -39,7 +44,7 @@ impl IndexModel {
             model.batches.insert(at as u64, last);
             if batch.header.max_timestamp > largest {
                 largest = batch.header.max_timestamp;
-                model.largest.insert((largest, last));
+                model.time_entries.insert((largest, last));
             }
             at += batch.bytes.len();
         }
@@ -48,20 +53,47 @@ impl IndexModel {
 
     /// Whether all entries of an index are valid and in order.
     fn is_valid(&self, name: &str, base: i64, file: &[u8]) -> bool {
-        let number = |bytes: &[u8]| bytes.iter().fold(0u64, |value, &byte| value << 8 | u64::from(byte));
-        let relative = |bytes: &[u8]| base + i64::from(number(bytes) as u32 as i32);
         if name.ends_with(".timeindex") {
-            let entries: Vec<(i64, i64)> =
-                file.chunks(12).map(|entry| (number(&entry[..8]) as i64, relative(&entry[8..]))).collect();
-            entries.windows(2).all(|pair| pair[0].0 < pair[1].0 && pair[0].1 <= pair[1].1)
-                && entries.iter().all(|entry| self.largest.contains(entry))
+            self.is_valid_time_index(base, file)
         } else {
-            let entries: Vec<(i64, u64)> =
-                file.chunks(8).map(|entry| (relative(&entry[..4]), number(&entry[4..]))).collect();
-            entries.windows(2).all(|pair| pair[0].0 < pair[1].0 && pair[0].1 < pair[1].1)
-                && entries.iter().all(|(last, position)| self.batches.get(position) == Some(last))
+            self.is_valid_offset_index(base, file)
         }
     }
+
+    fn is_valid_time_index(&self, base: i64, file: &[u8]) -> bool {
+        let decode = |entry: &[u8]| {
+            let (timestamp, offset) = entry.split_at(size_of::<i64>());
+            (big_endian(timestamp) as i64, absolute_offset(base, offset))
+        };
+        let entries: Vec<_> = file.chunks(TIME_ENTRY_BYTES).map(decode).collect();
+
+        let is_ordered = entries.is_sorted_by(|(time, offset), (next_time, next_offset)| {
+            time < next_time && offset <= next_offset
+        });
+        is_ordered && entries.iter().all(|entry| self.time_entries.contains(entry))
+    }
+
+    fn is_valid_offset_index(&self, base: i64, file: &[u8]) -> bool {
+        let decode = |entry: &[u8]| {
+            let (offset, position) = entry.split_at(size_of::<i32>());
+            (absolute_offset(base, offset), big_endian(position))
+        };
+        let entries: Vec<_> = file.chunks(OFFSET_ENTRY_BYTES).map(decode).collect();
+
+        let is_ordered = entries.is_sorted_by(|(offset, position), (next_offset, next_position)| {
+            offset < next_offset && position < next_position
+        });
+        is_ordered && entries.iter().all(|(offset, position)| self.batches.get(position) == Some(offset))
+    }
+}
+
+fn big_endian(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(0, |value, &byte| value << 8 | u64::from(byte))
+}
+
+/// Decodes the offset of an index entry, which is signed and relative to the segment's base offset.
+fn absolute_offset(base: i64, relative: &[u8]) -> i64 {
+    base + i64::from(big_endian(relative) as i32)
 }
 
 #[test]
@@ -113,6 +145,7 @@ fn check_wrong_sizes(root: &Root, name: &str) {
         assert!(truncated.findings_of(name).iter().any(|finding| finding.kind.name() == "index-size"));
     }
 
+    // 24 bytes are a whole number of entries in either index.
     let mut padded = root.clone();
     padded.0.get_mut(name).expect("a file").extend([0; 24]);
     let [padding] = &padded.findings_of(name)[..] else { panic!("{name}") };
@@ -149,7 +182,7 @@ fn positions_to_change(name: &str, bytes: &[u8]) -> Vec<usize> {
 
     let all = 0..bytes.len();
     if name.ends_with(".log") {
-        // Every byte of the last two batches, and a sample of the others.
+        // Every byte from 200 before the last batch, and every fifth of the others.
         let last_batch = *IndexModel::new(bytes).batches.keys().next_back().expect("a batch") as usize;
         let base_offset: Range<usize> = last_batch..last_batch + 8;
         let sample = all.filter(|at| at % 5 == 0 || at + 200 >= last_batch);

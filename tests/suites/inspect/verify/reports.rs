@@ -1,4 +1,6 @@
 //! Verification of files from real brokers and Kafka's classes, compared with Kafka's own results.
+//!
+//! A test vector's `loads` says whether Kafka could load its files, and `files_after` is what Kafka's recovery left.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -26,6 +28,19 @@ fn found(report: &VerifyReport) -> Vec<(String, &'static str)> {
             (path.display().to_string(), finding.kind.name())
         })
         .collect()
+}
+
+fn mark_clean(storage: &MemoryStorage) {
+    storage.write("/logs/.kafka_cleanshutdown", &b"{\"version\":0,\"brokerEpoch\":1}"[..]);
+}
+
+/// A storage with the partition `/logs/orders-0`, from a test vector's file names and hex contents.
+fn partition_from_hex(files: &serde_json::Map<String, serde_json::Value>) -> MemoryStorage {
+    let storage = MemoryStorage::new();
+    for (file, hex) in files {
+        storage.write(format!("/logs/orders-0/{file}"), vectors::hex(hex.as_str().expect("hex")));
+    }
+    storage
 }
 
 fn files_under(dir: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) {
@@ -137,7 +152,7 @@ fn indexes_rejected_by_dump_log(dir: &Path, root: &Path) -> BTreeSet<PathBuf> {
     files_under(dir, &mut texts);
 
     // The tool also rejects a valid entry for an emptied batch, in which it finds no timestamp.
-    let is_about_no_record = |text: &[u8]| {
+    let is_about_emptied_batches = |text: &[u8]| {
         let text = String::from_utf8_lossy(text);
         let mut times = text.lines().filter(|line| line.contains("Index timestamp:")).peekable();
         times.peek().is_some() && times.all(|line| line.ends_with("log timestamp: -1"))
@@ -147,7 +162,7 @@ fn indexes_rejected_by_dump_log(dir: &Path, root: &Path) -> BTreeSet<PathBuf> {
     for (path, text) in &texts {
         let name = path.strip_prefix(dir).expect("inside").to_str().expect("text");
         let Some((stem, suffix)) = name.split_once("index.") else { continue };
-        if suffix.contains("err.txt") && !is_about_no_record(text) {
+        if suffix.contains("err.txt") && !is_about_emptied_batches(text) {
             rejected.insert(root.join(format!("{stem}index")));
         }
     }
@@ -176,7 +191,7 @@ fn indexes_that_kafka_dump_log_rejects_are_reported_as_preallocated() {
             preallocated += found.len();
             assert!(found.is_superset(&expected), "{}: {:?}", case.name, expected.difference(&found));
 
-            // It rejects a preallocated offset index only if that has no entries.
+            // kafka-dump-log rejects a preallocated offset index only if that has no entries.
             let silent: Vec<_> = found.difference(&expected).collect();
             let is_offset_index = |path: &&PathBuf| path.extension().is_some_and(|suffix| suffix == "index");
             assert!(silent.iter().all(is_offset_index), "{}: {silent:?}", case.name);
@@ -187,6 +202,7 @@ fn indexes_that_kafka_dump_log_rejects_are_reported_as_preallocated() {
 
 #[test]
 fn segments_that_kafka_truncates_or_refuses_are_reported() {
+    // The kinds of findings for each test vector.
     let expected: BTreeMap<&str, &[&str]> = [
         // A good batch follows, so this is no torn append.
         ("bad_crc_first", &["crc"][..]),
@@ -232,6 +248,7 @@ fn segments_that_kafka_truncates_or_refuses_are_reported() {
         storage.write(format!("/logs/orders-0/{segment}"), log);
         let report = run(Arc::new(storage), Path::new("/logs"));
 
+        // Only the log file was written, so its indexes are always missing.
         let kinds: Vec<_> = report
             .all_findings()
             .map(|finding| finding.kind.name())
@@ -246,14 +263,11 @@ fn segments_that_kafka_truncates_or_refuses_are_reported() {
 
         // The recovered files have errors only if recovery kept an invalid batch.
         let Some(after) = vector["files_after"].as_object() else { continue };
-        let storage = MemoryStorage::new();
-        for (file, hex) in after {
-            storage.write(format!("/logs/orders-0/{file}"), vectors::hex(hex.as_str().expect("hex")));
-        }
-        storage.write("/logs/.kafka_cleanshutdown", &b"{\"version\":0,\"brokerEpoch\":1}"[..]);
+        let storage = partition_from_hex(after);
+        mark_clean(&storage);
         let report = run(Arc::new(storage), Path::new("/logs"));
 
-        let is_kept = [
+        let keeps_invalid_batch = [
             "codec_5",
             "count_negative",
             "magic_3",
@@ -262,7 +276,7 @@ fn segments_that_kafka_truncates_or_refuses_are_reported() {
             "leader_epochs",
         ]
         .contains(&name);
-        if (report.errors() > 0) != is_kept {
+        if (report.errors() > 0) != keeps_invalid_batch {
             wrong.push(format!("{name}, recovered: {:?}", found(&report)));
         }
     }
@@ -289,12 +303,9 @@ fn interrupted_swaps_and_odd_names_are_errors_only_if_kafka_cannot_load_them() {
     let mut seen = 0;
     for vector in vectors::list("directory_cases") {
         let name = vector["name"].as_str().expect("a name");
-        let storage = MemoryStorage::new();
-        for (file, hex) in vector["files_before"].as_object().expect("files") {
-            storage.write(format!("/logs/orders-0/{file}"), vectors::hex(hex.as_str().expect("hex")));
-        }
+        let storage = partition_from_hex(vector["files_before"].as_object().expect("files"));
         if vector["clean_shutdown"] == true {
-            storage.write("/logs/.kafka_cleanshutdown", &b"{\"version\":0,\"brokerEpoch\":1}"[..]);
+            mark_clean(&storage);
         }
 
         let report = run(Arc::new(storage), Path::new("/logs"));
@@ -325,6 +336,9 @@ fn interrupted_swaps_and_odd_names_are_errors_only_if_kafka_cannot_load_them() {
 
 #[test]
 fn preallocated_indexes_are_errors_only_after_a_clean_shutdown() {
+    const CLEAN_SHUTDOWN: bool = true;
+    const CRASH: bool = false;
+
     let golden = vectors::group("golden_log_dir");
     let files = |part: &str| -> BTreeMap<String, Vec<u8>> {
         let files = golden[part].as_object().expect("files");
@@ -337,12 +351,12 @@ fn preallocated_indexes_are_errors_only_after_a_clean_shutdown() {
             storage.write(format!("/logs/orders-0/{name}"), bytes.clone());
         }
         if is_clean {
-            storage.write("/logs/.kafka_cleanshutdown", &b"{\"version\":0,\"brokerEpoch\":1}"[..]);
+            mark_clean(&storage);
         }
         Arc::new(storage)
     };
 
-    let report = run(storage(&closed, true), Path::new("/logs"));
+    let report = run(storage(&closed, CLEAN_SHUTDOWN), Path::new("/logs"));
     assert_eq!(found(&report), []);
     let counts = report.counts();
     assert!(
@@ -350,15 +364,16 @@ fn preallocated_indexes_are_errors_only_after_a_clean_shutdown() {
         "{counts:?}"
     );
 
+    // The same directory while its log was open, with preallocated indexes.
     let live = files("live");
     let mut open = closed.clone();
     open.extend(live.clone());
     let padded = live.iter().filter(|(name, bytes)| is_padded(Path::new(name), bytes)).count();
     assert!(padded > 0);
     let kinds = |report: &VerifyReport| found(report).into_iter().map(|(_, kind)| kind).collect::<Vec<_>>();
-    assert_eq!(kinds(&run(storage(&open, false), Path::new("/logs"))), vec!["preallocated"; padded]);
+    assert_eq!(kinds(&run(storage(&open, CRASH), Path::new("/logs"))), vec!["preallocated"; padded]);
     // After a clean shutdown a broker would read the zeros as entries.
-    assert_eq!(kinds(&run(storage(&open, true), Path::new("/logs"))), vec!["padding"; padded]);
+    assert_eq!(kinds(&run(storage(&open, CLEAN_SHUTDOWN), Path::new("/logs"))), vec!["padding"; padded]);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! `read_committed` readers that race with appends, high watermark updates and truncations. Producers with even ids
 //! always commit and those with odd ids always abort, so each record shows whether it may be delivered.
+//!
+//! The [`Writer`] records every [`State`] that the log passes through. Readers must observe no other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -24,6 +26,10 @@ const STEPS_MIN: usize = 3000;
 const STEPS_MAX: usize = 100_000;
 /// The number of distinct states that readers must observe.
 const STATES_SEEN: usize = 100;
+
+fn commits(producer: i64) -> bool {
+    producer % 2 == 0
+}
 
 /// The offsets of the log at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,7 +77,7 @@ struct Writer {
 }
 
 impl Writer {
-    /// Records the current state.
+    /// Records the current state. A transaction holds back the last stable offset until its marker is replicated.
     fn record_state(&mut self) {
         let undecided =
             self.ended.iter().filter(|(marker, _)| *marker >= self.high_watermark).map(|(_, first)| first);
@@ -96,7 +102,7 @@ impl Writer {
 
         let offsets = self.end..self.end + records as i64;
         self.end = offsets.end;
-        if producer % 2 == 0 {
+        if commits(producer) {
             self.committed.extend(offsets);
         }
         self.record_state();
@@ -104,7 +110,7 @@ impl Writer {
 
     fn marker(&mut self, log: &Log, producer: i64) {
         let Some(first) = self.open.remove(&producer) else { return };
-        lead_marker(log, producer, 0, producer % 2 == 0);
+        lead_marker(log, producer, 0, commits(producer));
         self.ended.push((self.end, first));
         self.end += 1;
         self.record_state();
@@ -139,18 +145,20 @@ struct Seen {
 }
 
 /// Tails the log until the writer has finished and the log end is reached.
-fn follow(log: &Log, seed: u64, is_done: &AtomicBool, states_seen: &AtomicUsize) -> Seen {
+fn tail(log: &Log, seed: u64, is_done: &AtomicBool, states_seen: &AtomicUsize) -> Seen {
     let mut seen = Seen::default();
     let mut rng = Rng::new(seed);
     let mut at = 0;
     loop {
+        // The flag is read first, so that an empty fetch after it means the final log end.
         let was_done = is_done.load(Ordering::Acquire);
-        // Another reader lags far back, at the other isolation level.
+
+        // Each round also fetches from a random earlier offset, at the other isolation level.
         let limits = FetchLimits { bytes_max: rng.below(3000) as u32, at_least_one: true };
-        let other =
+        let uncommitted =
             log.fetch(Offset(rng.below(at as u64 + 1).cast_signed()), &limits, UNCOMMITTED).expect("a fetch");
-        let limit = other.offsets.high_watermark.0;
-        assert!(bounds(&other.bytes).iter().all(|(_, last)| *last < limit), "a batch above {limit}");
+        let limit = uncommitted.offsets.high_watermark.0;
+        assert!(bounds(&uncommitted.bytes).iter().all(|(_, last)| *last < limit), "a batch above {limit}");
 
         let fetch = log.fetch(Offset(at), &limits, COMMITTED).expect("a fetch");
         let limit = fetch.offsets.last_stable_offset.0;
@@ -158,12 +166,12 @@ fn follow(log: &Log, seed: u64, is_done: &AtomicBool, states_seen: &AtomicUsize)
         let mut records = fetch.records();
         while let Some(record) = records.next().expect("a record") {
             let producer = record.batch.producer_id().0;
-            assert!(producer == -1 || producer % 2 == 0, "{} was aborted", record.offset);
+            assert!(producer == -1 || commits(producer), "{} was aborted", record.offset);
             seen.records.push(record.offset.0);
         }
         at = records.next_offset().0;
 
-        for offsets in [other.offsets, fetch.offsets, log.offsets()] {
+        for offsets in [uncommitted.offsets, fetch.offsets, log.offsets()] {
             if seen.states.insert(state(&offsets)) {
                 states_seen.fetch_add(1, Ordering::Relaxed);
             }
@@ -194,7 +202,7 @@ fn run(dir: &Fixture, seed: u64) -> (Writer, Vec<Seen>) {
                 let log = &log;
                 let is_done = &is_done;
                 let states_seen = &states_seen;
-                scope.spawn(move || follow(log, reader, is_done, states_seen))
+                scope.spawn(move || tail(log, reader, is_done, states_seen))
             })
             .collect();
 

@@ -2,6 +2,9 @@
 //! cover markers, duplicates, fencing, followers, rolls, truncation, compaction and restarts with lost files. After
 //! each step, the last stable offset and reads from every offset must match.
 //!
+//! [`Run`] performs the steps, and this file checks each [`Invariant`]. A second test injects each [`Bug`] to show that
+//! the checks can fail. The first test runs without one.
+//!
 //! The normal run is bounded. A long one: `REDRIVE_SEEDS=2000 REDRIVE_FIRST_SEED=100 cargo test --release -p
 //! redrive-tests --test log read_committed::random::reads -- --nocapture`.
 
@@ -17,6 +20,11 @@ use redrive_tests::workload::{Counts, Kind, Shape, consumed};
 
 use super::restarts::{Bug, Run};
 use super::support::{COMMITTED, UNCOMMITTED, bounds};
+
+/// One step in this many is followed by fetches from every offset.
+const THOROUGH_EVERY: usize = 16;
+/// After the other steps, fetches start at most this far below the log end.
+const RECENT_OFFSETS: i64 = 8;
 
 const WEIGHTS: [(Kind, u64); 16] = [
     (Kind::Transactional, 16),
@@ -52,6 +60,7 @@ fn shape() -> Shape {
 #[derive(Debug, Default)]
 struct Totals {
     kinds: Counts,
+    /// See [`Run::losses`].
     losses: u64,
     /// Checks at which the model knew the last stable offset, and those at which it knew only a range.
     exact: u64,
@@ -77,6 +86,7 @@ enum Invariant {
     NoAlarm,
 }
 
+/// A broken invariant, and the details for the failure message.
 type Violation = (Invariant, String);
 
 impl Run {
@@ -169,8 +179,9 @@ impl Run {
         Ok(())
     }
 
-    /// Checks every invariant: from every offset if `is_thorough`, otherwise from the last few.
-    fn check(&self, is_thorough: bool, totals: &mut Totals) -> Result<(), Violation> {
+    /// Checks and returns the last stable offset. The model gives a range, because the log may have forgotten some
+    /// transactions: see [`Run::known_from`].
+    fn check_last_stable_offset(&self, totals: &mut Totals) -> Result<i64, Violation> {
         let model = self.model();
         let stable = self.stable();
         let min = model.last_stable_uncompacted();
@@ -183,6 +194,14 @@ impl Run {
         } else {
             totals.bounded += 1;
         }
+
+        Ok(stable)
+    }
+
+    /// Checks every invariant: from every offset if `is_thorough`, otherwise from the last few.
+    fn check(&self, is_thorough: bool, totals: &mut Totals) -> Result<(), Violation> {
+        let model = self.model();
+        let stable = self.check_last_stable_offset(totals)?;
 
         // This call also rebuilds the lost indexes.
         if self.lacks_indexes && self.bug != Some(Bug::LostIndex) {
@@ -197,8 +216,8 @@ impl Run {
             let expected: Vec<Shown> = model.readable(start, limit).flat_map(shown).collect();
             check_records(&delivered, &expected, &|| format!("all, {isolation:?}, limit {limit}"))?;
 
-            let from = if is_thorough { start } else { end.max(start + 8) - 8 };
-            for from in from..=end {
+            let first = if is_thorough { start } else { (end - RECENT_OFFSETS).max(start) };
+            for from in first..=end {
                 for bytes_max in [1, 250, 700] {
                     self.check_fetch(from, bytes_max, isolation, limit)?;
                 }
@@ -267,7 +286,7 @@ fn run(seed: u64, config: &LogConfig, bug: Option<Bug>, totals: &mut Totals) -> 
     let mut run = Run::new(seed, shape(), config.clone(), bug);
     for step in 0..STEPS {
         let operation = run.step(&WEIGHTS);
-        let is_thorough = step % 16 == 15;
+        let is_thorough = (step + 1).is_multiple_of(THOROUGH_EVERY);
         run.check(is_thorough, totals).map_err(|(invariant, what)| {
             (
                 invariant,
@@ -293,6 +312,8 @@ fn reads_match_the_model_after_every_random_step() {
     }
 
     println!("seeds {seeds:?}: {totals:?}");
+
+    // The runs must have covered every operation and fault, and mostly have known the exact last stable offset.
     let count = seeds.end - seeds.start;
     totals.kinds.assert_at_least(count, &WEIGHTS);
     assert!(totals.losses >= count, "{totals:?}");

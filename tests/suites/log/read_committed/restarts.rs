@@ -1,4 +1,6 @@
 //! The faults of `random`: restarts with lost files and stale checkpoints, and compaction by another program.
+//!
+//! A [`Run`] performs these itself, and leaves every other operation to its [`Workload`].
 
 use redrive::log::{Log, LogConfig, LogState};
 use redrive::types::Offset;
@@ -36,6 +38,7 @@ pub(crate) enum Bug {
 pub(crate) struct Run {
     dir: Fixture,
     config: LogConfig,
+    /// `None` during a restart.
     log: Option<Log>,
     pub(crate) workload: Workload,
     /// The log start when producer state was last rebuilt. The log may or may not know a transaction that has no batch
@@ -48,8 +51,17 @@ pub(crate) struct Run {
     pub(crate) bug: Option<Bug>,
 }
 
+/// The marker offset of an encoded transaction index entry.
 fn marker_of(entry: &[u8]) -> i64 {
     i64::from_be_bytes(entry[ABORT_MARKER_FIELD].try_into().expect("eight bytes"))
+}
+
+/// Adds an entry of an unknown producer to a transaction index, unless the index is empty.
+fn append_foreign_entry(index: &mut Vec<u8>) {
+    let Some(last_entry) = index.rchunks_exact(ABORT_ENTRY_BYTES).next() else { return };
+    let marker = marker_of(last_entry);
+    let foreign = Abort { producer: 99, first: marker, marker: marker + 1, stable: marker + 2 };
+    index.extend(index_file(&[foreign]));
 }
 
 impl Run {
@@ -78,6 +90,7 @@ impl Run {
             }
             Operation::CompactElsewhere(end) => self.compact(end),
             _ => {
+                // A truncation that removes batches rebuilds the producer state.
                 if matches!(operation, Operation::Truncate(offset) if offset < self.workload.model.end) {
                     self.known_from = self.workload.model.start;
                 }
@@ -116,8 +129,10 @@ impl Run {
         assert_eq!(log.log_end_offset().0, model.end);
         assert_eq!(log.high_watermark().0, model.high_watermark);
 
-        // Crash recovery rebuilds the indexes after the recovery point.
-        self.lacks_indexes &= is_clean || recovery_point > Offset(0);
+        // Crash recovery rebuilds the indexes after the recovery point, so from offset 0 it rebuilds them all.
+        if !is_clean && recovery_point <= Offset(0) {
+            self.lacks_indexes = false;
+        }
         self.known_from = model.start;
         self.log = Some(log);
     }
@@ -125,18 +140,9 @@ impl Run {
     /// Removes random kinds of files from the stopped log, or plants [`Bug::ForeignEntry`].
     fn lose_files(&mut self) {
         let names = self.dir.with_suffix(".txnindex");
-        if let (Some(Bug::ForeignEntry), [name, _, ..]) = (self.bug, &names[..]) {
-            self.dir.edit(name, |bytes| {
-                let Some(marker) = bytes.rchunks_exact(ABORT_ENTRY_BYTES).next().map(marker_of) else {
-                    return;
-                };
-                bytes.extend(index_file(&[Abort {
-                    producer: 99,
-                    first: marker,
-                    marker: marker + 1,
-                    stable: marker + 2,
-                }]));
-            });
+        // The entry goes into the first of several indexes, which cannot belong to the active segment.
+        if self.bug == Some(Bug::ForeignEntry) && names.len() > 1 {
+            self.dir.edit(&names[0], append_foreign_entry);
             return;
         }
 
@@ -160,21 +166,23 @@ impl Run {
         let Workload { generator, model, .. } = &mut self.workload;
         model.compact(bases[0], end, &mut generator.rng);
 
-        let makes_indexes = generator.rng.once_in(2);
+        let leaves_empty_indexes = generator.rng.once_in(2);
         for pair in bases.windows(2).take_while(|pair| pair[0] < end) {
             let base = pair[0];
-            let inside = model.batches.iter().filter(|batch| (base..pair[1]).contains(&batch.base_offset));
-            self.dir.put(log_name(base), &inside.clone().map(Batch::bytes).collect::<Vec<_>>().concat());
+            let segment_batches =
+                model.batches.iter().filter(|batch| (base..pair[1]).contains(&batch.base_offset));
+            self.dir
+                .put(log_name(base), &segment_batches.clone().map(Batch::bytes).collect::<Vec<_>>().concat());
             for suffix in [".index", ".timeindex"] {
                 let name = format!("{base:020}{suffix}");
                 // Missing indexes trigger recovery; empty ones make lookups take the slow path.
-                if makes_indexes { self.dir.put(name, b"") } else { self.dir.remove(name) }
+                if leaves_empty_indexes { self.dir.put(name, b"") } else { self.dir.remove(name) }
             }
 
             // An entry stays as long as its marker does.
             let name = format!("{base:020}.txnindex");
             if self.dir.names().contains(&name) {
-                let markers = inside.filter(|batch| batch.commits().is_some());
+                let markers = segment_batches.filter(|batch| batch.commits().is_some());
                 let markers: Vec<i64> = markers.map(|marker| marker.base_offset).collect();
                 self.dir.edit(name, |bytes| {
                     let entries =

@@ -1,5 +1,7 @@
 //! A notation for transactional logs, and helpers that write, reopen and read them.
 //!
+//! Most tests describe a log and its expected state in a [`Case`], and pass it to [`check`].
+//!
 //! | notation | meaning |
 //! |---|---|
 //! | `n 5-7` | one non-transactional batch; `n 5..7` is one batch per record |
@@ -29,6 +31,7 @@ fn number(text: &str) -> i64 {
     text.parse().unwrap_or_else(|_| panic!("{text} is not a number"))
 }
 
+/// Parses `5-7` or `5` as a first and a last offset.
 fn span(text: &str) -> (i64, i64) {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     (number(first), number(last))
@@ -135,12 +138,13 @@ pub(crate) enum By {
     FollowerAtOnce,
 }
 
+/// One way to write a log.
 #[derive(Clone, Debug)]
 struct Layout {
     by: By,
     config: LogConfig,
     /// Whether the log rolls only where the notation says, so that the batches of a fetch are predictable.
-    is_exact: bool,
+    has_notated_segments: bool,
 }
 
 /// Every way to write this log: with the segments of the notation, or rolling as often as the segment size or the index
@@ -148,26 +152,34 @@ struct Layout {
 fn layouts(text: &str) -> Vec<Layout> {
     let batches = all_batches(text);
     let largest = batches.iter().map(|batch| batch.encode().len()).max().expect("a batch") as u32;
-    let small = LogConfig { segment_bytes: largest, ..every_batch() };
+    let small_segments = LogConfig { segment_bytes: largest, ..every_batch() };
     let small_index = LogConfig { segment_index_bytes: 24, ..every_batch() };
     let mut layouts = vec![
-        Layout { by: By::Follower, config: every_batch(), is_exact: true },
-        Layout { by: By::FollowerAtOnce, config: every_batch(), is_exact: true },
-        Layout { by: By::Follower, config: small.clone(), is_exact: false },
-        Layout { by: By::FollowerAtOnce, config: small_index.clone(), is_exact: false },
+        Layout { by: By::Follower, config: every_batch(), has_notated_segments: true },
+        Layout { by: By::FollowerAtOnce, config: every_batch(), has_notated_segments: true },
+        Layout { by: By::Follower, config: small_segments.clone(), has_notated_segments: false },
+        Layout { by: By::FollowerAtOnce, config: small_index.clone(), has_notated_segments: false },
     ];
 
-    let mut end = 0;
-    let has_every_offset = batches.iter().all(|batch| {
-        let begins = std::mem::replace(&mut end, batch.last_offset() + 1);
-        begins == batch.base_offset && batch.records.len() as i64 == end - begins
-    });
-    if has_every_offset {
-        layouts.push(Layout { by: By::Leader, config: every_batch(), is_exact: true });
-        layouts.push(Layout { by: By::Leader, config: small, is_exact: false });
-        layouts.push(Layout { by: By::Leader, config: small_index, is_exact: false });
+    if has_every_offset(&batches) {
+        layouts.push(Layout { by: By::Leader, config: every_batch(), has_notated_segments: true });
+        layouts.push(Layout { by: By::Leader, config: small_segments, has_notated_segments: false });
+        layouts.push(Layout { by: By::Leader, config: small_index, has_notated_segments: false });
     }
     layouts
+}
+
+/// Whether the batches have a record at every offset from 0 to their end.
+fn has_every_offset(batches: &[BatchSpec]) -> bool {
+    let mut next_offset = 0;
+    for batch in batches {
+        let end = batch.last_offset() + 1;
+        if batch.base_offset != next_offset || batch.records.len() as i64 != end - next_offset {
+            return false;
+        }
+        next_offset = end;
+    }
+    true
 }
 
 /// Appends a log that is written in the notation.
@@ -446,6 +458,7 @@ pub(crate) struct Read {
     pub(crate) aborted: Option<&'static [Listed]>,
 }
 
+/// The defaults of a [`Read`]: the whole log, without the optional checks.
 pub(crate) const READ: Read =
     Read { from: 0, batches: None, committed: "", next: 0, uncommitted: None, aborted: None };
 
@@ -474,6 +487,7 @@ pub(crate) fn check(case: Case) {
     }
 }
 
+/// If the case gives a last stable offset for the current log end, replicates the log and compares it.
 fn check_stable(log: &Log, case: &Case, what: &str) {
     for &(last, stable) in case.stable_after {
         if last == log.log_end_offset().0 - 1 {
@@ -483,6 +497,7 @@ fn check_stable(log: &Log, case: &Case, what: &str) {
     }
 }
 
+/// Checks every expectation of the case. Leaves the log fully replicated.
 fn check_log(log: &Log, case: &Case, layout: &Layout, what: &str) {
     assert_eq!(index(log), case.index, "index, {what}");
 
@@ -524,7 +539,7 @@ fn check_read(log: &Log, read: &Read, layout: &Layout, text: &str, what: &str) {
     let expected = (offsets(read.committed), read.next);
     let mut bytes_max = 1 << 20;
     if let Some(count) = read.batches {
-        if !layout.is_exact {
+        if !layout.has_notated_segments {
             return;
         }
         let fetched = all_batches(text).into_iter().filter(|batch| batch.last_offset() >= from).take(count);
@@ -537,7 +552,7 @@ fn check_read(log: &Log, read: &Read, layout: &Layout, text: &str, what: &str) {
         assert_eq!(consumed(log, from, COMMITTED), expected, "{what}");
     }
 
-    if let Some(list) = read.aborted.filter(|_| layout.is_exact) {
+    if let Some(list) = read.aborted.filter(|_| layout.has_notated_segments) {
         assert_eq!(aborted(&fetch(log, from, bytes_max, COMMITTED)), list, "{what}");
     }
 }

@@ -62,11 +62,13 @@ fn aborted_records_stay_hidden_when_the_index_is_missing_or_corrupt() {
     }
 }
 
+const TWO_ABORTS: &str = "p1 0, A(p1)@1, p1 2, n 3, p2 4, A(p1)@5, C(p2)@6";
+
 /// An entry whose last stable offset is too high would end a search before a later transaction of the same append.
 #[test]
 fn several_transactions_of_a_producer_in_one_append_get_exact_entries() {
     check(Case {
-        log: "p1 0, A(p1)@1, p1 2, n 3, p2 4, A(p1)@5, C(p2)@6",
+        log: TWO_ABORTS,
         index: &[
             Abort { producer: 1, first: 0, marker: 1, stable: 2 },
             Abort { producer: 1, first: 2, marker: 5, stable: 4 },
@@ -80,11 +82,14 @@ fn several_transactions_of_a_producer_in_one_append_get_exact_entries() {
         }],
         ..Case::default()
     });
+}
 
-    // Kafka followers have written such entries. They are tolerated, then repaired.
+#[test]
+fn an_entry_with_too_high_a_stable_offset_is_tolerated_and_repaired() {
+    // Kafka followers have written such entries. Here the first has the stable offset 4 instead of 2.
     let dir = memory().0;
     let log = dir.open(&every_batch());
-    append(&log, "p1 0, A(p1)@1, p1 2, n 3, p2 4, A(p1)@5, C(p2)@6", By::Follower);
+    append(&log, TWO_ABORTS, By::Follower);
     log.close().expect("closed");
     drop(log);
     dir.put(
@@ -97,11 +102,7 @@ fn several_transactions_of_a_producer_in_one_append_get_exact_entries() {
 
     let log = dir.open(&every_batch());
     replicate(&log);
-    let bytes_max = all_batches("p1 0, A(p1)@1, p1 2, n 3, p2 4, A(p1)@5, C(p2)@6")
-        .iter()
-        .take(3)
-        .map(|batch| batch.encode().len() as u32)
-        .sum();
+    let bytes_max = all_batches(TWO_ABORTS).iter().take(3).map(|batch| batch.encode().len() as u32).sum();
     let fetch = fetch(&log, 0, bytes_max, COMMITTED);
     assert!(delivered(&fetch).0.is_empty());
     assert_eq!(aborted(&fetch), [Listed { producer: 1, first: 0 }, Listed { producer: 1, first: 2 }]);
@@ -298,6 +299,8 @@ fn a_fetch_lists_the_aborted_transactions_that_overlap_its_range() {
 
         let sizes: Vec<u32> =
             all_batches("n 0..99").iter().map(|batch| batch.encode().len() as u32).collect();
+
+        // The search continues in the next segment if the fetch ends after 40, the highest stable offset in the first.
         for (from, end, producers, continues) in [
             (0, 100, &[0, 1, 2, 3][..], true),
             (0, 32, &[0, 1, 2], false),

@@ -18,6 +18,7 @@ fn coordinator_batches_match_those_of_the_general_and_the_independent_writer() {
         batches.restart(Offset(first), epoch);
         let mut expected = vec![];
         for n in 0..rng.below(30) as i64 {
+            // The varint of a length grows by a byte at 64 and at 8,192.
             let size = |rng: &mut Rng| *rng.pick(&[0, 1, 2, 60, 63, 64, 65, 200, 8_191, 8_192, 20_000]);
             let key = vec![b'k'; size(&mut rng)];
             let value = vec![n as u8; size(&mut rng)];
@@ -43,7 +44,10 @@ fn coordinator_batches_match_those_of_the_general_and_the_independent_writer() {
         let config = LogConfig { segment_bytes: i32::MAX as u32, ..LogConfig::default() };
         scan(batches.bytes(), &config, first, epoch).expect("accepted by a follower");
     }
+}
 
+#[test]
+fn a_batch_after_the_last_possible_offset_is_refused_and_leaves_no_bytes() {
     let mut batches = CoordinatorBatches::new(Offset(i64::MAX - 1), 0);
     batches.push(0, b"k", None).expect("the last offset");
     assert!(batches.push(0, b"k", None).is_err());

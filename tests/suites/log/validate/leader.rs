@@ -443,14 +443,18 @@ fn a_null_value_and_a_missing_timestamp_are_preserved() {
 }
 
 #[test]
-fn truncated_or_random_bytes_are_incomplete_or_corrupt() {
+fn a_truncated_batch_is_incomplete() {
     let config = LogConfig::default();
     let good = batch(keyed_records(3)).encode();
     for len in 0..good.len() {
         assert_eq!(validate(&good[..len], &config), Ok(None), "{len}");
         assert_eq!(scan(&good[..len], &config, 0, 0), Ok(Scanned::default()), "{len}");
     }
+}
 
+#[test]
+fn random_bytes_are_incomplete_or_corrupt() {
+    let config = LogConfig::default();
     let mut corrupt = 0;
     let mut incomplete = 0;
     let mut rng = Rng::new(96);
@@ -478,8 +482,11 @@ fn truncated_or_random_bytes_are_incomplete_or_corrupt() {
         }
     }
     assert!(corrupt > 5_000 && incomplete > 1_000, "{corrupt}, {incomplete}");
+}
 
-    // Twelve bytes are enough to detect an invalid length.
+#[test]
+fn twelve_bytes_are_enough_to_detect_an_invalid_length() {
+    let config = LogConfig::default();
     for bytes in [&[0; 12][..], &[0; 16]] {
         refused(validate(bytes, &config), "CORRUPT_MESSAGE");
     }
@@ -539,7 +546,11 @@ fn fields_that_a_reader_would_refuse_are_rejected() {
     records[0].timestamp_delta = -NOW - 5;
     let rejection = validate(&batch(records).encode(), &config).expect_err("refused");
     assert_eq!(rejection.error_name(), Some("INVALID_TIMESTAMP"));
+}
 
+#[test]
+fn a_batch_that_overflows_the_log_end_offset_is_rejected() {
+    let config = LogConfig::default();
     let end_of_offsets = |first_offset| {
         let append =
             LeaderAppend { first_offset: Offset(first_offset), ..append(&config, AppendOrigin::Client) };

@@ -19,12 +19,14 @@ use crate::support::{
 
 const NOW: i64 = 1_700_000_000_000;
 /// The codecs, in the order of their ids.
-const NAMES: [&str; 5] = ["none", "gzip", "snappy", "lz4", "zstd"];
+const CODEC_NAMES: [&str; 5] = ["none", "gzip", "snappy", "lz4", "zstd"];
+const INVALID_TIMESTAMP: i64 = NO_TIMESTAMP - 1;
 const RESERVED_ATTRIBUTE: i16 = 0x80;
 
 /// The expected result of an append.
 #[derive(Debug)]
 enum Verdict {
+    /// The append contains no whole batch.
     Nothing,
     /// Kafka's error name, and the indexes of the invalid records.
     Refused(&'static str, Vec<i32>),
@@ -34,21 +36,33 @@ enum Verdict {
     Rewritten(BatchSpec),
 }
 
-fn says_append_time(spec: &BatchSpec) -> bool {
+impl Verdict {
+    /// A refusal that names no record.
+    fn batch_refused(error: &'static str) -> Self {
+        Self::Refused(error, vec![])
+    }
+}
+
+fn is_marked_append_time(spec: &BatchSpec) -> bool {
     spec.attributes & LOG_APPEND_TIME != 0
 }
 
 /// The max timestamp in the header as it was sent.
-fn header_max(spec: &BatchSpec) -> i64 {
+fn sent_max_timestamp(spec: &BatchSpec) -> i64 {
     let deltas = spec.records.iter().map(|record| record.timestamp_delta);
     spec.max_timestamp.unwrap_or_else(|| spec.base_timestamp + deltas.max().expect("records"))
 }
 
 /// The timestamp that a reader of the sent batch would report for a record.
 fn timestamp_of(spec: &BatchSpec, record: &RecordSpec) -> i64 {
-    if says_append_time(spec) { header_max(spec) } else { spec.base_timestamp + record.timestamp_delta }
+    if is_marked_append_time(spec) {
+        sent_max_timestamp(spec)
+    } else {
+        spec.base_timestamp + record.timestamp_delta
+    }
 }
 
+/// The leader's rules for one append. Their order matters, because the first broken rule determines the error.
 struct Model<'a> {
     config: &'a LogConfig,
     is_client: bool,
@@ -61,23 +75,23 @@ impl Model<'_> {
         let config = self.config;
         for spec in specs {
             if self.is_client && spec.base_offset != 0 {
-                return Verdict::Refused("INVALID_RECORD", vec![]);
+                return Verdict::batch_refused("INVALID_RECORD");
             }
             if spec.encode().len() > config.max_message_bytes as usize {
-                return Verdict::Refused("MESSAGE_TOO_LARGE", vec![]);
+                return Verdict::batch_refused("MESSAGE_TOO_LARGE");
             }
             if spec.crc_flip != 0 {
-                return Verdict::Refused("CORRUPT_MESSAGE", vec![]);
+                return Verdict::batch_refused("CORRUPT_MESSAGE");
             }
         }
 
         let spec = match specs {
             [] => return Verdict::Nothing,
             [spec] => spec,
-            _ => return Verdict::Refused("INVALID_RECORD", vec![]),
+            _ => return Verdict::batch_refused("INVALID_RECORD"),
         };
         if self.has_bad_header(spec) {
-            return Verdict::Refused("INVALID_RECORD", vec![]);
+            return Verdict::batch_refused("INVALID_RECORD");
         }
         self.refuse_records(spec).unwrap_or_else(|| self.stored_form(spec))
     }
@@ -103,13 +117,13 @@ impl Model<'_> {
     fn target_codec(&self, spec: &BatchSpec) -> i16 {
         match self.config.compression_type {
             CompressionType::Target(codec) if spec.attributes & CONTROL == 0 => {
-                NAMES.iter().position(|name| *name == codec.name()).expect("a codec") as i16
+                CODEC_NAMES.iter().position(|name| *name == codec.name()).expect("a codec") as i16
             }
             _ => spec.codec.id(),
         }
     }
 
-    fn uses_append_time(&self) -> bool {
+    fn topic_uses_append_time(&self) -> bool {
         self.config.message_timestamp_type == TimestampType::LogAppendTime
     }
 
@@ -118,8 +132,10 @@ impl Model<'_> {
         if time < NO_TIMESTAMP {
             return true;
         }
-        if self.uses_append_time() || time == NO_TIMESTAMP {
-            return says_append_time(spec);
+
+        // The age limits do not apply to these records, but only the leader may mark a batch with log append time.
+        if self.topic_uses_append_time() || time == NO_TIMESTAMP {
+            return is_marked_append_time(spec);
         }
 
         let age = i128::from(NOW) - i128::from(time);
@@ -129,29 +145,30 @@ impl Model<'_> {
 
     /// Refuses the batch if any of its records is invalid.
     fn refuse_records(&self, spec: &BatchSpec) -> Option<Verdict> {
-        // In any other batch, the leader renumbers the records.
+        // The leader renumbers the records of a batch that it may rebuild: one that changes codec, or compressed data.
         let needs_right_deltas = self.target_codec(spec) == spec.codec.id()
             && (spec.codec == Codec::None || spec.attributes & CONTROL != 0);
 
         let mut failed = vec![];
-        let mut is_about_time = false;
+        let mut has_timestamp_error = false;
         for (index, record) in (0..).zip(&spec.records) {
             let no_key = self.config.cleanup_policy.compact && record.key.is_none();
             let bad_time = self.has_bad_timestamp(spec, record);
             let bad_delta = needs_right_deltas && record.offset_delta != index;
             if no_key || bad_time || bad_delta {
                 failed.push(index);
-                is_about_time |= bad_time && !no_key;
+                // A record has one error, and a missing key is found first.
+                has_timestamp_error |= bad_time && !no_key;
             }
         }
 
-        let error = if is_about_time { "INVALID_TIMESTAMP" } else { "INVALID_RECORD" };
+        let error = if has_timestamp_error { "INVALID_TIMESTAMP" } else { "INVALID_RECORD" };
         (!failed.is_empty()).then_some(Verdict::Refused(error, failed))
     }
 
     /// The result for a batch whose header and records are valid.
     fn stored_form(&self, spec: &BatchSpec) -> Verdict {
-        let append_time = self.uses_append_time();
+        let append_time = self.topic_uses_append_time();
         let time = |record: &RecordSpec| timestamp_of(spec, record);
         let max = spec.records.iter().map(time).max().expect("records").max(NO_TIMESTAMP);
         let max = if append_time { NOW } else { max };
@@ -166,7 +183,8 @@ impl Model<'_> {
 
         let target = self.target_codec(spec);
         if target == spec.codec.id() && is_consecutive {
-            let is_changed = says_append_time(spec) != append_time || header_max(spec) != max;
+            // Correcting the timestamp type or the max timestamp also clears the reserved attribute bits.
+            let is_changed = is_marked_append_time(spec) != append_time || sent_max_timestamp(spec) != max;
             let attributes = if is_changed {
                 spec.attributes & (TRANSACTIONAL | CONTROL | DELETE_HORIZON) | type_bit
             } else {
@@ -174,11 +192,12 @@ impl Model<'_> {
             };
             let bytes = BatchSpec { attributes, ..stamped }.encode();
             return match bytes.len() > self.config.segment_bytes as usize {
-                true => Verdict::Refused("RECORD_LIST_TOO_LARGE", vec![]),
+                true => Verdict::batch_refused("RECORD_LIST_TOO_LARGE"),
                 false => Verdict::InPlace(bytes),
             };
         }
 
+        // A rebuilt batch has consecutive offsets, and timestamps relative to its first record.
         let base_timestamp = time(&spec.records[0]);
         let records = (0..).zip(&spec.records).map(|(index, record)| RecordSpec {
             attributes: 0,
@@ -254,9 +273,9 @@ fn random_spec(rng: &mut Rng) -> BatchSpec {
         codec: *rng.pick(&Codec::ALL),
         last_offset_delta: rng.once_in(25).then(|| rng.below(8) as i32 - 2),
         base_timestamp: if rng.once_in(10) {
-            -1
+            NO_TIMESTAMP
         } else if rng.once_in(60) {
-            -2
+            INVALID_TIMESTAMP
         } else {
             NOW
         },
@@ -274,6 +293,19 @@ fn random_spec(rng: &mut Rng) -> BatchSpec {
     }
 }
 
+/// The descriptions of the whole batches of an append, and all of its bytes.
+fn random_append(rng: &mut Rng) -> (Vec<BatchSpec>, Vec<u8>) {
+    let batches = if rng.once_in(40) { 2 } else { 1 };
+    let mut specs: Vec<_> = (0..batches).map(|_| random_spec(rng)).collect();
+    let mut bytes: Vec<u8> = specs.iter().flat_map(BatchSpec::encode).collect();
+    if rng.once_in(20) {
+        // An incomplete last batch counts as absent.
+        let last = specs.pop().expect("one").encode().len();
+        bytes.truncate(bytes.len() - 1 - rng.below(last as u64 - 1) as usize);
+    }
+    (specs, bytes)
+}
+
 fn random_config(rng: &mut Rng) -> LogConfig {
     let targets = Compression::ALL.map(CompressionType::Target);
     let types = [TimestampType::CreateTime, TimestampType::LogAppendTime];
@@ -289,6 +321,24 @@ fn random_config(rng: &mut Rng) -> LogConfig {
     }
 }
 
+/// Compares a rebuilt batch with its description. Compressed bytes may differ between the two writers.
+fn assert_rewritten_as(stored: &[u8], spec: &BatchSpec, what: &dyn Fn() -> String) {
+    let plain: Vec<u8> = spec.records.iter().flat_map(encode_record).collect();
+    if spec.codec == Codec::None {
+        assert!(stored == spec.encode(), "{}", what());
+    }
+    let read = naive::next_batch(stored, stored.len() as u64).expect("a batch").expect("whole");
+    assert_eq!(read.decompress(1 << 20).expect("records"), plain, "{}", what());
+
+    // Apart from length and CRC the header is the one of the reference model's batch.
+    let header = spec.encode();
+    for range in
+        [BASE_OFFSET_FIELD, LEADER_EPOCH_FIELD.start..MAGIC_AT + 1, ATTRIBUTES_FIELD.start..HEADER_BYTES]
+    {
+        assert_eq!(stored[range.clone()], header[range], "{}", what());
+    }
+}
+
 #[test]
 fn validation_of_random_appends_matches_the_model() {
     let rounds = scaled(15_000, 400_000);
@@ -297,14 +347,7 @@ fn validation_of_random_appends_matches_the_model() {
     let mut seen = std::collections::BTreeMap::<&str, u32>::new();
     for round in 0..rounds {
         let config = random_config(&mut rng);
-        let batches = if rng.once_in(40) { 2 } else { 1 };
-        let mut specs: Vec<_> = (0..batches).map(|_| random_spec(&mut rng)).collect();
-        let mut bytes: Vec<u8> = specs.iter().flat_map(BatchSpec::encode).collect();
-        if rng.once_in(20) {
-            // An incomplete last batch counts as absent.
-            let last = specs.pop().expect("one").encode().len();
-            bytes.truncate(bytes.len() - 1 - rng.below(last as u64 - 1) as usize);
-        }
+        let (specs, bytes) = random_append(&mut rng);
 
         let origin = if rng.once_in(3) { AppendOrigin::Coordinator } else { AppendOrigin::Client };
         let model = Model {
@@ -353,22 +396,7 @@ fn validation_of_random_appends_matches_the_model() {
                 let most = config.max_message_bytes.min(config.segment_bytes) as usize;
                 assert!(stored.len() <= most, "{}", what());
 
-                let plain: Vec<u8> = spec.records.iter().flat_map(encode_record).collect();
-                if spec.codec == Codec::None {
-                    assert!(stored == spec.encode(), "{}", what());
-                }
-                let read = naive::next_batch(stored, stored.len() as u64).expect("a batch").expect("whole");
-                assert_eq!(read.decompress(1 << 20).expect("records"), plain, "{}", what());
-
-                // Apart from length and CRC the header is the one of the reference model's batch.
-                let header = spec.encode();
-                for range in [
-                    BASE_OFFSET_FIELD,
-                    LEADER_EPOCH_FIELD.start..MAGIC_AT + 1,
-                    ATTRIBUTES_FIELD.start..HEADER_BYTES,
-                ] {
-                    assert_eq!(stored[range.clone()], header[range], "{}", what());
-                }
+                assert_rewritten_as(stored, spec, &what);
                 "rewritten"
             }
             (Verdict::Rewritten(_), Err(AppendRejection::BatchTooLarge { size, most })) => {
