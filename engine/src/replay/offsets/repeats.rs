@@ -22,13 +22,20 @@ use crate::machine::prefetch::prefetch_at;
 const PLACES: usize = 4096;
 /// The last byte of a key selects its row and its column.
 const ROWS_PER_STEM: usize = 256 / COLUMNS;
-/// Adding a count to a row takes about as long as applying this many commits.
-const COMMITS_PER_COUNT: usize = 4;
+
+// The measured costs from which the filter estimates whether it pays. Only their ratios matter.
+/// Applying a commit to a table that is in the CPU's cache.
+const COMMIT_COST: usize = 10;
+/// Adding the count of its dropped commits to a row.
+const COUNT_COST: usize = 50;
+/// Listing and filtering a run.
+const RUN_COST: usize = 22;
+/// Filtering an update without runs.
+const KEY_COST: usize = 6;
+
 /// The bounds for the steps that are left unfiltered after the filter has not paid twice in a row.
 const PAUSE_STEPS_MIN: u32 = 8;
 const PAUSE_STEPS_MAX: u32 = 256;
-/// Runs pay from this average length on.
-const RUN_LEN_MIN: usize = 3;
 /// The filtered steps that do without runs before they are tried again. A failed try makes one step half again as slow.
 const STEPS_WITHOUT_RUNS: u32 = 32;
 /// How far before the current key the log is prefetched while every key is compared. A step does not fit the L1 cache.
@@ -55,8 +62,9 @@ struct SeenStem {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct SeenRow {
-    /// A bit for each column that has a commit later in the step.
-    columns: u16,
+    /// A bit for each column that has a commit later in the step. It is wider than needed, because rows without padding are
+    /// faster to clear.
+    columns: u32,
     /// The index of one of those commits among the updates.
     kept: u32,
     dropped: u32,
@@ -107,15 +115,24 @@ impl RepeatFilter {
         }
         updates.drain(..dropped);
 
+        let filter_cost = match runs {
+            Some(runs) => RUN_COST * runs.len(),
+            None => KEY_COST * (kept + dropped),
+        };
+        let counts = updates.len() - kept;
+        let has_paid = COMMIT_COST * dropped > filter_cost + COUNT_COST * counts;
+        self.plan_next_steps(runs, has_paid);
+    }
+
+    /// Decides from a filtered step whether the next ones have runs, and whether they are filtered at all.
+    fn plan_next_steps(&mut self, runs: Option<&[StemRun]>, has_paid: bool) {
         match runs {
             Some(runs) if are_short(runs) => self.steps_without_runs_left = STEPS_WITHOUT_RUNS,
             Some(_) => {}
             None => self.steps_without_runs_left -= 1,
         }
 
-        // Filtering an update costs less than half as much as applying it.
-        let counts = updates.len() - kept;
-        if dropped >= kept + COMMITS_PER_COUNT * counts {
+        if has_paid {
             self.pause_steps = 0;
         } else {
             self.paused_steps_left = self.pause_steps;
@@ -124,9 +141,10 @@ impl RepeatFilter {
     }
 }
 
+/// Whether comparing every key would have been cheaper.
 fn are_short(runs: &[StemRun]) -> bool {
     let records: usize = runs.iter().map(|run| run.len as usize).sum();
-    records < RUN_LEN_MIN * runs.len()
+    KEY_COST * records < RUN_COST * runs.len()
 }
 
 /// Moves the updates that are to be kept to the end, and returns the number of the others.
@@ -281,6 +299,25 @@ mod tests {
             filter_step(&mut filter, 1);
         }
         assert!(filter.needs_runs());
+    }
+
+    #[test]
+    fn rows_that_repeat_too_rarely_to_pay_for_their_counts_pause_the_filter() {
+        // Each of ten rows has seven commits of one key.
+        let commit = |number: u8| {
+            let last_byte = number % 10 * COLUMNS as u8;
+            let hash = row::row_hash(0, last_byte);
+            Update { hash, last_byte, offset: Offset(number.into()), key_len: 10, ..Update::NONE }
+        };
+        let mut filter = RepeatFilter { steps_without_runs_left: STEPS_WITHOUT_RUNS, ..Default::default() };
+
+        let remaining = [(); 3].map(|()| {
+            let mut updates = Vec::from_iter((0..70).map(commit));
+            filter.filter(CpuKind::detect(), &mut updates, &[], &[0; 256]);
+            updates.len()
+        });
+
+        assert_eq!(remaining, [20, 20, 70], "a commit and a count for each row, until the pause");
     }
 
     #[test]
