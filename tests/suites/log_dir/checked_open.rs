@@ -183,6 +183,26 @@ fn a_replicated_store_opens_with_a_gap_between_segments() {
 }
 
 #[test]
+fn a_marker_file_lets_a_store_without_replicas_open_a_followers_gap_and_keep_its_epochs() {
+    for options in [Store::options(), Store::options().read_only()] {
+        // A follower that has rolled after the gap has no snapshot at its start.
+        let dir = without_middle_segment();
+        let log_dir = dir.path().join("t-0");
+        std::fs::remove_file(log_dir.join(log_name(20)).with_extension("snapshot")).unwrap();
+        std::fs::write(dir.path().join("cleaner-offset-checkpoint"), "0\n0\n").unwrap();
+        let error = options.clone().open(&dir).map(drop).unwrap_err().to_string();
+        assert!(error.contains("records from offset 20 up to 40 are missing"), "{error}");
+
+        std::fs::write(log_dir.join("redrive-compacting-40"), "").unwrap();
+        let store = options.open(&dir).unwrap();
+
+        let partition = store.get_topic("t").unwrap().partition(0).unwrap();
+        assert_eq!(bounds(partition.log()), [(0, 9), (10, 19), (40, 49), (50, 59), (60, 69), (70, 79)]);
+        assert_eq!(partition.log().leader_epochs().epoch_for_offset(Offset(50)), Some(5));
+    }
+}
+
+#[test]
 fn a_salvage_without_a_journal_reports_a_lost_middle_segment() {
     let dir = without_middle_segment();
     let options = RecoverOptions { accepts_loss: true, ..RecoverOptions::default() };
