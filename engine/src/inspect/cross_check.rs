@@ -262,8 +262,9 @@ fn without_marker(watch: &Watch<'_>, coordinator: &Coordinator<'_>) -> BTreeMap<
         let Producers { dir, partition, .. } = watch.data[name];
         let Ok(log) = dir.open_log(partition).map(|log| log.completions()) else { continue };
         for decision in decisions.values_mut().filter(|decision| decision.partitions.contains(name)) {
-            let marker = log.marker_since(decision.producer_id, decision.producer_epoch, decision.start_ms);
-            if matches!(marker, Ok(Some(_))) {
+            let has_marker =
+                log.has_marker_since(decision.producer_id, decision.producer_epoch, decision.start_ms);
+            if matches!(has_marker, Ok(true)) {
                 decision.partitions.retain(|other| other != name);
             }
         }
