@@ -28,12 +28,20 @@ pub(crate) const NAME: &str = "redrive-store.conf";
 pub(crate) const UNFINISHED_BACKUP: &str = "unfinished backup\n";
 const BYTES_MAX: usize = 256 << 20;
 
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ConfigFile {
     pub(crate) properties: Properties,
     pub(crate) topics: BTreeMap<String, TopicConfig>,
     /// The text that [`set_topic`](Self::set_topic) last wrote, if nothing has changed since.
     text: Option<String>,
+}
+
+/// Compares the settings, and not the cached text.
+impl PartialEq for ConfigFile {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { properties, topics, text: _ } = self;
+        *properties == other.properties && *topics == other.topics
+    }
 }
 
 /// The topics of the store in a log directory, with their properties. There are none if no store has written to it.
@@ -206,4 +214,24 @@ fn lines(properties: &Properties) -> String {
 fn write(storage: &dyn Storage, directory: &Path, text: &str) -> Result<()> {
     let path = directory.join(NAME);
     Ok(replace_file(storage, &path, text.as_bytes()).map_err(Error::replace(path))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::io::memory::MemoryStorage;
+
+    #[test]
+    fn settings_count_as_stored_after_a_topic_was_set() -> Result<()> {
+        let storage = MemoryStorage::new();
+        let directory = Path::new("/logs");
+        storage.create_directory(directory);
+        let mut file = ConfigFile::default();
+
+        file.set_topic(&storage, directory, "orders", Some(&TopicConfig::partitions(1)))?;
+
+        assert!(file.is_stored(&storage, directory)?);
+        assert!(!ConfigFile::default().is_stored(&storage, directory)?);
+        Ok(())
+    }
 }
