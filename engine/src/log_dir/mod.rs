@@ -33,7 +33,7 @@ pub use view::{
     Cluster, Completion, Completions, EPOCH_FOR_EACH_TRANSACTION, LogCopy, LogDir, Notice, NoticeKind,
     PartitionDir, PinnedLog, Replica,
 };
-pub(crate) use view::{Lengths, lock_root, refuse_symlink};
+pub(crate) use view::{Lengths, RootOwner, lock_root, refuse_symlink};
 
 #[doc(hidden)]
 pub use compat::*;

@@ -66,7 +66,7 @@ pub(super) fn verify_partition(
             break;
         }
         std::thread::sleep(pause);
-        let Ok(dir) = dir.reread() else { break };
+        let Ok(dir) = dir.reread_checkpoints() else { break };
         let offsets = RootOffsets::read(context.storage, &dir, &mut Findings::default());
 
         // The first pass has already counted the bytes as progress, and has shown the records to `scan`.

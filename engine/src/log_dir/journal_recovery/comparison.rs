@@ -22,7 +22,7 @@ use crate::journal::{Expected, LogEnd, OWN_IDS_FROM};
 use crate::log::{LogListing, SegmentInfo, list_snapshots, read_epochs, resume_point};
 use crate::log_dir::files::PartitionMetadata;
 use crate::log_dir::files::layout::PARTITION_METADATA;
-use crate::log_dir::view::{Lengths, LogDir, PartitionDir, end_of, marker_of};
+use crate::log_dir::view::{Lengths, ListedSegments, LogDir, PartitionDir, end_of, marker_of};
 use crate::machine::mapping::prefetch_pages;
 use crate::segment::index::{OffsetIndex, OffsetIndexEntry};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
@@ -110,7 +110,7 @@ impl<'a> Comparison<'a> {
         partition: &PartitionDir,
         expected: &'a Expected,
     ) -> Result<Self, Error> {
-        let (listing, _, files) = dir.list_segments(partition, Lengths::OfLogs)?;
+        let ListedSegments { log: listing, files, .. } = dir.list_segments(partition, Lengths::OfLogs)?;
         let newest_snapshot = list_snapshots(&files, &partition.path)?.pop();
         let sealed_count =
             listing.segments.partition_point(|segment| segment.base_offset < expected.entry.end.segment);

@@ -21,13 +21,14 @@ use super::comparison::{Patch, Scan};
 use super::policies;
 use super::repairs::{Repair, Repairs};
 use super::witness::{Witness, remove_durably};
+use crate::checkpoint::StoreFile;
 use crate::cold::{ColdCollect, ColdSort};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::journal::{Contents, JournalFiles, StoredJournal};
 use crate::log::{RECOVERY_CHECKPOINT, note_if_failed_sync};
 use crate::log_dir::files::layout::{CLEAN_SHUTDOWN, CLEANER_OFFSETS, LEADER_EPOCHS, RECOVERY_POINTS};
-use crate::log_dir::view::{LogDir, lock_root, refuse_symlink};
+use crate::log_dir::view::{LogDir, RootOwner, lock_root, refuse_symlink};
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 /// The state of a directory's commit journal, from [`LogDir::journal_status`].
@@ -43,6 +44,22 @@ pub enum JournalStatus {
 }
 
 /// The result of comparing a directory with its journal.
+///
+/// A store without replicas makes these calls, in this order. Steps 1 to 3 change no file.
+///
+/// 1. [`plan_for_store`](Self::plan_for_store).
+/// 2. [`check_repairable`](Self::check_repairable), unless it accepts a loss, and
+///    [`check_policies`](Self::check_policies).
+/// 3. Its own checks of the [`repaired`](Self::repaired) directory, and [`take_refusal`](Self::take_refusal).
+/// 4. [`distrust_logs`](Self::distrust_logs), if step 3 has found a loss and the store accepts it.
+/// 5. [`apply`](Self::apply).
+/// 6. Crash recovery of each log, and then [`check_recovered`](Self::check_recovered).
+///
+/// A manager calls only [`take_over`](Self::take_over), and a store with replicas
+/// [`take_over_replica`](Self::take_over_replica). After a crash, those run steps 1 to 5 without a store's own checks,
+/// sync the logs, and remove the journal. A reader calls [`plan`](Self::plan) and [`into_status`](Self::into_status).
+///
+/// Steps 2 and 3 move their errors out of the plan, and steps 4 and 5 use up its [`repairs`](Self::repairs).
 #[derive(Debug)]
 pub(crate) struct JournalRecovery {
     storage: Arc<dyn Storage>,
@@ -51,14 +68,25 @@ pub(crate) struct JournalRecovery {
     /// `None` if there is no journal or it is unreadable.
     contents: Option<Contents>,
     witness: Witness,
-    /// Whether the journal still describes the logs after recovery. It starts as true if the journal is readable.
-    /// `take_over_as` and `distrust_logs` clear it, so it stays true only for a store that accepts no loss.
-    keeps_witness: bool,
+    fate: JournalFate,
     /// Whether the directory has the marker of a clean shutdown.
     was_clean: bool,
     findings: Findings,
     /// The repairs that are still to be made.
     repairs: Repairs,
+}
+
+/// What becomes of the journal. The witness file stays only if the journal is `Kept`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum JournalFate {
+    /// It still describes the logs after recovery.
+    Kept,
+    /// It is absent or unreadable.
+    Unusable,
+    /// The logs go to a program that writes without it.
+    TakenOver,
+    /// The caller has accepted a loss, so the logs may not match it.
+    LossAccepted,
 }
 
 /// The program that examines a directory.
@@ -87,7 +115,7 @@ impl LogDir {
         if self.is_held() {
             return Ok(None);
         }
-        let whole = Self::open_root_for_writing(Arc::clone(self.storage()), self.root())?;
+        let whole = Self::open_root(Arc::clone(self.storage()), self.root(), RootOwner::Detect)?;
         let resumes = true;
         JournalRecovery::plan(&whole, resumes).map(Some)
     }
@@ -101,7 +129,7 @@ impl LogDir {
         let _lock = lock_root(&**self.storage(), self.root())?;
         let accepts_loss = true;
         JournalRecovery::take_over(
-            &Self::open_root_for_writing(Arc::clone(self.storage()), self.root())?,
+            &Self::open_root(Arc::clone(self.storage()), self.root(), RootOwner::Detect)?,
             accepts_loss,
         )
     }
@@ -162,14 +190,14 @@ impl JournalRecovery {
             StoredJournal::Readable(contents) => Some(contents),
             StoredJournal::Absent | StoredJournal::Unreadable { .. } => None,
         };
-        let keeps_witness = contents.is_some();
+        let fate = if contents.is_some() { JournalFate::Kept } else { JournalFate::Unusable };
         Ok(Self {
             storage,
             root,
             files,
             contents,
             witness,
-            keeps_witness,
+            fate,
             was_clean: dir.is_clean_shutdown(),
             findings,
             repairs,
@@ -269,7 +297,7 @@ impl JournalRecovery {
         ignored: &[TopicPartition],
         accepts_loss: bool,
     ) -> Result<(), Error> {
-        if dir.has_file("redrive-salvaging")? {
+        if dir.has_file(StoreFile::Salvaging.facts().name)? {
             let reason = "its salvage was interrupted".to_owned();
             return Err(Error::Inconsistent { path: dir.root().to_owned(), reason });
         }
@@ -281,7 +309,7 @@ impl JournalRecovery {
         if !accepts_loss {
             plan.check_repairable()?;
         }
-        plan.keeps_witness = false;
+        plan.fate = JournalFate::TakenOver;
 
         // With a closed journal or none there is nothing to apply, and the directory is checked as a broker's would be.
         let is_closed_or_absent = match &plan.contents {
@@ -307,40 +335,6 @@ impl JournalRecovery {
         plan.files.remove()
     }
 
-    /// Makes those of the journal's bytes durable that `apply` has left for crash recovery to sync.
-    fn sync_remaining_patches(&self) -> Result<(), Error> {
-        for patch in &self.findings.patches {
-            if patch.has_failed_sync {
-                // `apply` may have skipped these bytes, because a reader held them.
-                self.write(patch, patch.position, &patch.suspect)?;
-                self.sync(patch)?;
-            } else if !patch.is_written() {
-                // `apply` has neither written nor synced this segment. It had all the bytes already, but perhaps only
-                // in the page cache.
-                self.sync(patch)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Fails if crash recovery has truncated a log below its acknowledged end. The plan has already checked the logs,
-    /// so this can happen only after a further fault. `end_of` returns a partition's log end offset.
-    pub(crate) fn check_recovered(
-        &self,
-        end_of: impl Fn(&TopicPartition) -> Option<Offset>,
-    ) -> Result<(), Error> {
-        match self.findings.ends.iter().find(|(partition, end)| end_of(partition) < Some(end.offset)) {
-            None => Ok(()),
-            Some((partition, end)) => Err(Error::Inconsistent {
-                path: self.root.join(partition.to_string()),
-                reason: format!(
-                    "records up to offset {} were acknowledged, but recovery could not keep them",
-                    end.offset
-                ),
-            }),
-        }
-    }
-
     /// The journal's next producer id. Every lower id may be in use.
     pub(crate) fn next_producer_id(&self) -> ProducerId {
         ProducerId(self.contents.as_ref().map_or(0, |contents| contents.next_producer_id))
@@ -350,7 +344,7 @@ impl JournalRecovery {
     /// index those batches.
     pub(crate) fn apply(&mut self) -> Result<(), Error> {
         assert!(
-            self.findings.refusal.is_none() || !self.keeps_witness,
+            self.findings.refusal.is_none() || self.fate != JournalFate::Kept,
             "a refusal was neither returned nor accepted"
         );
 
@@ -388,6 +382,40 @@ impl JournalRecovery {
         Ok(())
     }
 
+    /// Makes those of the journal's bytes durable that `apply` has left for crash recovery to sync.
+    fn sync_remaining_patches(&self) -> Result<(), Error> {
+        for patch in &self.findings.patches {
+            if patch.has_failed_sync {
+                // `apply` may have skipped these bytes, because a reader held them.
+                self.write(patch, patch.position, &patch.suspect)?;
+                self.sync(patch)?;
+            } else if !patch.is_written() {
+                // `apply` has neither written nor synced this segment. It had all the bytes already, but perhaps only
+                // in the page cache.
+                self.sync(patch)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if crash recovery has truncated a log below its acknowledged end. The plan has already checked the logs,
+    /// so this can happen only after a further fault. `end_of` returns a partition's log end offset.
+    pub(crate) fn check_recovered(
+        &self,
+        end_of: impl Fn(&TopicPartition) -> Option<Offset>,
+    ) -> Result<(), Error> {
+        match self.findings.ends.iter().find(|(partition, end)| end_of(partition) < Some(end.offset)) {
+            None => Ok(()),
+            Some((partition, end)) => Err(Error::Inconsistent {
+                path: self.root.join(partition.to_string()),
+                reason: format!(
+                    "records up to offset {} were acknowledged, but recovery could not keep them",
+                    end.offset
+                ),
+            }),
+        }
+    }
+
     fn write(&self, Patch { path, .. }: &Patch, position: u64, bytes: &[u8]) -> Result<(), Error> {
         if bytes.is_empty() {
             return Ok(());
@@ -409,7 +437,7 @@ impl JournalRecovery {
     /// also removes the checkpoints and leader epochs, which would otherwise keep reporting the loss.
     pub(crate) fn distrust_logs(&mut self, dir: &LogDir) -> Result<(), Error> {
         self.repair_files()?;
-        self.keeps_witness = false;
+        self.fate = JournalFate::LossAccepted;
 
         for partition in dir.partitions() {
             for name in [RECOVERY_CHECKPOINT, LEADER_EPOCHS] {
@@ -442,14 +470,11 @@ impl JournalRecovery {
     /// Renames the witness file to mark an open in progress, or removes it if the journal no longer describes the logs.
     /// A cleanly closed directory keeps the file as it is.
     fn update_witness(&self) -> Result<(), Error> {
-        if self.keeps_witness && self.is_cleanly_closed() {
-            Ok(())
-        } else if self.keeps_witness {
-            self.witness.mark_opening(&*self.storage, &self.findings.swapped)
-        } else if self.witness.exists() || self.files.exist() {
-            self.witness.remove(&*self.storage)
-        } else {
-            Ok(())
+        match self.fate {
+            JournalFate::Kept if self.is_cleanly_closed() => Ok(()),
+            JournalFate::Kept => self.witness.mark_opening(&*self.storage, &self.findings.swapped),
+            _ if self.witness.exists() || self.files.exist() => self.witness.remove(&*self.storage),
+            _ => Ok(()),
         }
     }
 }

@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | log start offsets | restored | refused, because deleted records would return |
 //! | cleaner offsets | restored | removed, so the next pass reads the whole log |
-//! | recovery points, high watermarks | an entry that the segments do not reach is corrected | removed |
+//! | recovery points, high watermarks | an entry that the segments do not reach is corrected | rewritten without entries |
 //! | leader epochs | restored | rebuilt from the batches |
 //! | topic id | restored, unless Kafka has [assigned](is_assigned) the other one | left |
 //! | `redrive-partitions-added` | restored | left |
@@ -47,7 +47,29 @@ use crate::segment::index::TransactionIndex;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::{Offset, TopicPartition};
 
-const CHECKPOINTS: [&str; 4] = [RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS, CLEANER_OFFSETS];
+/// A checkpoint file of the log directory. A partition's entry in it is an `Option<Offset>`. The comparisons in this
+/// file rely on `None`, for no entry, being less than every offset.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RootCheckpoint {
+    RecoveryPoints,
+    LogStarts,
+    HighWatermarks,
+    CleanerOffsets,
+}
+
+impl RootCheckpoint {
+    const ALL: [Self; 4] =
+        [Self::RecoveryPoints, Self::LogStarts, Self::HighWatermarks, Self::CleanerOffsets];
+
+    fn path(self, dir: &LogDir) -> PathBuf {
+        dir.root().join(match self {
+            Self::RecoveryPoints => RECOVERY_POINTS,
+            Self::LogStarts => LOG_STARTS,
+            Self::HighWatermarks => HIGH_WATERMARKS,
+            Self::CleanerOffsets => CLEANER_OFFSETS,
+        })
+    }
+}
 
 /// A file that must be replaced.
 #[derive(Debug)]
@@ -86,8 +108,18 @@ pub(super) struct Repairs {
     pub(super) refusal: Option<Error>,
 }
 
-/// A partition, and the journal's record of it if there is one.
-type Listed<'a> = (&'a PartitionDir, Option<&'a Expected>);
+/// What the journal knows of a partition.
+#[derive(Clone, Copy)]
+enum InJournal<'a> {
+    /// It expects this of the partition.
+    Listed(&'a Expected),
+    /// It lists another topic with the same name.
+    OtherTopic,
+    /// The store has created the partition after the journal's last frame, and then crashed.
+    JustCreated,
+    /// It lacks the partition for another reason, or there is no current journal.
+    Unlisted,
+}
 
 impl Repairs {
     /// Examines a store's directory, and only reads. `journal` is `None` if it is missing, damaged or outdated.
@@ -99,10 +131,8 @@ impl Repairs {
     ) -> Result<Self, Error> {
         let logs = journal.iter().flat_map(|journal| journal.logs.values());
         let logs: HashMap<_, _> = logs.map(|expected| (&expected.entry.partition, expected)).collect();
-        let mut partitions = Vec::new();
-        for partition in dir.partitions().iter().filter(|one| !ignored.contains(&one.topic_partition)) {
-            partitions.push((partition, logs.get(&partition.topic_partition).copied()));
-        }
+        let partitions: Vec<_> =
+            dir.partitions().iter().filter(|one| !ignored.contains(&one.topic_partition)).collect();
         let settings = match journal {
             Some(_) => Some(settings_file::read(&**dir.storage(), dir.root())?),
             None => None,
@@ -111,26 +141,25 @@ impl Repairs {
             dir,
             settings,
             storage: &**dir.storage(),
+            // The format gained the identity and the facts together, so a journal has both or neither.
             has_facts: journal.is_some_and(|journal| journal.identity.is_some()),
             is_closed: journal.is_some_and(|journal| journal.is_closed),
         };
 
         let mut repairs = Self::default();
-        // The partitions whose checkpoint entries can be checked.
-        let mut checkable = Vec::new();
-        let results = map_on_threads(&partitions, threads, |listed| search.check_partition(*listed));
-        for (result, (partition, record)) in results.into_iter().zip(partitions) {
-            let (list, current_record) = result?;
+        let mut checked = Vec::new();
+        let results = map_on_threads(&partitions, threads, |partition| {
+            search.check_partition(partition, logs.get(&partition.topic_partition).copied())
+        });
+        for (result, partition) in results.into_iter().zip(partitions) {
+            let (list, in_journal) = result?;
             repairs.list.extend(list);
-            let is_just_created = record.is_none() && search.is_just_created(partition);
-            if current_record.is_some() || is_just_created {
-                checkable.push((partition, current_record));
-            }
+            checked.push((partition, in_journal));
         }
 
-        for name in CHECKPOINTS {
-            let Some(repair) = search.check_checkpoint(name, &checkable)? else { continue };
-            if name == LOG_STARTS && !search.has_facts {
+        for checkpoint in RootCheckpoint::ALL {
+            let Some(repair) = search.check_checkpoint(checkpoint, &checked)? else { continue };
+            if checkpoint == RootCheckpoint::LogStarts && !search.has_facts {
                 let reason = format!(
                     "{}; restore the file, or remove it and then repeat any delete_records, because deleted records may return",
                     repair.fault
@@ -148,8 +177,8 @@ impl Repairs {
 
     /// The result for a broker's directory, in which nothing is repaired. Any malformed checkpoint is a refusal.
     pub(super) fn check_only(dir: &LogDir) -> Result<Self, Error> {
-        for name in CHECKPOINTS {
-            let path = dir.root().join(name);
+        for checkpoint in RootCheckpoint::ALL {
+            let path = checkpoint.path(dir);
             if let Err(fault) = OffsetCheckpoint::parse(&read_or_empty(&**dir.storage(), &path)?) {
                 let refusal = Some(Error::Checkpoint { path, reason: fault.to_string() });
                 return Ok(Self { list: Vec::new(), refusal });
@@ -166,7 +195,7 @@ impl Repairs {
         }
         let overlay = Overlay::new(Arc::clone(dir.storage()));
         self.list.iter().try_for_each(|repair| repair.apply(&overlay))?;
-        dir.seen_through(Arc::new(overlay)).map(Some)
+        dir.with_checkpoints_from(Arc::new(overlay)).map(Some)
     }
 
     /// Replaces the files durably. Safe to interrupt and repeat.
@@ -227,31 +256,40 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Returns the repairs of a partition's files, and the journal's record of the partition. The record is `None` if
-    /// it describes an earlier topic with the same name.
+    /// Returns the repairs of a partition's files, and what the journal knows of it. `expected` is what the journal has
+    /// under the partition's name.
     fn check_partition<'e>(
         &self,
-        (partition, mut expected): Listed<'e>,
-    ) -> Result<(Vec<Repair>, Option<&'e Expected>), Error> {
+        partition: &PartitionDir,
+        expected: Option<&'e Expected>,
+    ) -> Result<(Vec<Repair>, InJournal<'e>), Error> {
         let mut repairs = Vec::new();
-        match expected {
-            None => repairs.extend(self.check_unjournaled_topic_id(partition)?),
-            Some(known) => match self.compare_topic_id(partition, known)? {
-                TopicId::Same => {}
-                TopicId::Damaged(repair) => repairs.push(repair),
-                TopicId::OfAnotherTopic => expected = None,
-            },
-        }
-
-        let with_facts = if self.has_facts { expected } else { None };
-        repairs.extend(self.check_epochs(partition, with_facts)?);
-        if let Some(Expected { facts, .. }) = with_facts {
-            repairs.extend(self.check_partitions_added(partition, facts)?);
-            for (segment, digest) in &facts.aborts {
-                repairs.extend(self.check_transaction_index(partition, *segment, *digest)?);
+        let in_journal = match expected {
+            None => {
+                repairs.extend(self.check_unjournaled_topic_id(partition)?);
+                if self.is_just_created(partition) { InJournal::JustCreated } else { InJournal::Unlisted }
             }
+            Some(expected) => match self.compare_topic_id(partition, expected)? {
+                TopicId::Same => InJournal::Listed(expected),
+                TopicId::Damaged(repair) => {
+                    repairs.push(repair);
+                    InJournal::Listed(expected)
+                }
+                TopicId::OfAnotherTopic => InJournal::OtherTopic,
+            },
+        };
+
+        match in_journal {
+            InJournal::Listed(expected) if self.has_facts => {
+                repairs.extend(self.check_epochs(partition, Some(expected))?);
+                repairs.extend(self.check_partitions_added(partition, &expected.facts)?);
+                for (segment, digest) in &expected.facts.aborts {
+                    repairs.extend(self.check_transaction_index(partition, *segment, *digest)?);
+                }
+            }
+            _ => repairs.extend(self.check_epochs(partition, None)?),
         }
-        Ok((repairs, expected))
+        Ok((repairs, in_journal))
     }
 
     /// Whether no program has written to a log since the journal's last frame. It lists the partition, so it is called
@@ -377,7 +415,7 @@ impl Search<'_> {
 
     /// The epochs that a new follower would derive from the log. Cost: reads every batch.
     fn epochs_of_batches(&self, partition: &PartitionDir) -> Result<LeaderEpochFileCache, Error> {
-        let (log, ..) = self.dir.list_segments(partition, Lengths::OfLogs)?;
+        let log = self.dir.list_segments(partition, Lengths::OfLogs)?.log;
         let mut epochs = LeaderEpochFileCache::default();
         for segment in &log.segments {
             let mapped = self.storage.open(&segment.path).and_then(|file| file.map());
@@ -406,6 +444,7 @@ impl Search<'_> {
         expected: &Expected,
     ) -> Result<Option<Offset>, Error> {
         let start = self.dir.log_starts.get(&partition.topic_partition);
+        // A missing entry is never later, and any entry is later if the journal has no log start offset.
         if start <= expected.facts.log_start {
             return Ok(None);
         }
@@ -487,20 +526,24 @@ impl Search<'_> {
         Some(Repair { path: settings_file::path(self.dir.root()), fault, action: Action::Write(restored) })
     }
 
-    /// Checks one of the four checkpoints of the log directory. Those `logs` that have no record in the journal were
-    /// just created.
-    fn check_checkpoint(&self, name: &str, logs: &[Listed<'_>]) -> Result<Option<Repair>, Error> {
-        let path = self.dir.root().join(name);
+    /// Checks a checkpoint's format, and its entries for those `logs` that are listed or were just created.
+    fn check_checkpoint(
+        &self,
+        checkpoint: RootCheckpoint,
+        logs: &[(&PartitionDir, InJournal<'_>)],
+    ) -> Result<Option<Repair>, Error> {
+        let path = checkpoint.path(self.dir);
         let parsed = OffsetCheckpoint::parse(&read_or_empty(self.storage, &path)?);
         let mut fault = parsed.as_ref().err().map(|fault| FileFault::Malformed(fault.to_string()));
         let mut entries: BTreeMap<_, _> = parsed.unwrap_or_default().entries.into_iter().cold_collect();
 
-        for (partition, expected) in logs {
+        for (partition, in_journal) in logs {
             let log = &partition.topic_partition;
             let found = entries.get(log).copied();
-            let right = match expected {
-                Some(expected) => self.right_entry(name, found, partition, expected)?,
-                None => self.right_entry_of_new_log(found, partition)?,
+            let right = match in_journal {
+                InJournal::Listed(expected) => self.right_entry(checkpoint, found, partition, expected)?,
+                InJournal::JustCreated => self.right_entry_of_new_log(found, partition)?,
+                InJournal::OtherTopic | InJournal::Unlisted => continue,
             };
             if found == right {
                 continue;
@@ -511,14 +554,14 @@ impl Search<'_> {
             };
             // Only one fault is reported. The first that shows damage takes precedence over an outdated entry.
             if matches!(fault, None | Some(FileFault::Outdated(_))) {
-                fault = Some(self.entry_fault(name, log, found, right));
+                fault = Some(self.entry_fault(checkpoint, log, found, right));
             }
         }
         let Some(fault) = fault else { return Ok(None) };
 
         // An empty file of cleaner offsets would claim that no log was ever compacted, and the offset gaps from
         // compaction would look like lost segments. So the file is removed instead.
-        let action = if entries.is_empty() && name == CLEANER_OFFSETS {
+        let action = if entries.is_empty() && checkpoint == RootCheckpoint::CleanerOffsets {
             Action::Remove
         } else {
             let entries = entries.into_iter().collect();
@@ -530,7 +573,7 @@ impl Search<'_> {
     /// The entry that a checkpoint must have in place of `found`.
     fn right_entry(
         &self,
-        name: &str,
+        checkpoint: RootCheckpoint,
         found: Option<Offset>,
         partition: &PartitionDir,
         expected: &Expected,
@@ -538,25 +581,31 @@ impl Search<'_> {
         let Expected { entry, facts, .. } = expected;
         // The highest offset that is valid without a look at the segments. For a recovery point, that is where the
         // journal's records start: after a power loss they may be in no segment, and then they were never flushed.
-        let trusted_end = if name == RECOVERY_POINTS { expected.tail_offset() } else { entry.end.offset };
-        match name {
-            LOG_STARTS if self.has_facts => {
-                // An entry at or below the first segment has no effect.
+        let trusted_end = if checkpoint == RootCheckpoint::RecoveryPoints {
+            expected.tail_offset()
+        } else {
+            entry.end.offset
+        };
+        match checkpoint {
+            RootCheckpoint::LogStarts if self.has_facts => {
+                // An entry at or below the first segment has no effect, like a missing one.
                 let first = Some(entry.first);
                 if found.max(first) == facts.log_start.max(first) {
                     return Ok(found);
                 }
                 Ok(self.later_log_start(partition, expected)?.or(facts.log_start))
             }
-            CLEANER_OFFSETS if self.has_facts => Ok(facts.cleaner_offset),
-            RECOVERY_POINTS | HIGH_WATERMARKS if found > Some(trusted_end) => {
+            RootCheckpoint::CleanerOffsets if self.has_facts => Ok(facts.cleaner_offset),
+            RootCheckpoint::RecoveryPoints | RootCheckpoint::HighWatermarks
+                if found.is_some_and(|found| found > trusted_end) =>
+            {
                 // Batches that have bypassed the journal may follow its end.
                 if found <= Comparison::new(self.dir, partition, expected)?.stored_end()? {
                     return Ok(found);
                 }
                 // The entry is after the end of the log. A high watermark is lowered to that end. A recovery point is
                 // dropped, so that no segment counts as flushed.
-                Ok(if name == HIGH_WATERMARKS { Some(entry.end.offset) } else { None })
+                Ok(if checkpoint == RootCheckpoint::HighWatermarks { Some(entry.end.offset) } else { None })
             }
             _ => Ok(found),
         }
@@ -570,10 +619,10 @@ impl Search<'_> {
         found: Option<Offset>,
         partition: &PartitionDir,
     ) -> Result<Option<Offset>, Error> {
-        if found <= Some(Offset(0)) {
+        if found.is_none_or(|found| found <= Offset(0)) {
             return Ok(found);
         }
-        let (log, ..) = self.dir.list_segments(partition, Lengths::OfLogs)?;
+        let log = self.dir.list_segments(partition, Lengths::OfLogs)?.log;
         let Some(last) = log.segments.last() else { return Ok(None) };
         let end = end_of(self.storage, last)?.offset;
         Ok(found.filter(|found| *found <= end))
@@ -582,7 +631,7 @@ impl Search<'_> {
     /// Describes and classifies a checkpoint entry that is `found` and must be `right`.
     fn entry_fault(
         &self,
-        name: &str,
+        checkpoint: RootCheckpoint,
         log: &TopicPartition,
         found: Option<Offset>,
         right: Option<Offset>,
@@ -590,7 +639,7 @@ impl Search<'_> {
         let text = |offset: Option<Offset>| {
             offset.map_or("no offset".to_owned(), |offset| format!("offset {offset}"))
         };
-        if name == RECOVERY_POINTS || name == HIGH_WATERMARKS {
+        if checkpoint == RootCheckpoint::RecoveryPoints || checkpoint == RootCheckpoint::HighWatermarks {
             return FileFault::Outdated(format!(
                 "it has {} for {log}, after the end of that log",
                 text(found)
@@ -600,7 +649,7 @@ impl Search<'_> {
         let reason = format!("it has {} for {log}, but the store's journal has {}", text(found), text(right));
         // The journal is written first, so a crash can leave the file with a lower value, but not a higher one. After a
         // clean shutdown the log start offsets must match, because a close brings them up to date.
-        let must_match = name == LOG_STARTS && self.dir.is_clean_shutdown();
+        let must_match = checkpoint == RootCheckpoint::LogStarts && self.dir.is_clean_shutdown();
         if found > right || must_match { FileFault::Wrong(reason) } else { FileFault::Outdated(reason) }
     }
 }

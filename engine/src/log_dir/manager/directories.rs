@@ -12,7 +12,7 @@ use crate::log::raise_marker;
 use crate::log_dir::files::directory_name::deleted_name;
 use crate::log_dir::files::layout::check_level;
 use crate::log_dir::files::layout::{has_log_files, is_partition_file};
-use crate::log_dir::view::{LogDir, PartitionDir};
+use crate::log_dir::view::{LogDir, PartitionDir, RootOwner};
 use crate::types::TopicPartition;
 
 /// Durably creates a directory in an existing one, unless it is there.
@@ -50,7 +50,7 @@ impl LogDir {
     /// [`Error::Io`]; [`Error::NotALogDirectory`] for the parent of a log directory.
     pub fn open_or_create(storage: Arc<dyn Storage>, path: &Path) -> Result<Self, Error> {
         let root = create_log_directory(&*storage, path)?;
-        Self::open_root_for_writing(storage, &root)
+        Self::open_root(storage, &root, RootOwner::Detect)
     }
 
     /// If a log has lost a middle segment, marks its offset gaps as explained, so that no later check refuses it for

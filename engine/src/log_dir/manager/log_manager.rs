@@ -30,7 +30,8 @@ use crate::log_dir::files::layout::{
 };
 use crate::log_dir::files::{PartitionMetadata, Uuid};
 use crate::log_dir::view::{
-    LockedView, LogDir, Notice, NoticeKind, PartitionDir, lock_root, refuse_symlink, with_locked_view,
+    LockedView, LogDir, Notice, NoticeKind, PartitionDir, RootOwner, lock_root, refuse_symlink,
+    with_locked_view,
 };
 use crate::log_dir::{AcknowledgedEnds, JournalRecovery};
 use crate::machine::fork::Process;
@@ -242,8 +243,8 @@ impl LogManager {
 
         let read = |name| read_checkpoint(&*storage, &path.join(name));
         let list = || match opener {
-            Opener::Store { .. } => LogDir::open_root_for_store(Arc::clone(&storage), &path),
-            _ => LogDir::open_root_for_writing(Arc::clone(&storage), &path),
+            Opener::Store { .. } => LogDir::open_root(Arc::clone(&storage), &path, RootOwner::Store),
+            _ => LogDir::open_root(Arc::clone(&storage), &path, RootOwner::Detect),
         };
         let acknowledged = prepare(&list()?)?;
         let recovery_points = read(RECOVERY_POINTS)?;

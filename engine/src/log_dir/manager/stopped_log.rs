@@ -21,7 +21,7 @@ use crate::io::{FileLock, Overlay, Storage};
 use crate::log::{AppendError, Log, LogOffsets, MarkerRequest, ReadUpTo};
 use crate::log_dir::JournalRecovery;
 use crate::log_dir::files::layout::CLEAN_SHUTDOWN;
-use crate::log_dir::view::{LogCopy, LogDir, PartitionDir, lock_root, refuse_symlink};
+use crate::log_dir::view::{LogCopy, LogDir, PartitionDir, RootOwner, lock_root, refuse_symlink};
 use crate::producer_state::ProducerRejection;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
@@ -64,7 +64,7 @@ impl LogDir {
         let lock = lock_root(&*storage, self.root())?;
 
         // A broker may have run since `self` was listed, so the directory is listed again under the lock.
-        let current = Self::open_root_for_writing(Arc::clone(&storage), self.root())?;
+        let current = Self::open_root(Arc::clone(&storage), self.root(), RootOwner::Detect)?;
         let needs_recovery = |path: &Path, reason: &str| Error::NeedsRecovery {
             path: path.to_path_buf(),
             reason: reason.to_owned(),

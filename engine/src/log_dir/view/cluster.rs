@@ -3,7 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::log_dir::{LogDir, Notice, NoticeKind, PartitionDir};
+use super::log_dir::{LogDir, PartitionDir};
+use super::notice::{Notice, NoticeKind};
 use super::segments;
 use crate::cold::ColdSort;
 use crate::error::Error;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::foreign_directories::find_foreign;
+use super::notice::{Notice, NoticeKind};
 use super::segments::{NamedFile, segments};
 use crate::checkpoint::StoreFile;
 use crate::cold::ColdSort;
@@ -37,88 +38,6 @@ const LISTINGS_MAX: usize = 20;
 /// Stands for the entries of a root that was not listed, so that each of its files is looked up.
 const NO_LISTING: &[Entry] = &[];
 
-/// A remark about a file or directory, usually one that was skipped.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Notice {
-    /// The file or directory.
-    pub path: PathBuf,
-    /// The remark.
-    pub kind: NoticeKind,
-}
-
-/// The reason for a [`Notice`].
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum NoticeKind {
-    /// A partition that is scheduled for deletion.
-    #[error("marked for deletion, not part of the topic")]
-    DeleteMarked,
-    /// A replica that is not assigned to this broker.
-    #[error("stray replica, not part of the topic")]
-    Stray,
-    /// A replica that is being moved to this directory.
-    #[error("future replica that is being moved, not yet part of the topic")]
-    Future,
-    /// A name that Kafka does not write.
-    #[error("not a Kafka file name, skipped")]
-    Foreign,
-    /// A symlink that is dangling, or points to a directory or outside the log directory.
-    #[error("symlink that does not point to a regular file in the log directory, not read")]
-    Link,
-    /// A pipe, socket, device, or a directory with a file's name.
-    #[error("not a regular file, not read")]
-    NotAFile,
-    /// An unreadable checkpoint file. It is treated as empty, as in a broker.
-    #[error("unreadable, treated as empty: {0}")]
-    Checkpoint(String),
-    /// A checkpoint file that names a partition more than once; the last line counts.
-    #[error("names {0} more than once, the last line counts")]
-    RepeatedPartition(TopicPartition),
-    /// A `-future`, `-stray` or `-delete` log was recovered, because a broker loads those too.
-    #[error("inactive replica, included in recovery: ends at offset {end}{}", if *was_truncated { " after truncation" } else { "" })]
-    InactiveRecovered {
-        /// The log end offset after recovery.
-        end: Offset,
-        /// Whether recovery removed records.
-        was_truncated: bool,
-    },
-    /// A `-future`, `-stray` or `-delete` log could not be recovered.
-    #[error("inactive replica cannot be recovered, so the shutdown is not marked as clean: {0}")]
-    InactiveFailed(String),
-    /// A replica that is a prefix of the authoritative one.
-    #[error("lagging replica: ends at offset {end}; using {}, which ends at {chosen_end}", chosen.display())]
-    ReplicaLags {
-        /// This replica's log end offset.
-        end: Offset,
-        /// The authoritative replica.
-        chosen: PathBuf,
-        /// The authoritative replica's log end offset.
-        chosen_end: Offset,
-    },
-    /// A replica with records that the authoritative one does not have.
-    #[error("replica diverges at offset {offset}; using {}", chosen.display())]
-    ReplicaDiverges {
-        /// The first offset known to differ.
-        offset: Offset,
-        /// The authoritative replica.
-        chosen: PathBuf,
-    },
-    /// A replica that has lost records.
-    #[error("damaged replica: {0}; using another replica")]
-    ReplicaDamaged(String),
-}
-
-impl NoticeKind {
-    fn of(state: DirectoryState) -> Option<Self> {
-        match state {
-            DirectoryState::Live => None,
-            DirectoryState::Delete => Some(Self::DeleteMarked),
-            DirectoryState::Stray => Some(Self::Stray),
-            DirectoryState::Future => Some(Self::Future),
-        }
-    }
-}
-
 /// A checkpoint file of the log directory.
 #[derive(Clone, Debug)]
 pub(crate) enum StoredOffsets {
@@ -143,6 +62,26 @@ impl StoredOffsets {
 pub(crate) enum Lengths {
     All,
     OfLogs,
+}
+
+/// The program that a root belongs to. A store skips subdirectories that are only named like partitions, and a broker
+/// does not.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum RootOwner {
+    /// The root is a store's if it has a store's settings file and no `meta.properties`.
+    Detect,
+    /// The root is a store's, which may not have written its settings yet.
+    Store,
+}
+
+/// The result of listing a partition directory once.
+pub(crate) struct ListedSegments {
+    /// The log's segments, with its entries in the checkpoints.
+    pub(crate) log: LogListing,
+    /// The entries of the directory that were skipped.
+    pub(crate) notices: Vec<Notice>,
+    /// A storage that reads exactly the listed files.
+    pub(crate) files: Listing,
 }
 
 /// A partition directory.
@@ -194,28 +133,26 @@ impl LogDir {
                 }
             }
         }
+
         layout::check_level(&*storage, &resolved, &entries)?;
-        Self::open_root(storage, path, resolved, entries)
-    }
-
-    /// As [`open`](Self::open), of a log directory that may be empty.
-    pub(crate) fn open_root_for_writing(storage: Arc<dyn Storage>, root: &Path) -> Result<Self, Error> {
-        let entries = list_names(&*storage, root).map_err(Error::io("list", root))?;
-        let mut dir = Self::with_root_files(storage, root.to_path_buf(), &entries)?;
-        dir.add_entries_by_owner(entries);
+        let is_log_directory = has_root_entries(&entries);
+        let dir = Self::from_root_entries(storage, resolved, entries, RootOwner::Detect)?;
+        if !is_log_directory {
+            return Err(Error::NotALogDirectory {
+                path: path.to_path_buf(),
+                reason: "it has no partition directories (topic-N), no checkpoint files and no meta.properties",
+            });
+        }
         Ok(dir)
     }
 
-    /// As [`open_root_for_writing`](Self::open_root_for_writing), for a store, which may not have written its settings
-    /// yet.
-    pub(crate) fn open_root_for_store(storage: Arc<dyn Storage>, root: &Path) -> Result<Self, Error> {
+    /// Opens a canonical path that the caller knows to be a log directory. It may be empty.
+    pub(crate) fn open_root(storage: Arc<dyn Storage>, root: &Path, owner: RootOwner) -> Result<Self, Error> {
         let entries = list_names(&*storage, root).map_err(Error::io("list", root))?;
-        let mut dir = Self::with_root_files(storage, root.to_path_buf(), &entries)?;
-        dir.add_entries(entries);
-        dir.skip_foreign_directories()?;
-        Ok(dir)
+        Self::from_root_entries(storage, root.to_path_buf(), entries, owner)
     }
 
+    /// Opens the parent of `path` as a log directory with only that partition.
     fn open_partition(storage: Arc<dyn Storage>, path: &Path, name: DirectoryName) -> Result<Self, Error> {
         let root = path.parent().unwrap_or(path).to_path_buf();
         // The parent of a copied partition may not be listable.
@@ -230,35 +167,25 @@ impl LogDir {
         Ok(dir)
     }
 
-    fn open_root(
+    /// Reads the checkpoints of a root, and finds the partitions among its `entries`.
+    fn from_root_entries(
         storage: Arc<dyn Storage>,
-        given: &Path,
         root: PathBuf,
         entries: Vec<Entry>,
+        owner: RootOwner,
     ) -> Result<Self, Error> {
+        let has = |name: &str| entries.iter().any(|entry| entry.name == name);
+        let looks_like_store = has(StoreFile::Settings.facts().name) && !has(META_PROPERTIES);
+
         let mut dir = Self::with_root_files(storage, root, &entries)?;
-        let is_log_directory = dir.add_entries_by_owner(entries);
-        if !is_log_directory {
-            return Err(Error::NotALogDirectory {
-                path: given.to_path_buf(),
-                reason: "it has no partition directories (topic-N), no checkpoint files and no meta.properties",
-            });
+        dir.add_entries(entries);
+        match owner {
+            RootOwner::Store => dir.skip_foreign_directories()?,
+            // After an error, no subdirectory is skipped. An unreadable one is reported when it is read as a partition.
+            RootOwner::Detect if looks_like_store => _ = dir.skip_foreign_directories(),
+            RootOwner::Detect => {}
         }
         Ok(dir)
-    }
-
-    /// Like [`add_entries`](Self::add_entries), but applies the rules of the directory's owner. A store skips
-    /// subdirectories that are only named like partitions, and a broker does not.
-    fn add_entries_by_owner(&mut self, entries: Vec<Entry>) -> bool {
-        let has = |name: &str| entries.iter().any(|entry| entry.name == name);
-        let settings_name = StoreFile::Settings.facts().name;
-        let belongs_to_store = has(settings_name) && !has(META_PROPERTIES);
-        let is_root = self.add_entries(entries);
-        if belongs_to_store {
-            // After an error, no subdirectory is skipped. An unreadable one is reported when it is read as a partition.
-            let _ = self.skip_foreign_directories();
-        }
-        is_root
     }
 
     /// Moves the subdirectories that are only named like partitions to the notices. After an error, nothing has
@@ -275,27 +202,22 @@ impl LogDir {
         Ok(())
     }
 
-    /// Collects partitions and notices. Returns whether the entries identify a log directory.
-    fn add_entries(&mut self, entries: Vec<Entry>) -> bool {
-        let mut is_root = layout::has_root_files(&entries);
+    /// Collects partitions and notices.
+    fn add_entries(&mut self, entries: Vec<Entry>) {
         for entry in entries {
             if OTHER_DIRECTORIES.iter().any(|name| entry.name == *name) {
-                is_root |= entry.kind == EntryKind::Directory;
                 continue;
             }
 
             let path = self.root.join(&entry.name);
             let partition = entry.name.to_str().and_then(DirectoryName::parse);
             match (partition, entry.kind) {
-                (Some(name), EntryKind::Directory | EntryKind::Link) => {
-                    is_root = true;
-                    match NoticeKind::of(name.state) {
-                        Some(kind) => self.notices.push(Notice { path, kind }),
-                        None => {
-                            self.partitions.push(PartitionDir { topic_partition: name.topic_partition, path })
-                        }
+                (Some(name), EntryKind::Directory | EntryKind::Link) => match NoticeKind::of(name.state) {
+                    Some(kind) => self.notices.push(Notice { path, kind }),
+                    None => {
+                        self.partitions.push(PartitionDir { topic_partition: name.topic_partition, path })
                     }
-                }
+                },
                 (None, EntryKind::Directory) => self.notices.push(Notice { path, kind: NoticeKind::Foreign }),
                 (None, EntryKind::Link) => {
                     // Symlinked checkpoints were reported when they were read.
@@ -311,7 +233,6 @@ impl LogDir {
 
         self.partitions.cold_sort();
         self.notices.cold_sort_by(|a, b| a.path.cmp(&b.path));
-        is_root
     }
 
     /// Reads the top-level files by name. `listed` has any entries of `root` that the caller knows, which saves
@@ -355,7 +276,7 @@ impl LogDir {
 
     /// Reads the checkpoints again. The result lists no partitions. It ignores a lock that was taken in between, which
     /// may be the caller's own.
-    pub(crate) fn reread(&self) -> Result<Self, Error> {
+    pub(crate) fn reread_checkpoints(&self) -> Result<Self, Error> {
         let current = Self::with_root_files(Arc::clone(&self.storage), self.root.clone(), NO_LISTING)?;
         Ok(Self { is_held: self.is_held && current.is_held, ..current })
     }
@@ -367,8 +288,8 @@ impl LogDir {
 
     /// The same log directory and partitions, with its checkpoints read from another storage, such as an overlay with
     /// repairs.
-    pub(crate) fn seen_through(&self, storage: Arc<dyn Storage>) -> Result<Self, Error> {
-        let seen = Self::open_root_for_writing(storage, &self.root)?;
+    pub(crate) fn with_checkpoints_from(&self, storage: Arc<dyn Storage>) -> Result<Self, Error> {
+        let seen = Self::open_root(storage, &self.root, RootOwner::Detect)?;
         Ok(Self { is_held: self.is_held, partitions: self.partitions.clone(), ..seen })
     }
 
@@ -502,7 +423,7 @@ impl LogDir {
         &self,
         partition: &PartitionDir,
         lengths: Lengths,
-    ) -> Result<(LogListing, Vec<Notice>, Listing), Error> {
+    ) -> Result<ListedSegments, Error> {
         // A segment file's name starts with a base offset of 20 digits.
         let is_log =
             |name: &OsStr| name.as_encoded_bytes().get(20..).is_some_and(|end| end.starts_with(b".log"));
@@ -549,14 +470,14 @@ impl LogDir {
 
         let listed_files = Listing::new(Arc::clone(&self.storage), &partition.path, &entries)
             .map_err(Error::io("list", &partition.path))?;
-        let listing = LogListing {
+        let log = LogListing {
             segments: segments(&listed_files, &files)?,
             directory: partition.path.clone(),
             log_start_checkpoint: self.log_starts.get(&topic_partition).filter(|start| start.0 >= 0),
             recovery: RecoveryState { clean_shutdown: self.clean_shutdown, recovery_point },
             topic_partition,
         };
-        Ok((listing, notices, listed_files))
+        Ok(ListedSegments { log, notices, files: listed_files })
     }
 
     fn recovery_point(&self, partition: &TopicPartition) -> RecoveryPoint {
@@ -569,6 +490,18 @@ impl LogDir {
             }
         }
     }
+}
+
+/// Whether a directory has a file or a subdirectory that Kafka creates in a log directory.
+fn has_root_entries(entries: &[Entry]) -> bool {
+    let is_kafka_directory = |entry: &Entry| {
+        if OTHER_DIRECTORIES.iter().any(|name| entry.name == *name) {
+            return entry.kind == EntryKind::Directory;
+        }
+        let has_partition_name = entry.name.to_str().and_then(DirectoryName::parse).is_some();
+        has_partition_name && matches!(entry.kind, EntryKind::Directory | EntryKind::Link)
+    };
+    layout::has_root_files(entries) || entries.iter().any(is_kafka_directory)
 }
 
 /// Resolves the parent of `partition`, but not its last component, which may be a symlink. Returns `None` unless the

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use super::log_dir::{Lengths, LogDir, Notice, PartitionDir};
+use super::log_dir::{Lengths, ListedSegments, LogDir, PartitionDir};
+use super::notice::Notice;
 use super::segments::open_at_tail;
 use crate::batch::LOG_OVERHEAD;
 use crate::error::Error;
 use crate::io::{FileChanged, Storage};
 use crate::log::{LogListing, RecoveryPoint, SegmentInfo, retry_if_changed};
-use crate::segment::{Next, nonzero_end};
+use crate::segment::{Listing, Next, nonzero_end};
 use crate::types::Offset;
 
 /// Kafka's minimum `segment.bytes`. A shorter file cannot be preallocated, so if its broker is stopped, zeros at its
@@ -44,8 +45,10 @@ impl LogDir {
         self.pin_with(partition, self.is_held(), Lengths::All)
     }
 
-    /// Like `pin`, with a choice of the file lengths to read. `is_live` says whether an append or a swap can be in
-    /// flight.
+    /// Like `pin`, with a choice of the file lengths to read.
+    ///
+    /// `is_live` says whether an append or a swap can be in flight. It differs from [`is_held`](Self::is_held) only for
+    /// a replay of this process's own logs: their directory is held, but their owner does not append during the load.
     pub(crate) fn pin_with(
         &self,
         partition: &PartitionDir,
@@ -54,39 +57,42 @@ impl LogDir {
     ) -> Result<PinnedLog, Error> {
         let mut attempts = 0;
         retry_if_changed(|| {
-            let (mut listing, notices, mut files) = self.list_segments(partition, lengths)?;
-
-            // After a crash or beside a running broker, the active segment may end in preallocated zeros, which are not
-            // part of the log.
-            let recovery = listing.recovery;
-            // Whether no swap or append appears to be in flight.
-            let mut is_settled = !files.has_swaps();
-            if let Some(active) = listing.segments.last_mut()
-                && !recovery.clean_shutdown
-                && active.len <= i32::MAX as u64
-                && (self.is_held() || active.len >= PREALLOCATED_BYTES_MIN)
-            {
-                if let Some((written_len, end_offset)) = written_end(&files, active, is_live) {
-                    // Drop the zeros only if the batches reach the recovery point. Zeros below that point are lost
-                    // data, which readers must report.
-                    let reaches_recovery_point = recovery.recovery_point != RecoveryPoint::Unreadable
-                        && end_offset >= recovery.recovery_point.as_broker();
-                    if reaches_recovery_point {
-                        active.len = written_len;
-                        files.set_active_len(written_len);
-                    }
-                } else {
-                    is_settled = false;
-                }
-            }
+            let ListedSegments { mut log, notices, mut files } = self.list_segments(partition, lengths)?;
+            let is_end_settled = self.trim_preallocation(&mut log, &mut files, is_live);
+            let is_settled = is_end_settled && !files.has_swaps();
 
             attempts += 1;
             if is_live && !is_settled && attempts <= WAITING_ATTEMPTS {
                 // This error makes `retry_if_changed` wait and try again.
                 return Err(Error::io("list", &partition.path)(FileChanged::error()));
             }
-            Ok(PinnedLog { snapshot: listing, notices, storage: Arc::new(files) })
+            Ok(PinnedLog { snapshot: log, notices, storage: Arc::new(files) })
         })
+    }
+
+    /// Takes preallocated zeros off the listed length of the active segment, which may have them after a crash or while
+    /// its log is open. Returns whether the end is settled, which means that no append appears to be in flight.
+    fn trim_preallocation(&self, log: &mut LogListing, files: &mut Listing, is_live: bool) -> bool {
+        let recovery = log.recovery;
+        let Some(active) = log.segments.last_mut() else { return true };
+        // An open log keeps its zeros while nothing is appended, so this depends on the lock and not on `is_live`.
+        let may_be_preallocated = !recovery.clean_shutdown
+            && active.len <= i32::MAX as u64
+            && (self.is_held() || active.len >= PREALLOCATED_BYTES_MIN);
+        if !may_be_preallocated {
+            return true;
+        }
+
+        let Some((written_len, end_offset)) = written_end(files, active, is_live) else { return false };
+        // Drop the zeros only if the batches reach the recovery point. Zeros below that point are lost
+        // data, which readers must report.
+        let reaches_recovery_point = recovery.recovery_point != RecoveryPoint::Unreadable
+            && end_offset >= recovery.recovery_point.as_broker();
+        if reaches_recovery_point {
+            active.len = written_len;
+            files.set_active_len(written_len);
+        }
+        true
     }
 }
 

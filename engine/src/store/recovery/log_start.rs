@@ -22,7 +22,7 @@ pub(super) fn check_copied_in(dir: &LogDir, partition: &PartitionDir) -> Result<
     }
     let Some(first) = dir.leader_epochs(partition).into_iter().next() else { return Ok(()) };
     let start = first.start_offset;
-    let (log, ..) = dir.list_segments(partition, Lengths::OfLogs)?;
+    let log = dir.list_segments(partition, Lengths::OfLogs)?.log;
     let Some(segment) = log.segments.iter().rfind(|segment| segment.base_offset < start) else {
         return Ok(());
     };

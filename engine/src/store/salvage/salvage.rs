@@ -31,7 +31,9 @@ use crate::log::LogRecovery;
 use crate::log_dir::changed_files::ChangeTracker;
 use crate::log_dir::files::change_file;
 use crate::log_dir::files::layout::META_PROPERTIES;
-use crate::log_dir::{JournalRecovery, LogDir, PartitionDir, create_directory, lock_root, refuse_symlink};
+use crate::log_dir::{
+    JournalRecovery, LogDir, PartitionDir, RootOwner, create_directory, lock_root, refuse_symlink,
+};
 use crate::store::config::file::ConfigFile;
 use crate::store::error::Result;
 use crate::store::recovery::{
@@ -134,7 +136,7 @@ pub fn recover_store(
     options: &RecoverOptions<'_>,
 ) -> Result<(StoreRecovery, SalvageReport)> {
     if !options.accepts_loss {
-        refuse_damaged(&LogDir::open_root_for_store(Arc::clone(storage), root)?)?;
+        refuse_damaged(&LogDir::open_root(Arc::clone(storage), root, RootOwner::Store)?)?;
         return Ok((recover_and_close(storage, root, options)?, SalvageReport::default()));
     }
 
@@ -155,7 +157,7 @@ fn needless_salvage(
     root: &Path,
     options: &RecoverOptions<'_>,
 ) -> Option<StoreRecovery> {
-    let dir = LogDir::open_root_for_store(Arc::clone(storage), root).ok()?;
+    let dir = LogDir::open_root(Arc::clone(storage), root, RootOwner::Store).ok()?;
     let is_as_closed =
         dir.is_clean_shutdown() && has_witness(&dir).ok()? && read_journal(&dir).ok()?.is_some();
     if !is_as_closed {
@@ -271,7 +273,7 @@ pub fn refuse_damaged(dir: &LogDir) -> Result<(), Error> {
 /// Runs steps 1 to 3. It holds the directory's lock only until it returns, because step 4 takes that lock itself.
 fn replace_damaged(storage: &Arc<dyn Storage>, root: &Path) -> Result<(SalvageReport, RepairReasons)> {
     let _lock = lock_root(&**storage, root)?;
-    let dir = LogDir::open_root_for_store(Arc::clone(storage), root)?;
+    let dir = LogDir::open_root(Arc::clone(storage), root, RootOwner::Store)?;
     dir.partitions().iter().try_for_each(|partition| refuse_symlink(&**storage, &partition.path))?;
 
     let mut report = SalvageReport { was_resumed: true, ..SalvageReport::default() };
@@ -305,7 +307,7 @@ fn replace_damaged(storage: &Arc<dyn Storage>, root: &Path) -> Result<(SalvageRe
 
 /// Lists the partitions and reads the small files again.
 fn reopen(dir: &LogDir) -> Result<LogDir, Error> {
-    LogDir::open_root_for_store(Arc::clone(dir.storage()), dir.root())
+    LogDir::open_root(Arc::clone(dir.storage()), dir.root(), RootOwner::Store)
 }
 
 /// The journal, unless it is unreadable or another program may have changed the logs since it was written.

@@ -60,7 +60,7 @@ enum LostHoles<'a> {
 impl Survey<'_> {
     pub(super) fn run(&self) -> Result<LogPlan, Error> {
         // This listing has the lengths of the files, including any zeros after the last batch.
-        let (listing, ..) = self.dir.list_segments(self.partition, Lengths::OfLogs)?;
+        let listing = self.dir.list_segments(self.partition, Lengths::OfLogs)?.log;
         let files = self.dir.list_names(&self.partition.path)?;
         let last_base = listing.segments.last().map(|last| last.base_offset);
 
