@@ -65,7 +65,8 @@ pub use table::{PartitionSnapshot, Table, TableIter, TableOptions, TableStats, T
 pub use task::block_on;
 pub use topic::Topic;
 pub use topic::append::Append;
-pub use topic::partition::{Ack, Partition};
+pub use topic::leader_writes::Ack;
+pub use topic::partition::Partition;
 pub(crate) use topic::partitioner;
 pub use topic::record::Record;
 pub use topic::records::Records;

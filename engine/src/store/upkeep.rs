@@ -107,7 +107,7 @@ impl Upkeep {
             }
             Job::Serve => return Ok(coordinator.serve_once(context.now_ms()).map(Due::WallClock)),
             Job::WakeRequests => {
-                catalog.state_partitions().iter().for_each(Partition::notify);
+                catalog.state_partitions().iter().for_each(Partition::wake_waiters);
                 context.alarm.notify(usize::MAX);
             }
             Job::LoadIds => {
@@ -395,5 +395,5 @@ impl Upkeep {
 pub(crate) fn release_waiters(requests: &Requests) {
     requests.coordinator.shut_down();
     requests.catalog.context.alarm.notify(usize::MAX);
-    requests.catalog.partitions().iter().for_each(Partition::notify);
+    requests.catalog.partitions().iter().for_each(Partition::wake_waiters);
 }

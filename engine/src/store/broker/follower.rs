@@ -7,7 +7,7 @@ use crate::log::epochs::EpochEndOffset;
 use crate::log::{FetchLimits, LogOffsets};
 use crate::log_dir::files::Uuid;
 use crate::store::error::{Result, StoreError};
-use crate::store::topic::partition::{Following, Partition};
+use crate::store::topic::partition::{Following, LagStart, Partition};
 use crate::types::{Offset, TopicPartition};
 
 /// The last epoch of a log without records.
@@ -84,8 +84,8 @@ impl Partition {
         }
         following.leader_epoch = leader_epoch;
         following.asked_ms = Some(self.0.context.now_ms());
-        if following.current_ms.is_none() {
-            following.current_ms = Some(self.last_write_ms()?);
+        if following.lag_start.time_ms().is_none() {
+            following.lag_start.set_time_ms(Some(self.last_write_ms()?));
         }
         self.save_log_start()?;
 
@@ -139,7 +139,8 @@ impl Partition {
         }
         if let Some(diverging) = fetched.diverging_epoch {
             self.remove_diverged(diverging, leader)?;
-            following.current_ms = following.current_ms.min(Some(self.last_write_ms()?));
+            let earlier_ms = following.lag_start.time_ms().min(Some(self.last_write_ms()?));
+            following.lag_start.set_time_ms(earlier_ms);
             return Ok(());
         }
 
@@ -166,10 +167,14 @@ impl Partition {
         let has_caught_up = self.offsets().log_end_offset >= leader.high_watermark;
         // A deposed leader cannot raise its high watermark, and catching up with one would prove nothing.
         let is_current = has_caught_up && leader.high_watermark > own.high_watermark;
-        following.is_copying = (following.is_copying || is_empty) && !has_caught_up;
-        if is_current || following.is_copying {
-            following.current_ms = following.asked_ms;
-        }
+        let is_copying = (following.lag_start.is_copying() || is_empty) && !has_caught_up;
+        following.lag_start = if is_copying {
+            LagStart::Copying(following.asked_ms)
+        } else if is_current {
+            LagStart::CaughtUp(following.asked_ms)
+        } else {
+            LagStart::CaughtUp(following.lag_start.time_ms())
+        };
 
         self.set_high_watermark(leader.high_watermark)?;
         self.write_as_follower(|_, _| self.raise_log_start(leader.log_start_offset))
@@ -224,11 +229,14 @@ impl Partition {
     fn may_have_missed_deletions(&self, following: &Following) -> bool {
         let context = &self.0.context;
         let mut limit_ms = self.0.config.load().delete_retention_ms;
-        if following.is_copying {
+        if following.lag_start.is_copying() {
             // With a very short retention, a copy would otherwise never end.
             limit_ms = limit_ms.max(context.request_timeout().as_millis() as i64);
         }
-        following.current_ms.is_none_or(|current_ms| context.now_ms().saturating_sub(current_ms) >= limit_ms)
+        following
+            .lag_start
+            .time_ms()
+            .is_none_or(|start_ms| context.now_ms().saturating_sub(start_ms) >= limit_ms)
     }
 
     /// Estimates when the leader appended this log's last record, as Unix time in ms. The record's timestamp may be in

@@ -8,7 +8,8 @@ use crate::error::kafka;
 use crate::producer_state::VerificationGuard;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::catalog::is_internal;
-use crate::store::topic::partition::{Ack, Partition};
+use crate::store::topic::leader_writes::Ack;
+use crate::store::topic::partition::Partition;
 
 /// The first version of Produce whose batches may be compressed with zstd (KIP-110).
 const ZSTD_VERSION: i16 = 7;

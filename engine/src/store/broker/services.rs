@@ -132,8 +132,8 @@ pub(crate) fn owner(catalog: Arc<Catalog>) -> Owner {
             && let Ok(partition) = catalog.partition(TRANSACTION_STATE_TOPIC, log.topic_partition().partition)
         {
             // Call the user's `on_append`. Then raise the high watermark, or stop the store if the log is poisoned.
-            partition.announce();
-            partition.announce_readable();
+            partition.call_on_append();
+            partition.wake_followers();
             partition.advance();
         }
     });
@@ -144,7 +144,7 @@ impl CoordinatorObserver for LocalServices {
     fn served(&self, partition: i32, epoch: i32) {
         if let Ok(served) = self.catalog.partition(TRANSACTION_STATE_TOPIC, partition) {
             // Requests may be waiting for the load, and its ids may time out or expire.
-            served.notify();
+            served.wake_waiters();
             served.follow_soon();
         }
         self.catalog.context.options.observer.served(partition, epoch);
@@ -158,7 +158,7 @@ impl CoordinatorObserver for LocalServices {
             context.stopped.set(StoreError::Unavailable(error.to_string()));
         }
         context.has_refused.store(true, Ordering::Release);
-        self.catalog.partitions().iter().for_each(Partition::notify);
+        self.catalog.partitions().iter().for_each(Partition::wake_waiters);
         context.options.observer.refused(partition, error);
     }
 
@@ -325,7 +325,7 @@ fn append_markers(partition: Partition, markers: &[MarkerRequest]) -> Result<App
     let appended = partition.check_write(partition.log().append_markers_unguarded(markers, epoch, now_ms))?;
     if let Some(ticket) = appended.ticket {
         // Call the user's `on_append` now, and raise the high watermark once the markers are durable.
-        partition.announce();
+        partition.call_on_append();
         partition.advance_after(ticket);
     }
     Ok(AppendedMarkers { partition, role, results: appended.results })

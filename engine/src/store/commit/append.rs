@@ -13,7 +13,8 @@ use crate::log::{AppendInfo, Verified};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::store::error::Result;
 use crate::store::task::yield_now;
-use crate::store::topic::partition::{Ack, FirstOffset, Partition, Role};
+use crate::store::topic::leader_writes::Ack;
+use crate::store::topic::partition::{FirstOffset, Partition, Role};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
@@ -191,6 +192,6 @@ impl PartitionPresence {
 impl Drop for PartitionPresence {
     fn drop(&mut self) {
         self.replace_entry(None);
-        self.partition.notify();
+        self.partition.wake_waiters();
     }
 }

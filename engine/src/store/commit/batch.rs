@@ -313,10 +313,10 @@ impl<'a> CommitBatch<'a> {
 
     /// Shows the durable transactions to readers, and then frees their transactional ids for the next commit.
     fn publish(&self, commits: &mut [BegunCommit], marker_ends: &[QueuedEnd], state_ends: &[QueuedEnd]) {
-        // `confirm` raises a partition's high watermark, and `notify` wakes the calls that wait for it.
+        // `confirm` raises a partition's high watermark, and `wake_waiters` wakes the calls that wait for it.
         for QueuedEnd { partition, end } in marker_ends {
             partition.confirm(*end);
-            partition.notify();
+            partition.wake_waiters();
         }
 
         // `state_ends` has one entry for each shard, in the order of `by_shard`.
@@ -334,7 +334,7 @@ impl<'a> CommitBatch<'a> {
 
             partition.confirm(*end);
             shard.finish_ordered(transactions, self.now_ms);
-            partition.notify();
+            partition.wake_waiters();
         }
     }
 

@@ -17,7 +17,8 @@ use crate::offsets_log::{ClassicGroup, FormatError, OffsetCommit, OffsetKey, enc
 use crate::producer_state::VerificationGuard;
 use crate::replay::Wanted;
 use crate::store::error::{Result, StoreError};
-use crate::store::topic::partition::{Ack, Partition};
+use crate::store::topic::leader_writes::Ack;
+use crate::store::topic::partition::Partition;
 use crate::threshold::Threshold;
 use crate::types::{Offset, TopicPartition};
 

@@ -143,7 +143,7 @@ impl OffsetsShard {
 
     fn finish_load(&self, result: Result<()>) {
         let _ = self.loaded.set(result);
-        self.partition.notify();
+        self.partition.wake_waiters();
         self.partition.follow_soon();
     }
 }

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
+use parking_lot::RwLockReadGuard;
+
 use super::catalog::is_internal;
 use super::partition::{Partition, Role};
 use super::topic::Topic;
@@ -63,7 +65,7 @@ impl Topic {
                 context.stop_on(journal.flush())?;
                 // Raise the high watermark over the record, and wake the readers.
                 partition.confirm(offset.next());
-                partition.notify();
+                partition.wake_waiters();
                 offset
             }
             None => {
@@ -112,11 +114,11 @@ impl Topic {
         }))
     }
 
-    /// Waits until an append may start. It needs space in the journal. It must also wait for any transaction that has
-    /// an exclusive [claim](crate::store::commit) on the topic.
+    /// Waits until a blocking append may start. It needs space in the journal. It must also wait for any transaction
+    /// that has an exclusive [claim](crate::store::commit) on the topic, which [`InFlight::append`] does not.
     ///
     /// Returns the append's own claim, if it needs one, and a shared guard of `roles`.
-    fn admit_append(&self) -> Result<(Option<Claim>, impl Sized)> {
+    fn admit_append(&self) -> Result<(Option<Claim>, RwLockReadGuard<'_, ()>)> {
         let context = self.engine.context();
         let admission = &self.engine.commits.admission;
         context.wait_for_journal_space()?;
@@ -176,6 +178,9 @@ impl InFlight {
 
     /// Appends the record, and waits until it is visible. It leaves the sync to group commit, so that the next append
     /// need not wait for this one.
+    ///
+    /// Unlike a blocking append, it takes no claim. Its first poll must assign the offset, because a later append could
+    /// overtake one that waits. So it can still cause a conflict for a transaction that has an exclusive claim.
     async fn append(self, mut write: Write) -> Result<i64> {
         let partition = write.partition.clone();
         let role = partition.role();

@@ -44,7 +44,7 @@ impl Partition {
             log.truncate_to_unguarded(offset, now_ms).map(|_| self.limit_replicated(log.log_end_offset()))
         })?;
         // A waiting reader's offset may now be beyond the end.
-        self.notify();
+        self.wake_waiters();
         Ok(())
     }
 
@@ -60,7 +60,7 @@ impl Partition {
             let log_start_offset = None;
             log.truncate_fully_unguarded(start, log_start_offset, now_ms)
         })?;
-        self.notify();
+        self.wake_waiters();
         Ok(())
     }
 
@@ -99,7 +99,7 @@ impl Partition {
         // The offset may have risen in spite of an error.
         self.0.unsaved_starts.fetch_add(1, Ordering::AcqRel);
         raised?;
-        self.notify();
+        self.wake_waiters();
         Ok(())
     }
 

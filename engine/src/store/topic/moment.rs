@@ -62,7 +62,7 @@ impl Marking {
         let is_last_at_offset = !markings.contains(&self.from);
         drop(markings);
         if is_last_at_offset {
-            self.partition.notify();
+            self.partition.wake_waiters();
         }
     }
 }

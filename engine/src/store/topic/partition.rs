@@ -1,11 +1,12 @@
 //! One replica: its role, high watermark and waiters (Kafka's Partition).
 //!
 //! A `Partition` wraps a log. It lets only a leader append new batches, raises the high watermark once records are
-//! durable and replicated, and wakes the futures that wait for that. Those futures are in `partition_wait`.
+//! durable and replicated, and wakes the futures that wait for that. Those futures are in `partition_wait`, and the
+//! appends are in `leader_writes` and `follower_writes`.
 //!
 //! - `roles` is a store-wide lock. Every write holds it shared, and a change of role holds it exclusively.
 //! - All partitions share one [journal](crate::journal). A large batch bypasses it, and is synced in its own segment.
-//! - A store's log refuses direct writes, because the store would not learn of them. So this file calls the log's
+//! - A store's log refuses direct writes, because the store would not learn of them. So a partition calls the log's
 //!   `_unguarded` methods, which skip that refusal.
 
 use std::fmt;
@@ -14,29 +15,21 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use super::clock::TopicClock;
-use crate::batch::{BatchFrame, TimestampType};
-use crate::coordinator::{CoordinatorError, Leadership};
+use crate::coordinator::Leadership;
 use crate::durability::Ticket;
-use crate::log::validate::{AppendOrigin, AppendRejection, InvalidBatch};
-use crate::log::{
-    AppendError, AppendInfo, Appended, Fetch, FetchLimits, LeaderRequest, Log, LogConfig, LogOffsets,
-    Verified,
-};
+use crate::log::{Fetch, FetchLimits, Log, LogConfig, LogOffsets};
 use crate::log_dir::files::Uuid;
 use crate::machine::sync::{ArcSwap, AtomicI64, AtomicUsize, Event, Mutex};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::producer_state::VerificationGuard;
 use crate::read_committed::Isolation;
 use crate::scheduler::Due;
 use crate::store::context::{Context, next_tick};
 use crate::store::error::{Result, StoreError};
 use crate::store::job::{Job, Work};
-use crate::store::offsets::user_records;
-use crate::store::task::BoxFuture;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
 
-/// A value of `announced` that equals no log end offset, so that the next `announce` calls `on_append`.
+/// A value of `announced` that equals no log end offset, so that the next `call_on_append` runs the callback.
 const NOT_ANNOUNCED: i64 = -1;
 
 /// A partition as a broker sees it. Unlike the other handles, it does not keep its store open.
@@ -98,10 +91,38 @@ pub(crate) struct Following {
     pub(crate) leader_epoch: i32,
     /// The Unix time in ms of the last request, unless the partition was elected since.
     pub(crate) asked_ms: Option<i64>,
-    /// A Unix time in ms at which the log had all acknowledged records, or of the last fetch while `is_copying`.
-    pub(crate) current_ms: Option<i64>,
-    /// Whether the log was empty, and has not reached its leader's high watermark since.
-    pub(crate) is_copying: bool,
+    pub(crate) lag_start: LagStart,
+}
+
+/// The Unix time in ms from which a follower's lag is measured. It is `None` before the first fetch.
+#[derive(Clone, Copy)]
+pub(crate) enum LagStart {
+    /// The log had all acknowledged records at this time, or made the last fetch of a copy that has since ended.
+    CaughtUp(Option<i64>),
+    /// The log was empty, and has not reached its leader's high watermark since. It last fetched at this time.
+    Copying(Option<i64>),
+}
+
+impl Default for LagStart {
+    fn default() -> Self {
+        Self::CaughtUp(None)
+    }
+}
+
+impl LagStart {
+    pub(crate) fn is_copying(self) -> bool {
+        matches!(self, Self::Copying(_))
+    }
+
+    pub(crate) fn time_ms(self) -> Option<i64> {
+        let (Self::CaughtUp(time_ms) | Self::Copying(time_ms)) = self;
+        time_ms
+    }
+
+    pub(crate) fn set_time_ms(&mut self, new_ms: Option<i64>) {
+        let (Self::CaughtUp(time_ms) | Self::Copying(time_ms)) = self;
+        *time_ms = new_ms;
+    }
 }
 
 /// How far the caller has replicated a log.
@@ -133,28 +154,6 @@ pub(crate) struct Role {
     changes: u64,
     /// Whether the topic is deleted, which is the last role.
     is_deleted: bool,
-}
-
-/// An append that is written but not yet acknowledged. Await it to wait until the high watermark has passed it.
-/// That fails with [`StoreError::NotLeader`] if the partition's role has changed, and with
-/// [`StoreError::UnknownPartition`] if its topic was deleted.
-#[derive(Debug)]
-#[must_use = "the batch can be lost until this has been awaited"]
-pub struct Ack {
-    /// The assigned offsets and timestamp.
-    pub info: AppendInfo,
-    partition: Partition,
-    role: Role,
-}
-
-impl IntoFuture for Ack {
-    type Output = Result<AppendInfo>;
-    type IntoFuture = BoxFuture<Self::Output>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        let Self { info, partition, role } = self;
-        Box::pin(async move { partition.acknowledged(role, info.last_offset).await.map(|()| info) })
-    }
 }
 
 impl fmt::Debug for Partition {
@@ -225,146 +224,10 @@ impl Partition {
         self.wait_as_reader(offset, offset, isolation).await
     }
 
-    /// Appends a client's batch whose transaction the caller has [verified](Log::start_verification) itself.
-    /// [`Broker::produce`](crate::store::Broker::produce) does that, and has Kafka's other rules too.
-    ///
-    /// # Errors
-    /// [`StoreError::NotLeader`]; [`StoreError::Rejected`], also if the batch starts a transaction without a guard;
-    /// [`StoreError::InvalidName`] for `__transaction_state`, and for a malformed offset or group in
-    /// `__consumer_offsets`.
-    pub fn append(&self, batch: &mut [u8], guard: Option<VerificationGuard>) -> Result<Ack> {
-        if self.topic_partition().topic == CONSUMER_OFFSETS_TOPIC {
-            user_records::check_batch(batch, &self.log().limits())?;
-        }
-        self.append_from(AppendOrigin::Client, batch, guard)
-    }
-
-    pub(crate) fn append_from(
-        &self,
-        origin: AppendOrigin,
-        batch: &mut [u8],
-        guard: Option<VerificationGuard>,
-    ) -> Result<Ack> {
-        let context = &self.0.context;
-        context.wait_for_journal_space()?;
-        let _roles = context.roles.read();
-        let role = self.role();
-        let epoch = self.check_writable()?;
-        check_producer(batch)?;
-        let request = LeaderRequest {
-            origin,
-            verification_guard: guard,
-            ..LeaderRequest::new(epoch, context.now_ms())
-        };
-        let appended = self.check_write(self.log().append_as_leader_unguarded(batch, &request))?;
-        let Some(appended) = appended else {
-            // The log found nothing to append. Parse the bytes again to tell the caller why.
-            return Err(match BatchFrame::parse(batch) {
-                Err(fault) => AppendError::from(AppendRejection::Frame { position: 0, fault }).into(),
-                Ok(_) => CoordinatorError::InvalidRequest.into(),
-            });
-        };
-        Ok(self.finish_append(appended, role))
-    }
-
-    /// Appends a batch that this store has built.
-    pub(crate) fn append_built(&self, batch: &mut [u8], verified: Verified) -> Result<Ack> {
-        let context = &self.0.context;
-        context.wait_for_journal_space()?;
-        let _roles = context.roles.read();
-        self.append_admitted(batch, verified)
-    }
-
-    /// Like [`append_built`](Self::append_built), for a caller that has waited for space in the journal, and holds
-    /// `roles`.
-    pub(super) fn append_admitted(&self, batch: &mut [u8], verified: Verified) -> Result<Ack> {
-        let role = self.role();
-        let epoch = self.check_writable()?;
-        let now_ms = self.append_time(self.0.context.now_ms());
-        let appended = self.check_write(self.log().append_built(batch, verified, epoch, now_ms))?;
-        Ok(self.finish_append(appended.ok_or(CoordinatorError::InvalidRequest)?, role))
-    }
-
-    /// Reports a leader's append to the clock and the user, and has the high watermark raised once it is durable.
-    fn finish_append(&self, Appended { info, ticket }: Appended, role: Role) -> Ack {
-        self.0.clock.observe(info.max_timestamp);
-        self.announce();
-        self.advance_after(ticket);
-        Ack { info, partition: self.clone(), role }
-    }
-
-    /// Queues a batch that this store has built in the journal. The caller holds `roles`, and must flush the journal
-    /// and then [`confirm`](Self::confirm).
-    pub(crate) fn queue_built(&self, batch: &mut [u8], now_ms: i64) -> Result<AppendInfo> {
-        let epoch = self.check_writable()?;
-        let info = self.check_write(self.log().queue_built(batch, epoch, self.append_time(now_ms)))?;
-        self.0.clock.observe(info.max_timestamp);
-        Ok(info)
-    }
-
-    /// Appends a batch that this store has built, without asking for a sync. The batch either goes into the journal's
-    /// queue or bypasses the journal. So it is certain to be durable only after both
-    /// [`sync_bypassed`](Self::sync_bypassed) and the next flush of the journal.
-    pub(crate) fn queue_or_bypass(&self, batch: &mut [u8]) -> Result<AppendInfo> {
-        let context = &self.0.context;
-        context.wait_for_journal_space()?;
-        let _roles = context.roles.read();
-        let epoch = self.check_writable()?;
-        let now_ms = self.append_time(context.now_ms());
-        let info = self.check_write(self.log().queue_or_bypass(batch, epoch, now_ms))?;
-        self.0.clock.observe(info.max_timestamp);
-        self.announce();
-        Ok(info)
-    }
-
-    /// Syncs the batches that have bypassed the journal, on this thread.
-    pub(crate) fn sync_bypassed(&self) -> Result<()> {
-        // Sync before taking `roles`. If the lock were held during the sync, a thread that wants it exclusively would
-        // wait for the sync, and every later append would wait for that thread.
-        let synced = self.log().sync_bypassed();
-        let _roles = self.0.context.roles.read();
-        self.check_writable().and(self.check_write(synced))
-    }
-
-    /// Makes all appends durable, and raises the high watermark over them. The caller holds `roles` exclusively, and
-    /// the store has a journal.
-    pub(crate) fn flush_appends(&self) -> Result<()> {
-        let LogOffsets { high_watermark, log_end_offset, .. } = self.offsets();
-        if high_watermark == log_end_offset || self.is_deleted() {
-            return Ok(());
-        }
-        let context = &self.0.context;
-        context.check()?;
-        tracing::trace!("flushed appends for a reader");
-        self.check_write(self.log().sync_bypassed())?;
-        context.stop_on(context.journal.as_ref().expect("the caller has checked it").flush())?;
-        // Do not use `Self::confirm` here. It would run the user's `on_append` while `roles` is held exclusively. The
-        // thread of each append calls `on_append` itself.
-        self.log().confirm(log_end_offset);
-        self.log().increment_high_watermark_unguarded(log_end_offset)?;
-        self.notify();
-        Ok(())
-    }
-
     /// Fails if a crash could bring back records that `delete_records` has removed. The caller's claim on the topic
     /// keeps `delete_records` from running concurrently.
     pub(crate) fn check_deletions_are_durable(&self) -> Result<()> {
         self.0.failed_deletion.lock().clone().map_or(Ok(()), Err)
-    }
-
-    /// The time for the log, which stamps the batch with it under `LogAppendTime`.
-    fn append_time(&self, now_ms: i64) -> i64 {
-        match self.0.config.load().message_timestamp_type {
-            TimestampType::LogAppendTime => self.0.clock.at(now_ms),
-            _ => now_ms,
-        }
-    }
-
-    /// Raises the high watermark over queued records after their flush, without waking anyone.
-    pub(crate) fn confirm(&self, end: Offset) {
-        self.announce();
-        self.log().confirm(end);
-        let _ = self.log().increment_high_watermark_unguarded(end);
     }
 
     /// Starts leading, without I/O, once a follower's write in progress has ended.
@@ -547,7 +410,7 @@ impl Partition {
         let mut role = self.0.role.lock();
         *role = Role { leader_epoch: None, changes: role.changes + 1, is_deleted: true, ..*role };
         drop(role);
-        self.notify();
+        self.wake_waiters();
     }
 
     pub(crate) fn is_deleted(&self) -> bool {
@@ -579,7 +442,7 @@ impl Partition {
             self.0.announced_readable.store(NOT_ANNOUNCED, Ordering::Relaxed);
         }
         drop(role);
-        self.notify();
+        self.wake_waiters();
     }
 
     /// Returns the leader epoch if clients may append.
@@ -635,7 +498,7 @@ impl Partition {
     }
 
     /// Calls `on_append` if the log has grown.
-    pub(crate) fn announce(&self) {
+    pub(crate) fn call_on_append(&self) {
         if let Some(on_append) = &self.0.context.options.on_append {
             let end = self.log().log_end_offset().0;
             if self.0.announced.swap(end, Ordering::AcqRel) != end {
@@ -652,7 +515,7 @@ impl Partition {
 
     /// Wakes the followers' fetches if a leader has more for them to read. If that has taken a sync, it also calls
     /// `on_append` again.
-    pub(crate) fn announce_readable(&self) {
+    pub(crate) fn wake_followers(&self) {
         let options = &self.0.context.options;
         if !options.is_replicated || self.leader_epoch().is_none() {
             return;
@@ -675,7 +538,7 @@ impl Partition {
         let partition = self.clone();
         ticket.on_done(move |_| {
             partition.advance();
-            partition.announce_readable();
+            partition.wake_followers();
         });
     }
 
@@ -699,7 +562,7 @@ impl Partition {
         }
         drop(replicated);
 
-        self.notify();
+        self.wake_waiters();
         if self.is_transaction_state()
             && let Ok(coordinator) = context.coordinator()
         {
@@ -708,22 +571,7 @@ impl Partition {
     }
 
     /// Wakes all waiters, so that they check their conditions again.
-    pub(crate) fn notify(&self) {
+    pub(crate) fn wake_waiters(&self) {
         self.0.changed.notify(usize::MAX);
     }
-}
-
-/// Rejects the inconsistent producer fields that a log would store, but that `verify` reports as damage.
-fn check_producer(batch: &[u8]) -> Result<(), AppendError> {
-    let Ok((frame, _)) = BatchFrame::parse(batch) else { return Ok(()) };
-    let producer_id = frame.producer_id();
-    let has_producer = producer_id.is_some();
-    let (field, value) = if has_producer && frame.producer_epoch() < 0 {
-        ("producerEpoch", frame.producer_epoch().into())
-    } else if !has_producer && frame.is_transactional() {
-        ("producerId", producer_id.0)
-    } else {
-        return Ok(());
-    };
-    Err(AppendRejection::from(InvalidBatch::Field { field, value }).into())
 }

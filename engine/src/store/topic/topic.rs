@@ -228,7 +228,7 @@ impl Topic {
         *failed_deletion = saved.clone().err();
         drop(failed_deletion);
         saved?;
-        partition.notify();
+        partition.wake_waiters();
         Ok(log.log_start_offset().0)
     }
 }
