@@ -115,7 +115,7 @@ fn an_undecodable_record_refuses_its_partition_unless_lenient() {
 
     let run = offsets(dir.path(), &["--format=csv", "--group=billing", "--lenient"]).expect(1);
     assert_eq!(run.text(), "orders,0,8\n");
-    assert_contains(&run.stderr, "1 single records");
+    assert_contains(&run.stderr, "1 single record,");
 }
 
 #[test]

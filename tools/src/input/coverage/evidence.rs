@@ -25,6 +25,7 @@ use crate::failure::Status;
 use crate::input::coordinator::Coordinator;
 use crate::input::manifest::{Manifests, MissedCause, read_manifests};
 use crate::input::paths::journal_status;
+use crate::output::text::numbered;
 
 /// Builds every [`Coverage`]. It caches the files that the partitions of one log directory share.
 #[derive(Default)]
@@ -118,8 +119,10 @@ impl Evidence {
                 // A range was noted although nothing was skipped, so its records are missing. Its own reason says so.
                 Some(place) if is_nothing_skipped => place.reason.clone(),
                 _ => format!(
-                    "{name} is corrupt: skipped {} batches and {} single records, {} bytes in total",
-                    skipped.batches, skipped.records, skipped.bytes
+                    "{name} is corrupt: skipped {} and {}, {} bytes in total",
+                    numbered(skipped.batches, "batch", "batches"),
+                    numbered(skipped.records, "single record", "single records"),
+                    skipped.bytes
                 ),
             };
             let first = skipped.places.iter().map(|place| place.offset).min();
