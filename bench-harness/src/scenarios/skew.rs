@@ -4,13 +4,13 @@ mod consumers;
 
 use std::fs;
 use std::num::NonZero;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use redrive::replay::CpuPath;
 use redrive_tools::text::counted;
 
 use self::consumers::KEYS;
-use super::{offsets, replay};
+use super::{offsets, offsets_logs, replay};
 use crate::logs::{self, ONE_THREAD};
 use crate::read;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, Writer, alternating, count, quantity};
@@ -30,12 +30,13 @@ const BUDGET_SECONDS: u64 = 8;
 
 fn run(b: &mut Bench) -> Outcome {
     let partitions = 1;
-    // Both logs have about 355 MB at the default size.
+    // This log and that of the consumers each have about 355 MB at the default size.
     let transactions = b.dataset(Writer::UpdateHeavy, b.size(100, 80_000, 800_000), partitions)?;
     b.record("ids", Unit::Count, transactions.ids as f64);
     b.record("records", Unit::Count, transactions.records as f64);
     replay::compare(b, &transactions, BUDGET_SECONDS)?;
-    few_offset_keys(b)
+    plain_commits(b)?;
+    transactional_commits(b)
 }
 
 #[derive(Clone, Copy)]
@@ -52,8 +53,8 @@ impl Reader {
         }
     }
 
-    fn case(self, threads: NonZero<usize>) -> String {
-        format!("offsets, {}, {}", self.line(), counted(threads.get() as u64, "thread"))
+    fn case(self, log: &str, threads: NonZero<usize>) -> String {
+        format!("{log}, {}, {}", self.line(), counted(threads.get() as u64, "thread"))
     }
 }
 
@@ -70,21 +71,37 @@ fn offsets_dataset(b: &Bench, commits_per_key: u64) -> Outcome<PathBuf> {
     Ok(dir)
 }
 
-fn few_offset_keys(b: &mut Bench) -> Outcome {
+/// Measures the log of the [`consumers`], who commit eight partitions of a topic together.
+fn plain_commits(b: &mut Bench) -> Outcome {
+    const LOG: &str = "offsets";
     const KAFKA: &str = "offsets, Kafka, first load";
     let commits_per_key = b.size(100, 16_667, 166_667);
-    let records = KEYS * commits_per_key;
     let dir = offsets_dataset(b, commits_per_key)?;
-    let segments = logs::files(&dir, "log")?;
-    b.record("offsets, keys", Unit::Count, KEYS as f64);
-    b.record("offsets, records", Unit::Count, records as f64);
+    compare_readers(b, LOG, &dir, KEYS * commits_per_key)?;
+
+    b.speedup(Reader::Load.case(LOG, ONE_THREAD), KAFKA);
+    offsets::record_kafka(b, KAFKA, &dir, b.kafka_rounds())
+}
+
+/// Measures commits in transactions. Most neighbours have different topics, so the load must compare every key.
+fn transactional_commits(b: &mut Bench) -> Outcome {
+    let commits_per_key = b.size(100, 10_000, 100_000);
+    let dir = offsets_logs::generate(b, KEYS, &format!("streams --transactions={commits_per_key}"))?;
+    compare_readers(b, "offsets in transactions", dir.path(), KEYS * commits_per_key)
+}
+
+/// Times each [`Reader`] on each number of threads. The names of the cases begin with `log`.
+fn compare_readers(b: &mut Bench, log: &str, dir: &Path, records: u64) -> Outcome {
+    let segments = logs::files(dir, "log")?;
+    b.record(format!("{log}, keys"), Unit::Count, KEYS as f64);
+    b.record(format!("{log}, records"), Unit::Count, records as f64);
 
     let mut cases = Vec::new();
     for threads in replay::thread_counts(b) {
         cases.extend([(Reader::Load, threads), (Reader::CheckedRead, threads)]);
-        b.speedup(Reader::Load.case(threads), Reader::CheckedRead.case(threads));
+        b.speedup(Reader::Load.case(log, threads), Reader::CheckedRead.case(log, threads));
         if threads != ONE_THREAD {
-            b.speedup(Reader::Load.case(threads), Reader::Load.case(ONE_THREAD));
+            b.speedup(Reader::Load.case(log, threads), Reader::Load.case(log, ONE_THREAD));
         }
     }
 
@@ -92,22 +109,24 @@ fn few_offset_keys(b: &mut Bench) -> Outcome {
         for &(reader, threads) in alternating(round, &cases) {
             let seconds = match reader {
                 Reader::Load => {
-                    let load = offsets::load(b, &dir, threads, CpuPath::Auto)?;
-                    b.same_answer("offsets and records", (load.offsets, load.records), (KEYS, records))?;
+                    let load = offsets::load(b, dir, threads, CpuPath::Auto)?;
+                    b.same_answer(
+                        format!("{log}, keys and records"),
+                        (load.offsets, load.records),
+                        (KEYS, records),
+                    )?;
                     let bytes = quantity(load.bytes as f64, Unit::Bytes);
                     b.note(format!(
-                        "The log of offsets has {} commits of {KEYS} keys in {bytes}.",
+                        "The log of {log} has {} commits of {KEYS} keys in {bytes}.",
                         count(records as f64)
                     ));
                     load.seconds
                 }
                 Reader::CheckedRead => read::checked(&segments, threads)?,
             };
-            let case = b.record(reader.case(threads), Unit::Seconds, seconds);
-            case.plot("Load time of the offsets", "threads", reader.line(), threads.get() as f64);
+            let case = b.record(reader.case(log, threads), Unit::Seconds, seconds);
+            case.plot(&format!("Load time of the {log}"), "threads", reader.line(), threads.get() as f64);
         }
     }
-
-    b.speedup(Reader::Load.case(ONE_THREAD), KAFKA);
-    offsets::record_kafka(b, KAFKA, &dir, b.kafka_rounds())
+    Ok(())
 }
