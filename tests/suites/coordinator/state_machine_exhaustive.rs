@@ -518,7 +518,7 @@ fn starts_transaction(from: TransactionState, to: TransactionState) -> bool {
 impl State {
     /// Returns the producers that clients may send: the epochs around the newest and the stored one, and the last usable epoch
     /// of the previous producer id.
-    fn producers(&self) -> HashSet<ProducerIdAndEpoch> {
+    fn producers(&self) -> Vec<ProducerIdAndEpoch> {
         let newest = self.newest;
         let stored = self.transaction.as_ref().map_or(newest, TransactionStateMachine::producer);
         let near = [newest, stored].into_iter().flat_map(|producer| {
@@ -528,9 +528,13 @@ impl State {
         });
         let before = ProducerId(newest.producer_id.0 - 1);
         let last = ProducerIdAndEpoch { producer_id: before, producer_epoch: 32766 };
-        near.chain([last])
-            .filter(|producer| producer.producer_epoch >= 0 && producer.producer_id.0 >= 0)
-            .collect()
+        let mut producers = Vec::from_iter(near.chain([last]));
+        producers.retain(|producer| producer.producer_epoch >= 0 && producer.producer_id.0 >= 0);
+
+        // With a fixed order, a search that stops early visits the same states in every run.
+        producers.sort_by_key(|producer| (producer.producer_id, producer.producer_epoch));
+        producers.dedup();
+        producers
     }
 
     /// Starts the completion of a prepared transaction.

@@ -65,26 +65,29 @@ fn a_failed_sync_fails_pending_tickets_and_poisons_the_log() {
 
 #[test]
 fn reopening_after_a_failed_sync_rewrites_the_cached_data() {
-    let storage = crash_storage();
-    let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
-    log.set_durability(Durability::OnFlush, None).expect("set");
-    append(&log);
-    log.sync().expect("synced");
-    append(&log);
+    let write = || {
+        let storage = crash_storage();
+        let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
+        log.set_durability(Durability::OnFlush, None).expect("set");
+        append(&log);
+        log.sync().expect("synced");
+        append(&log);
 
-    storage.set_fault(storage.operations(), CrashFault::Io);
-    log.sync().expect_err("the sync fails");
-    drop(log);
-    assert!(storage.content("/log/t-0/redrive-sync-failed").is_some());
+        storage.set_fault(storage.operations(), CrashFault::Io);
+        log.sync().expect_err("the sync fails");
+        drop(log);
+        assert!(storage.content("/log/t-0/redrive-sync-failed").is_some());
 
-    // Without a reboot, the page cache has both records and the disk has one.
-    let (log, recovery) = open(&storage, &state(CLEAN_SHUTDOWN));
-    assert!(recovery.sync_had_failed, "despite the clean-shutdown flag");
-    assert_eq!(log.durable_offset(), Offset(2));
-    assert_eq!(log.log_end_offset(), Offset(2));
-    assert!(storage.content("/log/t-0/redrive-sync-failed").is_none());
-    drop(log);
-    after_power_losses(&storage, |log, _| assert_eq!(bounds(&log), [(0, 0), (1, 1)]));
+        // Without a reboot, the page cache has both records and the disk has one.
+        let (log, recovery) = open(&storage, &state(CLEAN_SHUTDOWN));
+        assert!(recovery.sync_had_failed, "despite the clean-shutdown flag");
+        assert_eq!(log.durable_offset(), Offset(2));
+        assert_eq!(log.log_end_offset(), Offset(2));
+        assert!(storage.content("/log/t-0/redrive-sync-failed").is_none());
+        drop(log);
+        storage
+    };
+    after_power_losses(write, |log, _| assert_eq!(bounds(&log), [(0, 0), (1, 1)]));
 }
 
 /// This shows that the simulated storage is strict enough for the test above.
@@ -92,22 +95,25 @@ fn reopening_after_a_failed_sync_rewrites_the_cached_data() {
 fn without_the_failure_marker_a_record_can_be_lost_after_a_failed_sync() {
     let lost = AtomicUsize::new(0);
     for seed in 0..8 {
-        let storage = seeded_crash_storage(seed);
-        storage.sabotage(Sabotage::Forget("redrive-sync-failed"));
-        let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
-        log.set_durability(Durability::OnFlush, None).expect("set");
-        append(&log);
-        storage.set_fault(storage.operations(), CrashFault::Io);
-        log.sync().expect_err("the sync fails");
-        drop(log);
-        storage.kill();
+        let write = || {
+            let storage = seeded_crash_storage(seed);
+            storage.sabotage(Sabotage::Forget("redrive-sync-failed"));
+            let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
+            log.set_durability(Durability::OnFlush, None).expect("set");
+            append(&log);
+            storage.set_fault(storage.operations(), CrashFault::Io);
+            log.sync().expect_err("the sync fails");
+            drop(log);
+            storage.kill();
 
-        let (log, recovery) = open(&storage, &state(UNCLEAN_SHUTDOWN));
-        log.set_durability(Durability::OnFlush, None).expect("set");
-        assert!(!recovery.sync_had_failed);
-        assert_eq!(log.durable_offset(), Offset(1));
-        drop(log);
-        after_power_losses(&storage, |log, _| {
+            let (log, recovery) = open(&storage, &state(UNCLEAN_SHUTDOWN));
+            log.set_durability(Durability::OnFlush, None).expect("set");
+            assert!(!recovery.sync_had_failed);
+            assert_eq!(log.durable_offset(), Offset(1));
+            drop(log);
+            storage
+        };
+        after_power_losses(write, |log, _| {
             lost.fetch_add(usize::from(log.log_end_offset() == Offset(0)), Ordering::Relaxed);
         });
     }

@@ -21,31 +21,37 @@ use crate::support::{
 #[test]
 fn a_synced_segment_survives_power_loss_only_with_a_directory_sync() {
     // A rolled segment survives after its first sync.
-    let storage = crash_storage();
-    let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
-    log.set_durability(Durability::OnFlush, None).expect("set");
-    append(&log);
-    log.roll(NOW).expect("rolled");
-    append(&log);
-    log.sync().expect("synced");
-    drop(log);
+    let write = || {
+        let storage = crash_storage();
+        let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
+        log.set_durability(Durability::OnFlush, None).expect("set");
+        append(&log);
+        log.roll(NOW).expect("rolled");
+        append(&log);
+        log.sync().expect("synced");
+        drop(log);
+        storage
+    };
 
-    after_power_losses(&storage, |log, _| {
+    after_power_losses(write, |log, _| {
         assert_eq!(bounds(&log), [(0, 0), (1, 1)]);
         assert_eq!(log.segment_base_offsets(), [Offset(0), Offset(1)]);
     });
 
     // Without the directory sync it can be lost.
-    let storage = crash_storage();
-    let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
-    storage.sabotage(Sabotage::NoDirectorySync);
-    log.set_durability(Durability::OnFlush, None).expect("set");
-    append(&log);
-    log.sync().expect("synced");
-    drop(log);
+    let write = || {
+        let storage = crash_storage();
+        let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
+        storage.sabotage(Sabotage::NoDirectorySync);
+        log.set_durability(Durability::OnFlush, None).expect("set");
+        append(&log);
+        log.sync().expect("synced");
+        drop(log);
+        storage
+    };
 
     let lost = AtomicUsize::new(0);
-    after_power_losses(&storage, |log, _| {
+    after_power_losses(write, |log, _| {
         lost.fetch_add(usize::from(log.log_end_offset() == Offset(0)), Ordering::Relaxed);
     });
     assert!(lost.load(Ordering::Relaxed) > 0);

@@ -72,13 +72,17 @@ pub(crate) fn syncs(storage: &MemoryStorage, suffix: &str) -> usize {
     storage.operations().iter().filter(|operation| is_sync(operation)).count()
 }
 
-/// Checks the log after each of 64 consecutive power losses and recoveries.
-pub(crate) fn after_power_losses(storage: &CrashStorage, check: impl Fn(Log, LogRecovery)) {
+/// Checks the log after 64 different power losses. Each needs a new storage from `write`, because a recovery leaves nothing
+/// unsynced. A second power loss then checks what the recovery has left.
+pub(crate) fn after_power_losses(write: impl Fn() -> CrashStorage, check: impl Fn(Log, LogRecovery)) {
     for seed in 0..64 {
-        storage.power_loss(seed);
-        let (log, recovery) = open(storage, &state(UNCLEAN_SHUTDOWN));
-        check(log, recovery);
-        storage.kill();
+        let storage = write();
+        for _ in 0..2 {
+            storage.power_loss(seed);
+            let (log, recovery) = open(&storage, &state(UNCLEAN_SHUTDOWN));
+            check(log, recovery);
+            storage.kill();
+        }
     }
 }
 

@@ -252,7 +252,7 @@ fn check_records(
     }
     match expected.difference(&delivered).next() {
         Some((offset, ..)) => Err((Invariant::Complete, format!("{offset} {context}"))),
-        None => Ok(()),
+        None => Err((Invariant::NothingElse, format!("a repeated or reordered record {context}"))),
     }
 }
 
