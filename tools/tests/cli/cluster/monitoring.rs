@@ -179,7 +179,7 @@ fn prometheus_scrapes_both_commands_raises_alerts_and_answers_the_dashboard() {
         wait_for(&query, || prometheus.has_result(&query));
     }
 
-    assert!(prometheus.has_result("node_textfile_scrape_error == NO_ERROR"));
+    assert!(prometheus.has_result("node_textfile_scrape_error == 0"));
     let is_healthy =
         |group: &Value| group["rules"].as_array().unwrap().iter().all(|rule| rule["health"] == "ok");
     wait_for("all rules", || prometheus.get("rules")["groups"].as_array().unwrap().iter().all(is_healthy));
