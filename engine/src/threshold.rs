@@ -27,7 +27,7 @@ impl<T: Copy + Hash> Threshold<T> {
     }
 
     /// The value that a seed selects. The default is as likely as each alternative. The choice also depends on this
-    /// threshold's own values, so that different thresholds vary independently.
+    /// threshold's own values, so that thresholds vary independently unless all their values are equal.
     fn for_seed(&self, seed: u64) -> T {
         if seed == 0 {
             return self.default;
