@@ -112,8 +112,9 @@ impl Run<'_> {
         let durability =
             if self.is_synced { Durability::Group(GroupCommit::default()) } else { Durability::PageCache };
 
-        // A batch of commits calls this after it makes each partition's markers visible. In the pause, readers meet a
-        // partly visible commit, and other commits queue up for the next batch.
+        // A batch of commits calls this for each partition, before it makes that partition's markers visible. Those of the
+        // earlier partitions are visible already. In the pause, readers can thus meet a partly visible commit, and other
+        // commits queue up for the next batch.
         let appends = AtomicU64::new(0);
         let pause = move |_: &_| {
             if appends.fetch_add(1, Relaxed).is_multiple_of(3) {

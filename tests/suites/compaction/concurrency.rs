@@ -17,6 +17,7 @@ use redrive::replay::Replay;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::log::{self as harness, Fixture, cleanable_from, memory};
+use redrive_tests::harness::stop_flag::SetOnDrop;
 use redrive_tests::logs::{Rng, TransactionValue, encode_key};
 use redrive_tests::models::partition::Shown;
 use redrive_tests::scale::scaled;
@@ -133,15 +134,20 @@ fn appends_during_passes_keep_the_newest_record_of_each_key() {
         workload.generator.shape.padding = 3000..=3000;
 
         std::thread::scope(|scope| {
+            // Either thread stops the other when it ends or fails.
+            let _stop_writer = SetOnDrop(&is_over);
             scope.spawn(|| {
-                let mut written = 0;
-                while written < 30 || passes.load(Ordering::Acquire) < 2 {
+                let _stop_cleaner = SetOnDrop(&is_over);
+                for round in 0.. {
+                    let is_enough = round >= 30 && passes.load(Ordering::Acquire) >= 2;
+                    if is_enough || is_over.load(Ordering::Acquire) {
+                        break;
+                    }
                     workload.run_some(&log, &WRITES, 10);
                     workload.settle(&log);
-                    written += 1;
                 }
-                is_over.store(true, Ordering::Release);
             });
+
             while !is_over.load(Ordering::Acquire) {
                 clean(&log, now_ms, &unthrottled).expect("a pass");
                 passes.fetch_add(1, Ordering::AcqRel);

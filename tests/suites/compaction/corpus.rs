@@ -86,13 +86,45 @@ fn for_comparison(batches: &[ParsedBatch]) -> Vec<RetainedBatch> {
     batches.iter().map(for_comparison).collect()
 }
 
+/// The broker's first pass over a partition.
+struct FirstPass {
+    /// The common prefix of the names of the cases before and after the pass.
+    name: &'static str,
+    partition: &'static str,
+    segment_bytes: u32,
+    /// The offset at which the pass ended.
+    end: i64,
+    /// The number of data records in the log before the pass.
+    records: usize,
+}
+
+const FIRST_PASSES: [FirstPass; 3] = [
+    FirstPass {
+        name: "data-compacted",
+        partition: "table-0",
+        segment_bytes: 32_768,
+        end: 1292,
+        records: 1267,
+    },
+    FirstPass {
+        name: "txn-state-expired",
+        partition: "__transaction_state-0",
+        segment_bytes: 8192,
+        end: 421,
+        records: 433,
+    },
+    FirstPass {
+        name: "txn-state-expired",
+        partition: "__transaction_state-1",
+        segment_bytes: 8192,
+        end: 422,
+        records: 436,
+    },
+];
+
 #[test]
 fn the_first_pass_matches_the_broker_in_both_cleaner_and_model() {
-    for (name, partition, segment_bytes, end, records) in [
-        ("data-compacted", "table-0", 32_768, 1292, 1267),
-        ("txn-state-expired", "__transaction_state-0", 8192, 421, 433),
-        ("txn-state-expired", "__transaction_state-1", 8192, 422, 436),
-    ] {
+    for FirstPass { name, partition, segment_bytes, end, records } in FIRST_PASSES {
         let log = open(&copy_of(&format!("{name}-0-before"), partition), segment_bytes, CLEAN_SHUTDOWN);
         let expected = open(&copy_of(&format!("{name}-1-pass"), partition), segment_bytes, CLEAN_SHUTDOWN);
         let before = batches(&log);
@@ -151,8 +183,8 @@ struct LaterPasses {
     partition: &'static str,
     segment_bytes: u32,
     /// The first dirty offset, then the end of each pass.
-    ranges: &'static [i64],
-    /// The markers that get their delete horizon a pass later here than on the broker.
+    pass_boundaries: &'static [i64],
+    /// The number of markers that [`accept_late_horizons`] must find.
     late_markers: usize,
 }
 
@@ -162,7 +194,7 @@ const LATER_PASSES: [LaterPasses; 4] = [
         after: "data-compacted-2-pass",
         partition: "table-0",
         segment_bytes: 32_768,
-        ranges: &[1292, 1739, 2268],
+        pass_boundaries: &[1292, 1739, 2268],
         late_markers: 10,
     },
     LaterPasses {
@@ -170,7 +202,7 @@ const LATER_PASSES: [LaterPasses; 4] = [
         after: "data-compacted-3-pass",
         partition: "table-0",
         segment_bytes: 32_768,
-        ranges: &[2268, 2717],
+        pass_boundaries: &[2268, 2717],
         late_markers: 0,
     },
     LaterPasses {
@@ -178,7 +210,7 @@ const LATER_PASSES: [LaterPasses; 4] = [
         after: "txn-state-expired-2-pass",
         partition: "__transaction_state-0",
         segment_bytes: 8192,
-        ranges: &[421, 482],
+        pass_boundaries: &[421, 482],
         late_markers: 0,
     },
     LaterPasses {
@@ -186,14 +218,41 @@ const LATER_PASSES: [LaterPasses; 4] = [
         after: "txn-state-expired-2-pass",
         partition: "__transaction_state-1",
         segment_bytes: 8192,
-        ranges: &[422, 482],
+        pass_boundaries: &[422, 482],
         late_markers: 0,
     },
 ];
 
+/// Accepts the markers that got `last_horizon` on the broker but have no delete horizon here yet, by copying them from
+/// `found` to `expected`. Returns their number.
+///
+/// A marker gets its horizon one pass after its transaction loses its last record. Let R be that record, and S and T
+/// its successors with the same key. The broker removed S before the later copy was taken, so the log here never has it.
+///
+/// | pass | the broker | here |
+/// |---|---|---|
+/// | 1, which reaches S | removes R | keeps R |
+/// | 2, which reaches T | removes S, and sets the horizon of R's marker | removes R |
+fn accept_late_horizons(
+    found: &[ParsedBatch],
+    expected: &mut [ParsedBatch],
+    last_horizon: Option<i64>,
+) -> usize {
+    let mut late = 0;
+    for (own, of_broker) in found.iter().zip(expected) {
+        if own.header.is_control() && own.horizon().is_none() && of_broker.horizon() == last_horizon {
+            assert_eq!(own.records, of_broker.records);
+            of_broker.clone_from(own);
+            late += 1;
+        }
+    }
+    late
+}
+
 #[test]
 fn later_passes_match_the_broker() {
-    for LaterPasses { before, after, partition, segment_bytes, ranges, late_markers } in LATER_PASSES {
+    for LaterPasses { before, after, partition, segment_bytes, pass_boundaries, late_markers } in LATER_PASSES
+    {
         let (log, end) = with_later_records(before, after, partition, segment_bytes);
         let of_broker = |case| batches(&open(&copy_of(case, partition), segment_bytes, CLEAN_SHUTDOWN));
         let mut expected = of_broker(after);
@@ -203,8 +262,8 @@ fn later_passes_match_the_broker() {
             // The pass set no horizon, so any time from the last existing one will do.
             passes.extend(batches(&log).iter().filter_map(ParsedBatch::horizon).max());
         }
-        assert_eq!(passes.len(), ranges.len() - 1, "{after} {partition}");
-        for (range, now_ms) in ranges.windows(2).zip(&passes) {
+        assert_eq!(passes.len(), pass_boundaries.len() - 1, "{after} {partition}");
+        for (range, now_ms) in pass_boundaries.windows(2).zip(&passes) {
             clean(&log, range[0], range[1], *now_ms);
         }
 
@@ -214,18 +273,8 @@ fn later_passes_match_the_broker() {
             batches.retain(|batch| batch.header.base_offset < end);
         }
 
-        // The broker's first pass saw newer records that its second pass removed. Here, the records that they
-        // superseded survive until the second pass, so their markers would get a horizon only in a third.
         let last_horizon = passes.last().map(|now_ms| now_ms + RETENTION);
-        let mut late = 0;
-        for (own, of_broker) in found.iter().zip(&mut expected) {
-            if own.header.is_control() && own.horizon().is_none() && of_broker.horizon() == last_horizon {
-                assert_eq!(own.records, of_broker.records);
-                of_broker.clone_from(own);
-                late += 1;
-            }
-        }
-
+        let late = accept_late_horizons(&found, &mut expected, last_horizon);
         assert_eq!(difference_of(&found, &for_comparison(&expected)), None, "{after} {partition}");
         assert_eq!(late, late_markers, "{after} {partition}");
     }

@@ -1,4 +1,7 @@
 //! A pass that ends between two swaps leaves offset gaps above the cleaner checkpoint.
+//!
+//! Such gaps must not look like lost segments. So a pass first creates a *pass file*, `redrive-compacting-N`, which says
+//! that the cleaner may have removed records below offset N. The engine's `log::compaction_marker` manages it.
 
 use std::num::NonZero;
 use std::path::Path;
@@ -15,8 +18,10 @@ use crate::harness::log_dir::{CHECKPOINT, partition};
 use crate::harness::notation::{NotationWriter, compacted, with_map_for};
 
 const ROOT: &str = "/d";
-/// An operation of a pass at which it has created its marker file, and is far from complete.
+/// An operation of a pass at which it has created its pass file, and is far from complete.
 const EARLY_OPERATION: usize = 5;
+/// The number of records in each segment before compaction.
+const SEGMENT_RECORDS: i64 = 12;
 
 /// Each segment is a group of its own.
 fn config() -> LogConfig {
@@ -30,12 +35,13 @@ fn open(storage: &CrashStorage) -> Arc<LogManager> {
     Arc::new(LogManager::open(Arc::new(storage.clone()), Path::new(ROOT), &options).expect("opened").0)
 }
 
-/// Writes `segments` of 12 records. Compaction removes the last three of each, so the rest looks like an uncompacted segment
-/// that is followed by a lost one.
+/// Writes `segments` of [`SEGMENT_RECORDS`] records. Compaction removes the last three of each, so the rest looks like an
+/// uncompacted segment that is followed by a lost one.
 fn write(root: &LogManager, segments: std::ops::Range<usize>) {
     let log = root.create(&partition(0), None, config(), NOW).expect("a log");
     for segment in segments {
-        let unique: String = (0..9).map(|number| format!("n k{segment}{number}; ")).collect();
+        let unique: String =
+            (0..SEGMENT_RECORDS - 3).map(|number| format!("n k{segment}{number}; ")).collect();
         NotationWriter::default().append(&log, &format!("{unique}n hot; n hot; n hot |"));
     }
     log.flush(log.log_end_offset()).expect("flushed");
@@ -97,26 +103,33 @@ fn a_segment_that_is_lost_after_an_interrupted_pass_is_reported() {
     drop(root);
 
     // The fifth segment, which the pass never had in its range, is lost.
-    for name in names(&storage).iter().filter(|name| name.starts_with("00000000000000000048")) {
+    let lost_base = 4 * SEGMENT_RECORDS;
+    for name in names(&storage).iter().filter(|name| name.starts_with(&format!("{lost_base:020}"))) {
         storage.remove_file(&Path::new("/d/t-0").join(name)).expect("removed");
     }
-    assert_eq!(missing_offsets(&storage), Some((48, 60)));
+    assert_eq!(missing_offsets(&storage), Some((lost_base, lost_base + SEGMENT_RECORDS)));
 }
 
 #[test]
-fn a_complete_pass_removes_the_markers_of_earlier_passes() {
-    let markers = |storage: &CrashStorage| -> Vec<String> {
+fn a_complete_pass_removes_the_pass_files_of_earlier_passes() {
+    let pass_files = |storage: &CrashStorage| -> Vec<String> {
         names(storage).into_iter().filter(|name| name.starts_with("redrive-compacting")).collect()
     };
 
     let (storage, root) = prepared();
-    for (segments, marker) in [(3..3, "redrive-compacting-36"), (3..4, "redrive-compacting-48")] {
-        write(&root, segments);
+    let interrupt_a_pass = || {
         storage.set_fault(storage.operations() + EARLY_OPERATION, CrashFault::Io);
         assert!(!pass(&root));
-        assert_eq!(markers(&storage), [marker]);
-    }
+    };
+
+    interrupt_a_pass();
+    assert_eq!(pass_files(&storage), [format!("redrive-compacting-{}", 3 * SEGMENT_RECORDS)]);
+
+    // The next pass covers a fourth segment, and its file replaces the first.
+    write(&root, 3..4);
+    interrupt_a_pass();
+    assert_eq!(pass_files(&storage), [format!("redrive-compacting-{}", 4 * SEGMENT_RECORDS)]);
 
     assert!(pass(&root));
-    assert_eq!(markers(&storage), [""; 0]);
+    assert_eq!(pass_files(&storage), [""; 0]);
 }

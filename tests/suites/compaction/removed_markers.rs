@@ -3,6 +3,10 @@
 //! Such a snapshot lists the transaction as open, and the log no longer has the marker that ends it. If recovery reopened the
 //! transaction, it would hold the last stable offset forever. Only the offsets that compaction has removed show that it
 //! ended. Records that retention, a truncation or a torn write has removed must not count as such evidence.
+//!
+//! The last three tests restart cleanly, but with an old high watermark. That also makes the log replay from an older
+//! snapshot, to find the unreplicated markers. Replay across compacted offsets must neither reopen a transaction nor
+//! lose a producer's epoch or its recent batches.
 
 use std::sync::Arc;
 
@@ -72,6 +76,14 @@ fn delete_first_segment(log: &Log) {
 }
 
 /// Writes producer 1's transaction at offset 0, large batches at 1 and 2, and `tail`. Checkpoints before the tail.
+///
+/// With the tail `| n c; A1 | n d |`, the log is:
+///
+/// ```text
+/// offset   0      1     2     3    4    5
+/// batch    p1 k | n a | n b | n c; A1 | n d |
+///                           ^ the checkpoints, at offset 3
+/// ```
 fn write(manager: &LogManager, log: &Log, tail: &str) {
     let mut writer = NotationWriter::default();
     writer.append(log, &format!("p1 {} | {} | {}", "k".repeat(100), large("a"), large("b")));
@@ -187,8 +199,18 @@ fn a_truncation_that_removes_a_marker_reopens_its_transaction() {
 
 #[test]
 fn a_transaction_that_only_lost_its_records_to_retention_stays_open() {
+    let tails = [
+        // Nothing follows the checkpoints.
+        "",
+        // No offset is missing, so no marker was removed.
+        "| n c | n d",
+        // The transaction continues.
+        "| n c; p1 k | n d",
+        // A gap is evidence only before the producer's next batch. This one follows a record that the transaction still has.
+        "| n c; p1 k | gap 5",
+    ];
     for recovery in RECOVERIES {
-        for tail in ["", "| n c | n d", "| n c; p1 k | n d", "| n c; p1 k | gap 5"] {
+        for tail in tails {
             let (dir, _) = memory();
             let (manager, log) = open(&dir, recovery);
             write(&manager, &log, tail);

@@ -172,7 +172,10 @@ fn check_retained(log: &Log, expected: &Value, context: &str) {
         let found: Vec<i64> = log.segment_base_offsets().iter().map(|base| base.0).collect();
         assert_eq!(found, numbers(bases), "segments, {context}");
     }
-    for (batch, fields) in batches(log).iter().zip(expected["headers"].as_array().into_iter().flatten()) {
+
+    let stored = batches(log);
+    for (index, fields) in expected["headers"].as_array().into_iter().flatten().enumerate() {
+        let batch = stored.get(index).unwrap_or_else(|| panic!("batch {index} is missing, {context}"));
         for (name, value) in fields.as_object().expect("fields") {
             assert_eq!(
                 batch.field(name),

@@ -4,20 +4,25 @@ use std::fs;
 
 use super::tidy::{code, files, root};
 
-/// Returns whether a script of `.ci` runs this stage by default, and the stage runs the tests that name it.
-fn runs_its_ignored_tests(script: &str, stage: &str) -> bool {
-    let all_stages = script.lines().find_map(|line| line.strip_prefix("run_stages \"")?.split('"').next());
-    let is_default = all_stages.is_some_and(|names| names.split(' ').any(|name| name == stage));
+/// Returns the body of a stage's function, if this script of `.ci` runs the stage by default.
+fn default_stage<'a>(script: &'a str, stage: &str) -> Option<&'a str> {
+    let defaults = script.lines().find_map(|line| line.strip_prefix("run_stages \"")?.split('"').next())?;
+    if !defaults.split(' ').any(|name| name == stage) {
+        return None;
+    }
 
-    let Some((_, rest)) = script.split_once(&format!("\nstage_{}() {{", stage.replace('-', "_"))) else {
-        return false;
-    };
+    let (_, rest) = script.split_once(&format!("\nstage_{}() {{", stage.replace('-', "_")))?;
     // The function ends at a brace in the first column, or with its only line.
     let end = if rest.starts_with('\n') { "\n}" } else { "\n" };
-    let body = rest.split(end).next().unwrap_or_default();
+    rest.split(end).next()
+}
+
+/// Returns whether a script of `.ci` runs this stage by default, and the stage runs the tests that name it.
+fn runs_its_ignored_tests(script: &str, stage: &str) -> bool {
+    let Some(body) = default_stage(script, stage) else { return false };
 
     // With an argument, `ignored_tests` selects the tests of another stage.
-    is_default && (body.contains("ignored_tests |") || body.contains("ignored_tests\n"))
+    body.contains("ignored_tests |") || body.contains("ignored_tests\n")
 }
 
 /// Returns the script and the stage that a well-formed `ignore` attribute names.
@@ -80,8 +85,14 @@ run_stages \"short lints two-words borrower undefined\" \"$@\"";
 
 #[test]
 fn the_readme_has_the_test_command_that_ci_runs() {
+    let command = "cargo test --workspace";
     let readme = fs::read_to_string(root().join("README.md")).expect("the README");
-    assert!(readme.lines().any(|line| line.starts_with("cargo test --workspace")));
+    assert!(readme.lines().any(|line| line.starts_with(command)));
+
+    // The shell function `readme` runs the README's line that starts with its argument.
+    let script = fs::read_to_string(root().join(".ci/run")).expect("the script");
+    let stage = default_stage(&script, "tests").expect("a default stage named `tests`");
+    assert!(stage.contains(&format!("readme \"{command}\";")), "the stage runs:{stage}");
 }
 
 /// These tests are not ignored, so `.ci/deep` selects them by name. A filter that matched nothing would pass.

@@ -16,14 +16,10 @@ use super::tidy::{code, declared_module, files, root};
 /// The `modules` that are named after `crate::`, in a path or as the items of a list, each with its line number.
 fn modules_used<'a>(text: &'a str, modules: &'a [String]) -> BTreeSet<(usize, &'a str)> {
     let mut used = BTreeSet::new();
-    for (number, line) in code(text) {
-        for (at, path) in line.match_indices("crate::") {
-            let rest = &line[at + path.len()..];
-            let names = rest.strip_prefix('{').unwrap_or(rest).split([',', '{']);
-            for name in names {
-                let name = name.trim_start().split(|c: char| !c.is_alphanumeric() && c != '_').next();
-                used.extend(modules.iter().filter(|m| Some(&m[..]) == name).map(|m| (number, &m[..])));
-            }
+    for (number, path) in numbered_paths(code(text)) {
+        let name = path.strip_prefix("crate::").and_then(|inside| inside.split("::").next());
+        if let Some(module) = modules.iter().find(|module| Some(module.as_str()) == name) {
+            used.insert((number, module.as_str()));
         }
     }
     used
@@ -75,18 +71,29 @@ fn a_use_of_a_layer_is_found_in_every_form() {
         "use crate::io::{Storage, read};\nuse crate::{batch, log::X};\nfn f() { crate::error::Error }";
     let seen = modules_used(sample, &modules);
     assert_eq!(seen.into_iter().collect::<Vec<_>>(), [(1, "io"), (2, "batch"), (2, "log"), (3, "error")]);
+
+    let long_list = "use crate::{\n    batch::{X, error},\n    log::Y,\n};";
+    assert_eq!(Vec::from_iter(modules_used(long_list, &modules)), [(2, "batch"), (3, "log")]);
+
+    let inline_tests = "mod tests {\n    use crate::log::X;\n}";
+    assert_eq!(Vec::from_iter(modules_used(inline_tests, &modules)), [(2, "log")]);
 }
 
-/// The paths in a file that start with `crate` or `super`, and all that it imports, without its inline tests.
-/// `use a::{b, c::d as e}` gives `a::b` and `a::c::d`.
+/// The [`numbered_paths`] of a file, without their numbers and without its inline tests.
 fn paths(text: &str) -> Vec<String> {
-    let lines = code(text).map(|(_, line)| line).take_while(|line| !line.ends_with("mod tests {"));
+    let lines = code(text).take_while(|(_, line)| !line.ends_with("mod tests {"));
+    numbered_paths(lines).into_iter().map(|(_, path)| path).collect()
+}
+
+/// The paths that start with `crate` or `super`, and all imports, each with its line number.
+/// `use a::{b, c::d as e}` gives `a::b` and `a::c::d`.
+fn numbered_paths<'a>(lines: impl Iterator<Item = (usize, &'a str)>) -> Vec<(usize, String)> {
     let mut paths = Vec::new();
     // The prefixes of the open lists of a `use`.
     let mut lists: Vec<String> = Vec::new();
     let mut is_import = false;
 
-    for line in lines {
+    for (number, line) in lines {
         let is_separator = |c: char| !c.is_alphanumeric() && !matches!(c, '_' | ':');
         // A piece is a word or path with the one character that ends it, such as `a::{` or `b,`.
         for piece in line.split_inclusive(is_separator) {
@@ -98,7 +105,7 @@ fn paths(text: &str) -> Vec<String> {
             } else if is_import && piece.ends_with('{') {
                 lists.push(path);
             } else if is_in_crate || (is_import && !word.is_empty()) {
-                paths.push(path);
+                paths.push((number, path));
             }
 
             if piece.ends_with('}') {

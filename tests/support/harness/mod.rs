@@ -11,3 +11,4 @@ pub mod faults;
 pub mod hooked;
 pub mod log;
 pub mod replay;
+pub mod stop_flag;

@@ -12,6 +12,7 @@ use redrive::types::Offset;
 use redrive_tests::harness::log::{
     Fixture, NOW, every_batch, lead, lead_marker, memory, on_disk, range, transactional,
 };
+use redrive_tests::harness::stop_flag::SetOnDrop;
 use redrive_tests::logs::Rng;
 
 use super::support::{By, COMMITTED, UNCOMMITTED, append, bounds, consumed, replicate};
@@ -197,6 +198,7 @@ fn run(dir: &Fixture, seed: u64) -> (Writer, Vec<Seen>) {
     writer.record_state();
 
     let seen = thread::scope(|scope| {
+        let stop_readers = SetOnDrop(&is_done);
         let readers: Vec<_> = (0..3)
             .map(|reader| {
                 let log = &log;
@@ -216,7 +218,7 @@ fn run(dir: &Fixture, seed: u64) -> (Writer, Vec<Seen>) {
         // Ending every transaction lets the readers reach the log end.
         (1..=PRODUCERS).for_each(|producer| writer.marker(&log, producer));
         writer.replicate(&log, writer.end);
-        is_done.store(true, Ordering::Release);
+        drop(stop_readers);
         readers.into_iter().map(|reader| reader.join().expect("a reader that saw nothing wrong")).collect()
     });
     assert!(log.segments_count() > 10);
@@ -256,6 +258,7 @@ fn aborted_records_stay_hidden_while_their_marker_is_truncated() {
 
         let is_done = AtomicBool::new(false);
         let reads = thread::scope(|scope| {
+            let stop_readers = SetOnDrop(&is_done);
             let readers: Vec<_> = (0..2)
                 .map(|_| {
                     scope.spawn(|| {
@@ -280,7 +283,7 @@ fn aborted_records_stay_hidden_while_their_marker_is_truncated() {
                 append(&log, "n 2 | A(p1)@3, n 4", By::Follower);
                 replicate(&log);
             }
-            is_done.store(true, Ordering::Release);
+            drop(stop_readers);
             readers.into_iter().map(|reader| reader.join().expect("nothing aborted")).sum::<usize>()
         });
 
@@ -296,6 +299,7 @@ fn a_full_truncation_never_exposes_an_open_transaction() {
     let is_done = AtomicBool::new(false);
     let reads = AtomicUsize::new(0);
     thread::scope(|scope| {
+        let stop_readers = SetOnDrop(&is_done);
         for _ in 0..2 {
             scope.spawn(|| {
                 while !is_done.load(Ordering::Acquire) {
@@ -315,7 +319,7 @@ fn a_full_truncation_never_exposes_an_open_transaction() {
                 .expect("restarted");
             log.remove_deleted(i64::MAX).expect("removed");
         }
-        is_done.store(true, Ordering::Release);
+        drop(stop_readers);
     });
     assert!(reads.into_inner() > 1000);
 }

@@ -1,11 +1,11 @@
 //! The last stable offset as the limit of `read_committed` reads. See `support` for the log notation.
 
 use redrive::batch::Limits;
-use redrive::log::{FetchLimits, ReadUpTo};
+use redrive::log::{FetchLimits, Log, ReadUpTo};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
-    self as harness, NOW, every_batch, follow, lead, lead_marker, memory, places, range, segments_of, timed,
-    transactional,
+    self as harness, Fixture, NOW, every_batch, follow, lead, lead_marker, memory, places, range,
+    segments_of, timed, transactional,
 };
 use redrive_tests::logs::BatchSpec;
 
@@ -147,7 +147,7 @@ fn consumer_lag_is_measured_to_the_last_stable_offset() {
     assert_eq!(
         consumed(&log, fetch.fetch_offset.0, COMMITTED).1,
         offsets.last_stable_offset.0,
-        "it reaches 0"
+        "a consumer reaches the last stable offset, so its lag is 0"
     );
 }
 
@@ -290,53 +290,78 @@ fn a_partly_truncated_transaction_stays_open_until_all_of_it_is_truncated() {
     }
 }
 
+/// A log start offset in the middle of the records 0 to 9.
+const LOG_START: i64 = 5;
+
+/// Writes and replicates `text`, and then moves the log start offset to [`LOG_START`].
+fn with_moved_start(dir: &Fixture, text: &str) -> Log {
+    let log = dir.open(&every_batch());
+    append(&log, text, By::Leader);
+    replicate(&log);
+    assert!(log.increment_log_start_offset(Offset(LOG_START)).expect("moved"));
+    log
+}
+
+/// A new replica that has fetched from [`LOG_START`].
+fn replica_of(leader: &Log) -> Log {
+    let read = leader.read(Offset(LOG_START), 1 << 20, ReadUpTo::LogEnd, AT_LEAST_ONE).expect("a read");
+    let replica = memory().0.open(&every_batch());
+    replica.truncate_fully_and_start_at(Offset(LOG_START), None, NOW).expect("emptied");
+    replica.append_as_follower(&read.bytes, 0, NOW).expect("an append").expect("a batch");
+    replicate(&replica);
+    replica
+}
+
 #[test]
-fn a_log_start_inside_a_transaction_or_batch_hides_the_records_below_it() {
-    let start = 5;
-    let while_open = 5;
-    let after_abort = 11;
-    for dir in places() {
-        // One batch that contains the log start offset, or one batch per record.
-        for text in ["p1 0-9", "p1 0..9"] {
-            let log = dir.open(&every_batch());
-            append(&log, text, By::Leader);
-            replicate(&log);
-            assert!(log.increment_log_start_offset(Offset(start)).expect("moved"));
-            assert_eq!(log.last_stable_offset().0, while_open);
+fn an_abort_hides_a_transaction_that_began_below_the_log_start() {
+    let stable_while_open = LOG_START;
+    let stable_after_abort = 11;
+
+    // One batch that contains the log start offset, or one batch per record.
+    for text in ["p1 0-9", "p1 0..9"] {
+        for dir in places() {
+            let log = with_moved_start(&dir, text);
+            assert_eq!(log.last_stable_offset().0, stable_while_open);
 
             lead_marker(&log, 1, 0, ABORT);
             replicate(&log);
-            assert_eq!(log.last_stable_offset().0, after_abort);
+            assert_eq!(log.last_stable_offset().0, stable_after_abort);
             assert_eq!(index(&log), [Abort { producer: 1, first: 0, marker: 10, stable: 11 }]);
-            for from in start..after_abort {
-                assert_eq!(consumed(&log, from, COMMITTED), (vec![], after_abort));
+            for from in LOG_START..stable_after_abort {
+                assert_eq!(consumed(&log, from, COMMITTED), (vec![], stable_after_abort));
             }
-            log.truncate_fully_and_start_at(Offset(0), None, NOW).expect("emptied");
         }
+    }
+}
 
-        // A replica that fetches from the log start gets the whole batch, and so starts below it.
-        let served = (offsets("5-9"), 10);
-        let log = dir.open(&every_batch());
-        append(&log, "n 0-9", By::Leader);
-        replicate(&log);
-        assert!(log.increment_log_start_offset(Offset(start)).expect("moved"));
-        let read = log.read(Offset(start), 1 << 20, ReadUpTo::LogEnd, AT_LEAST_ONE).expect("a read");
-        let replica = memory().0.open(&every_batch());
-        replica.truncate_fully_and_start_at(Offset(start), None, NOW).expect("emptied");
-        replica.append_as_follower(&read.bytes, 0, NOW).expect("an append").expect("a batch");
+#[test]
+fn a_replica_gets_the_whole_batch_at_the_log_start_and_serves_the_same_records() {
+    for dir in places() {
+        let leader = with_moved_start(&dir, "n 0-9");
+        let replica = replica_of(&leader);
         assert_eq!(replica.log_start_offset(), Offset(0));
         assert_eq!(replica.log_end_offset(), Offset(10));
 
-        for log in [log, replica] {
-            replicate(&log);
+        for log in [leader, replica] {
             for isolation in [COMMITTED, UNCOMMITTED] {
-                assert_eq!(consumed(&log, start, isolation), served);
+                assert_eq!(consumed(&log, LOG_START, isolation), (offsets("5-9"), 10));
             }
+        }
+    }
+}
 
-            // A fetch from a view below the log start is empty instead of failing.
-            log.increment_log_start_offset(Offset(start)).expect("moved");
-            let below =
-                log.view().fetch(Offset(start - 1), &FetchLimits::default(), UNCOMMITTED).expect("a fetch");
+#[test]
+fn a_fetch_from_a_view_below_the_log_start_is_empty_instead_of_failing() {
+    for dir in places() {
+        let leader = with_moved_start(&dir, "n 0-9");
+        let replica = replica_of(&leader);
+        replica.increment_log_start_offset(Offset(LOG_START)).expect("moved");
+
+        for log in [leader, replica] {
+            let below = log
+                .view()
+                .fetch(Offset(LOG_START - 1), &FetchLimits::default(), UNCOMMITTED)
+                .expect("a fetch");
             assert!(below.bytes.is_empty());
         }
     }
@@ -344,8 +369,8 @@ fn a_log_start_inside_a_transaction_or_batch_hides_the_records_below_it() {
 
 #[test]
 fn an_open_transaction_holds_back_the_last_stable_offset_after_any_restart() {
-    let while_open = 0;
-    let after_abort = 11;
+    let stable_while_open = 0;
+    let stable_after_abort = 11;
     for how in Restart::ALL {
         for dir in places() {
             let log = dir.open(&every_batch());
@@ -353,15 +378,15 @@ fn an_open_transaction_holds_back_the_last_stable_offset_after_any_restart() {
             replicate(&log);
 
             let log = restart(&dir, log, &every_batch(), how, None);
-            assert_eq!(log.last_stable_offset().0, while_open);
+            assert_eq!(log.last_stable_offset().0, stable_while_open);
             assert_eq!(consumed(&log, 0, COMMITTED), (vec![], 0));
 
             lead_marker(&log, 1, 0, ABORT);
             replicate(&log);
-            assert_eq!(log.last_stable_offset().0, after_abort, "{how:?}");
+            assert_eq!(log.last_stable_offset().0, stable_after_abort, "{how:?}");
             assert_eq!(index(&log), [Abort { producer: 1, first: 0, marker: 10, stable: 11 }], "{how:?}");
             let committed = offsets("1-9");
-            assert_eq!(consumed(&log, 0, COMMITTED), (committed, after_abort), "{how:?}");
+            assert_eq!(consumed(&log, 0, COMMITTED), (committed, stable_after_abort), "{how:?}");
         }
     }
 }
