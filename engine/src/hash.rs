@@ -12,18 +12,27 @@
 //! statistics only merge two counts. It is [`Cpu::nh32`] over the id's blocks and its length, followed by a fixed
 //! mixing step.
 //!
-//! A *digest* is for maps that store it instead of the id, and so cannot detect a collision. It is stronger, has keys
-//! of its own, and takes two steps:
+//! A *digest* is for maps that store it instead of the id, and so cannot detect a collision. It is stronger, and
+//! takes two steps:
 //!
 //! 1. [`Cpu::nh`] reduces the length and the blocks to 128 bits. Two different ids give the same bits with probability
 //!    at most 2⁻⁶³. The bits depend on the CPU path.
 //! 2. With those bits as words m and 128-bit keys k, the hash is the upper half of `(k₀ + k₁·m₁ + k₂·m₂) mod 2¹²⁸`.
 //!    This is strongly universal: any j bits collide with probability 2⁻ʲ.
 //!
-//! A map that stores digests still needs the quick hash, which selects an id's position in the map. Such a map confuses
-//! two ids only if both their digests and their positions collide. The two hashes have separate keys, so the two
-//! probabilities multiply. To give the position a proven probability too, a hasher with digests ends its quick hash
-//! with step 2, instead of the fixed mixing step.
+//! Three kinds of map use these two hashes, through the two sets of keys of an [`IdHasher`]:
+//!
+//! | the map compares | method | hash | keys | last step |
+//! |---|---|---|---|---|
+//! | the ids | `hash_prefix` | quick | `quick_keys` | fixed mixing |
+//! | one digest | `hash_prefix`, for the position in the map | quick | `quick_keys` | step 2 |
+//! | | `digest` | digest | `digest_keys` | step 2 |
+//! | two digests (compaction) | `two_digests`, the first | digest | `quick_keys` | step 2 |
+//! | | `two_digests`, the second | digest | `digest_keys` | step 2 |
+//!
+//! A map with one digest confuses two ids only if both their digests and their positions collide. The two hashes have
+//! separate keys, so the two probabilities multiply. Its quick hash ends with step 2 to give the position a proven
+//! probability too. A map with two digests needs no quick hash, which leaves `quick_keys` free for a digest.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
@@ -328,8 +337,8 @@ mod tests {
                 (0..4 * len.div_ceil(64).max(1)).map(|pair| factor(2 * pair) * factor(2 * pair + 1));
             let sum = products.fold(len as u128, u128::wrapping_add);
             let terms = [keys[0], keys[1].wrapping_mul(sum % (1 << 64)), keys[2].wrapping_mul(sum >> 64)];
-            let position = (terms.into_iter().fold(0, u128::wrapping_add) >> 64) as u64;
-            assert_eq!(hasher.two_digests_of(&id)[0], position, "{len} bytes");
+            let digest = (terms.into_iter().fold(0, u128::wrapping_add) >> 64) as u64;
+            assert_eq!(hasher.two_digests_of(&id)[0], digest, "{len} bytes");
         }
     }
 
@@ -353,19 +362,19 @@ mod tests {
     }
 
     #[test]
-    fn ids_that_differ_anywhere_differ_in_both_halves() {
+    fn ids_that_differ_anywhere_differ_in_both_digests() {
         for cpu in CpuKind::all() {
             let hasher = IdHasher::new(true, cpu);
             let other = IdHasher::new(true, cpu);
             let exact = IdHasher::new(false, cpu);
             for len in LENS.into_iter().filter(|len| *len < 1000) {
                 let id = id_of(len);
-                let hash = hasher.two_digests_of(&id);
+                let digests = hasher.two_digests_of(&id);
                 let differs = |changed: &[u8]| {
                     assert_ne!(exact.hash(changed), exact.hash(&id));
                     assert_ne!(hasher.hash(changed), hasher.hash(&id));
                     let changed = hasher.two_digests_of(changed);
-                    changed[0] != hash[0] && changed[1] != hash[1]
+                    changed[0] != digests[0] && changed[1] != digests[1]
                 };
                 // Fewer cases under Miri.
                 for at in (0..len).step_by(if cfg!(miri) { 13 } else { 1 }) {
@@ -377,7 +386,7 @@ mod tests {
                 for more in [0, 0x80] {
                     assert!(differs(&[&id[..], &[more]].concat()), "{len} bytes and {more}");
                 }
-                assert_ne!(other.two_digests_of(&id), hash, "keys are fresh");
+                assert_ne!(other.two_digests_of(&id), digests, "keys are fresh");
             }
         }
     }

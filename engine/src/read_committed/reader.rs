@@ -1,11 +1,16 @@
 //! Consumer-side filtering of fetched batches (Kafka's CompletedFetch). The broker sends whole batches, and the
 //! consumer skips aborted ones and markers.
 //!
-//! There are two loops. [`CommittedRecords::next`] is the *simple loop*, which returns one record at a time.
-//! [`CommittedRecords::take_run`] is the fast path, which passes many adjacent records to a [`RecordSink`]. It is
-//! compiled once for each supported instruction set, and shares its CRC and record decoders with the replay. The fast
-//! path reports no errors itself: it leaves any batch or record that it does not accept to the functions of the simple
-//! loop.
+//! There are two ways to read. [`CommittedRecords::next`] is the *simple loop*, which returns one record at a time.
+//! [`CommittedRecords::take_run`] is the *fast path*, which passes many adjacent records to a [`RecordSink`]. It calls
+//! three functions in turn:
+//!
+//! 1. `take_from_batch` passes on the records of the current batch, which may be compressed or only partly wanted.
+//! 2. `take_whole_batches` passes on the uncompressed batches that follow. It is the fastest.
+//! 3. `next_batch`, which the simple loop uses too, skips the batch at which step 2 stopped, or makes it current.
+//!
+//! The fast path is compiled once for each supported instruction set, and shares its CRC and record decoders with the
+//! replay. It leaves any batch or record that it does not accept to the simple loop's functions, which report errors.
 //!
 //! A reader of a log's segment gets the aborted transactions for one range of offsets at a time. It *pauses* at the end
 //! of each range, until its caller *resumes* it with the aborted transactions of the next range.
@@ -85,7 +90,9 @@ pub struct CommittedRecords<B> {
 /// The extra state for reading a segment of an open log, where an incomplete batch or one out of order is an error.
 #[derive(Debug)]
 struct InSegment {
-    /// The offset after the previous batch, and the highest offset that the segment can have.
+    /// The offsets that the next batch may have. `order.last` is the highest offset that the segment can hold.
+    /// `order.next` is the offset after the previous batch. It is also where a paused reader resumes, so a pause before
+    /// a batch that follows a gap raises it to that batch's base offset.
     order: OffsetOrder,
     /// The offset up to which the isolation level allows reading. A batch that contains it or follows it is not
     /// returned.
@@ -161,9 +168,14 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         has_more_batches.then_some(self.next_offset.max(next_batch_offset))
     }
 
-    /// Lets the reader continue through the batches that start below `until`. `aborted` has their aborted transactions.
-    pub(crate) fn resume(&mut self, until: Offset, aborted: impl IntoIterator<Item = (ProducerId, Offset)>) {
-        self.pause_offset = until;
+    /// Lets the reader continue through the batches that start below `pause_offset`. `aborted` has their aborted
+    /// transactions.
+    pub(crate) fn resume(
+        &mut self,
+        pause_offset: Offset,
+        aborted: impl IntoIterator<Item = (ProducerId, Offset)>,
+    ) {
+        self.pause_offset = pause_offset;
         self.aborted = AbortFilter::new(aborted);
     }
 
@@ -263,16 +275,75 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         debug_assert!(self.segment.is_some() && count_max > 0);
         CpuKind::detect().run(TakeRun { reader: self, count_max, bytes_max, sink })
     }
+}
 
+/// The loop of [`CommittedRecords::take_run`].
+struct TakeRun<'a, B, S> {
+    reader: &'a mut CommittedRecords<B>,
+    count_max: usize,
+    bytes_max: usize,
+    sink: &'a mut S,
+}
+
+impl<B: AsRef<[u8]>, S: RecordSink> Work for TakeRun<'_, B, S> {
+    type Output = Result<usize, ConsumeError>;
+    type Loop = loops::ReadCommitted;
+
+    #[inline(always)]
+    fn run<C: Cpu>(self, cpu: C) -> Self::Output {
+        let Self { reader, count_max, bytes_max, sink } = self;
+        let until_byte = reader.at + bytes_max;
+        if bytes_max >= LONG_RUN_BYTES {
+            fault_ahead(reader.bytes.as_ref(), reader.at);
+        }
+
+        let mut count = 0;
+        loop {
+            // Finish the current batch, if there is one. Then take as many whole batches as possible.
+            count += reader.take_from_batch(count_max - count, sink)?;
+            if reader.batch.is_none() {
+                count += cpu.call(
+                    loops::ReadCommittedBatches,
+                    #[inline(always)]
+                    || reader.take_whole_batches(cpu, count_max - count, until_byte, sink),
+                );
+            }
+
+            // A run need not be full. Filling it would split the next batch, and both parts would go through
+            // the slower `take_from_batch`.
+            let has_enough_records = count > count_max / 2;
+            let has_read_enough_bytes = count > 0 && reader.at > until_byte;
+            if has_enough_records || has_read_enough_bytes {
+                return Ok(count);
+            }
+            // A cached batch has another block.
+            if reader.batch.is_some() {
+                continue;
+            }
+
+            // `take_whole_batches` has stopped before the next batch, so open or skip that batch.
+            let has_advanced = reader.next_batch(
+                #[inline(always)]
+                |frame| has_valid_crc(frame.bytes(), cpu),
+            )?;
+            if !has_advanced {
+                return Ok(count);
+            }
+        }
+    }
+}
+
+// The steps of `TakeRun::run`. The simple loop shares those from `end_block` on.
+impl<B: AsRef<[u8]>> CommittedRecords<B> {
     /// Passes whole uncompressed batches to `sink`, and returns the number of records. Stops after the last batch that
-    /// starts at or before the byte `until`, and before a batch that is invalid or only partly wanted. Reports no
+    /// starts at or before `until_byte`, and before a batch that is invalid or only partly wanted. Reports no
     /// error, because the caller then continues with [`next_batch`](Self::next_batch).
     #[inline(always)]
     fn take_whole_batches(
         &mut self,
         cpu: impl Cpu,
         count_max: usize,
-        until: usize,
+        until_byte: usize,
         sink: &mut impl RecordSink,
     ) -> usize {
         // This loop never passes on control records, so it cannot serve a caller that wants them.
@@ -291,7 +362,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         let mut at = self.at;
         let mut count = 0;
         // `plain` accepts only an uncompressed batch with a usual header.
-        while at <= until
+        while at <= until_byte
             && let Some(frame) = BatchFrame::plain(&bytes[at..], cpu)
         {
             let end = at + frame.size();
@@ -575,62 +646,6 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             Ok(_) => return Ok(()),
         };
         Err(ConsumeError { position: self.at, offset: self.next_offset, what })
-    }
-}
-
-/// The loop of [`CommittedRecords::take_run`].
-struct TakeRun<'a, B, S> {
-    reader: &'a mut CommittedRecords<B>,
-    count_max: usize,
-    bytes_max: usize,
-    sink: &'a mut S,
-}
-
-impl<B: AsRef<[u8]>, S: RecordSink> Work for TakeRun<'_, B, S> {
-    type Output = Result<usize, ConsumeError>;
-    type Loop = loops::ReadCommitted;
-
-    #[inline(always)]
-    fn run<C: Cpu>(self, cpu: C) -> Self::Output {
-        let Self { reader, count_max, bytes_max, sink } = self;
-        let until = reader.at + bytes_max;
-        if bytes_max >= LONG_RUN_BYTES {
-            fault_ahead(reader.bytes.as_ref(), reader.at);
-        }
-
-        let mut count = 0;
-        loop {
-            // Finish the current batch, if there is one. Then take as many whole batches as the fastest loop accepts.
-            count += reader.take_from_batch(count_max - count, sink)?;
-            if reader.batch.is_none() {
-                count += cpu.call(
-                    loops::ReadCommittedBatches,
-                    #[inline(always)]
-                    || reader.take_whole_batches(cpu, count_max - count, until, sink),
-                );
-            }
-
-            // A run need not be full. Filling it would split the next batch, which takes the slower loop twice.
-            let has_enough_records = count > count_max / 2;
-            let has_read_enough_bytes = count > 0 && reader.at > until;
-            if has_enough_records || has_read_enough_bytes {
-                return Ok(count);
-            }
-            // A cached batch has another block.
-            if reader.batch.is_some() {
-                continue;
-            }
-
-            // `take_whole_batches` has stopped before the next batch, so open or skip that batch as the simple loop
-            // does.
-            let has_advanced = reader.next_batch(
-                #[inline(always)]
-                |frame| has_valid_crc(frame.bytes(), cpu),
-            )?;
-            if !has_advanced {
-                return Ok(count);
-            }
-        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Applies the updates from one chunk of `__consumer_offsets` to a table of offsets, in a way that overlaps their cache
+//! Applies the updates from one step of `__consumer_offsets` to a table of offsets, in a way that overlaps their cache
 //! misses.
 //!
 //! This file has the effect of this loop:
@@ -19,12 +19,12 @@
 //!
 //! A table that fits the cache needs only two stages. Its rows are guessed in one short loop, and updated in a second.
 //!
-//! Both variants use the table's [fast path](super::common), which declines an unusual update, such as one that needs a
+//! Both variants use the table's [fast path](super::fast_apply), which declines an unusual update, such as one that needs a
 //! new row. That update takes the slow path, the two calls shown above, and then the fast path continues.
 
 use std::io;
 
-use super::common::FastPathTable;
+use super::fast_apply::FastPathTable;
 use super::fields::UNIT;
 use super::table::OffsetTable;
 use super::update::{RecordBuffers, Update};
@@ -49,7 +49,7 @@ pub(super) struct Apply<'a> {
     pub(super) table: &'a mut OffsetTable,
     pub(super) updates: &'a [Update],
     pub(super) buffers: RecordBuffers<'a>,
-    /// The number of tables of about this size among which the chunk's updates were divided.
+    /// The number of tables of about this size among which the step's updates were divided.
     pub(super) tables: usize,
 }
 
@@ -118,7 +118,7 @@ fn apply_cached<'u>(
         for (row_at, update) in rows.iter_mut().zip(round) {
             *row_at = table.guess_row(cpu, update);
             table.prefetch_row(update, *row_at);
-            // Prefetch the record too, because a chunk does not fit the L2 cache.
+            // Prefetch the record too, because a long step does not fit the L2 cache.
             prefetch_record(update, buffers);
         }
 

@@ -1,4 +1,4 @@
-//! Fills the map of a partition of `__consumer_offsets`, with chunks from any number of threads.
+//! Fills the map of a partition of `__consumer_offsets`, with [steps](crate::scan) from any number of threads.
 //!
 //! The updates of transactions that are still undecided are held back, and the others are applied.
 
@@ -26,7 +26,7 @@ pub(crate) struct OffsetsBuilder {
     private: Vec<Mutex<PrivateTable>>,
     /// The memory of all private tables.
     private_bytes: AtomicUsize,
-    /// The transactions that the chunks so far leave undecided.
+    /// The transactions that the steps so far leave undecided.
     transactions: Mutex<TransactionSpans>,
     producer_hash: ProducerHash,
     transactional_records: AtomicU64,
@@ -44,6 +44,64 @@ pub(crate) struct BuiltOffsets {
 }
 
 impl OffsetsBuilder {
+    /// Applies the updates whose outcome a step decides by itself. The transactional updates whose marker is not in the
+    /// step move to the returned span.
+    #[inline(always)]
+    fn apply_decided(
+        &self,
+        partition: &PartitionContext<'_>,
+        found: &mut OffsetCandidates,
+        scanned: ScannedChunk<'_>,
+    ) -> Result<LogSpan, Error> {
+        let OffsetCandidates {
+            updates, runs, group_updates, copied, events, repeats, ended, by_table, ..
+        } = found;
+        // An update's key and value are either in the scanned bytes of the log or among the copies.
+        let buffers = [scanned.window, &copied[..]];
+        let spare = &mut ended.spare;
+        let span = LogSpan::of(scanned.addresses, self.producer_hash, events, updates, &buffers, spare)
+            .ok_or_else(|| self.transaction_too_large(partition))?;
+
+        repeats.filter(partition.context.config.cpu, updates, runs, scanned.window);
+        updates.append(group_updates);
+        self.update(partition, updates, buffers, by_table)?;
+        Ok(span)
+    }
+
+    /// Adds a step's transactional records and group records to the totals.
+    #[inline(always)]
+    fn count_records(&self, found: &OffsetCandidates) {
+        let records = found
+            .events
+            .iter()
+            .map(|event| if let ProducerEvent::Data(batch) = event { batch.updates.len() } else { 0 });
+        self.transactional_records.fetch_add(records.sum::<usize>() as u64, Ordering::Relaxed);
+        self.group_records.fetch_add(found.group_records, Ordering::Relaxed);
+    }
+
+    /// Joins a step's span with those of its neighbours, and applies the transactions that this brings together with
+    /// their markers. Then it charges the memory budget.
+    #[inline(always)]
+    fn join_span(
+        &self,
+        partition: &PartitionContext<'_>,
+        found: &mut OffsetCandidates,
+        span: LogSpan,
+    ) -> Result<(), Error> {
+        let OffsetCandidates { ended, by_table, .. } = found;
+
+        // The decided updates go to `ended`, so that they can be applied without the lock.
+        let mut transactions = self.transactions.lock();
+        ended.clear();
+        let added = transactions.add(span, ended);
+        let held_bytes = transactions.bytes();
+        drop(transactions);
+        added.ok_or_else(|| self.transaction_too_large(partition))?;
+
+        self.update(partition, &ended.copies.updates, ended.copies.buffers(), by_table)?;
+        self.charge(partition, held_bytes).map(drop)
+    }
+
     /// Applies updates to their tables. `by_table` is scratch space.
     fn update(
         &self,
@@ -149,46 +207,9 @@ impl MapBuilder for OffsetsBuilder {
         found: &mut OffsetCandidates,
         scanned: ScannedChunk<'_>,
     ) -> Result<(), Error> {
-        let OffsetCandidates {
-            updates,
-            runs,
-            group_updates,
-            copied,
-            events,
-            group_records,
-            repeats,
-            ended,
-            by_table,
-            ..
-        } = found;
-        // An update's key and value are either in the scanned bytes of the log or among the copies.
-        let buffers = [scanned.window, &copied[..]];
-
-        // Apply the updates whose outcome this chunk decides by itself. The transactional updates whose marker is not
-        // in the chunk move to `span`, which summarizes the chunk's undecided transactions. The span is `None` if those
-        // are too large, which is reported below.
-        let span = LogSpan::of(scanned.addresses, self.producer_hash, events, updates, &buffers, ended);
-        repeats.filter(partition.context.config.cpu, updates, runs, scanned.window);
-        updates.append(group_updates);
-        self.update(partition, updates, buffers, by_table)?;
-
-        let records = events
-            .iter()
-            .map(|event| if let ProducerEvent::Data(batch) = event { batch.updates.len() } else { 0 });
-        self.transactional_records.fetch_add(records.sum::<usize>() as u64, Ordering::Relaxed);
-        self.group_records.fetch_add(*group_records, Ordering::Relaxed);
-
-        // Join the span with those of the neighbouring chunks. That can bring a transaction together with its marker.
-        // The updates of such transactions go to `ended`, and are applied once the lock is released.
-        let mut transactions = self.transactions.lock();
-        ended.clear();
-        let added = span.and_then(|span| transactions.add(span, ended));
-        let held_bytes = transactions.bytes();
-        drop(transactions);
-        added.ok_or_else(|| self.transaction_too_large(partition))?;
-
-        self.update(partition, &ended.copies.updates, ended.copies.buffers(), by_table)?;
-        self.charge(partition, held_bytes).map(drop)
+        let span = self.apply_decided(partition, found, scanned)?;
+        self.count_records(found);
+        self.join_span(partition, found, span)
     }
 
     fn finish(mut self, partition: &PartitionContext<'_>) -> Result<BuiltOffsets, Error> {

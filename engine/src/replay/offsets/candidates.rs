@@ -24,7 +24,7 @@ pub(crate) struct OffsetCandidates {
     /// The layouts of recent records, with which the fast path validates new ones.
     pub(super) shapes: Shapes,
     pub(super) repeats: RepeatFilter,
-    /// The held updates of the transactions whose marker was found when the last chunk was applied.
+    /// The held updates of the transactions whose marker was found when the last step was applied.
     pub(super) ended: Ended,
     /// Scratch space for the updates of each table.
     pub(super) by_table: Vec<Vec<Update>>,

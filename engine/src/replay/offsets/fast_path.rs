@@ -19,6 +19,18 @@
 //! the layout of an earlier record. Its updates point into the window instead of to copies. It reports no errors: it
 //! stops at the first batch that it does not accept, and takes back that batch's updates.
 //!
+//! The inner loop, [`read_commits`], has two variants, which differ in when they hash a key's [stem](super). The
+//! [filter](super::repeats) of repeated commits chooses between them.
+//!
+//! ```text
+//! BY_STEM                                     BY_SHAPE
+//! for each run with one shape and stem:       for each run with one shape:
+//!     hash the stem                               for each record:
+//!     for each record:                                add an update with an unfinished hash
+//!         add an update with its row's hash       for each of those updates:
+//!     list the run for the filter                     finish the hash
+//! ```
+//!
 //! # Why it cannot read past its chunk
 //!
 //! The loops are safe Rust, and the window that they are given has only bytes of the segment.
@@ -164,7 +176,7 @@ fn parse_marker(frame: &BatchFrame<'_>) -> Option<bool> {
 /// Adds the updates of the batch at `start` in the window, and returns how many are tombstones. Returns `None` if the
 /// batch needs the slow path.
 ///
-/// It reads the records in runs that have one shape. If `IS_BY_STEM`, a run also has one [stem](row_hash), as the
+/// It reads the records in runs that have one shape. If `IS_BY_STEM`, a run also has one [stem](super), as the
 /// partitions of a topic do. That stem is hashed once, and the run is listed for the [filter](super::repeats). Where
 /// neighbours have different stems, this is half again as slow, so it is done only while the filter asks for it.
 #[inline(always)]
@@ -185,11 +197,7 @@ fn read_commits<const IS_BY_STEM: bool>(
     let base_offset = frame.base_offset().0;
     let count = frame.records_count() as usize;
 
-    // Offset deltas stay zigzag-encoded: n is stored as 2n, and a negative delta as an odd number. So the lowest delta
-    // that may follow another is 2 higher. `all_deltas` is the bitwise OR of all deltas, so it is odd if any was
-    // negative.
-    let mut next_delta_min = 0;
-    let mut all_deltas = 0;
+    let mut deltas = DeltaOrder::default();
     let mut tombstones = 0;
     let mut done = 0;
 
@@ -218,18 +226,14 @@ fn read_commits<const IS_BY_STEM: bool>(
         while let Some(update) = new_updates.get_mut(done) {
             prefetch_far(record, prefetch_distance, AHEAD_LINES);
             let (delta, _) = short_varint(record, shape.delta_at.into())?;
-            if delta < next_delta_min {
-                return None;
-            }
-            next_delta_min = delta + 2;
-            all_deltas |= delta;
+            deltas.accept(delta)?;
 
             *update = shape.update;
             update.last_byte = record[last_byte_at];
             if IS_BY_STEM {
                 update.hash = row_hash(stem_hash, update.last_byte);
             } else {
-                // This is only the first step of the hash.
+                // Until the run ends, `update.hash` holds only the sum that `finish_stem_hash` takes.
                 (update.hash, _) = cpu.nh32(record[key_at..].first_chunk()?, stem_len, hash_keys);
             }
             update.offset = Offset(base_offset.wrapping_add((delta / 2) as i64));
@@ -266,9 +270,37 @@ fn read_commits<const IS_BY_STEM: bool>(
     }
 
     // The checks that the loop left out: no delta is negative, the last is within the batch, and the records fill it.
-    let is_ordered =
-        all_deltas & 1 == 0 && next_delta_min as i64 / 2 <= i64::from(frame.last_offset_delta()) + 1;
+    let is_ordered = deltas.is_valid(frame.last_offset_delta());
     (at == end && done == count && is_ordered).then_some(tombstones)
+}
+
+/// Checks a batch's offset deltas while they are still zigzag-encoded: n is stored as 2n, and a negative delta as an odd
+/// number.
+#[derive(Default)]
+struct DeltaOrder {
+    /// The lowest encoded delta that may follow, which is 2 above the previous one.
+    next_min: usize,
+    /// The bitwise OR of all deltas so far. It is odd if any was negative.
+    all_bits: usize,
+}
+
+impl DeltaOrder {
+    /// Takes the next encoded delta. Returns `None` if it does not rise.
+    #[inline(always)]
+    fn accept(&mut self, delta: usize) -> Option<()> {
+        if delta < self.next_min {
+            return None;
+        }
+        self.next_min = delta + 2;
+        self.all_bits |= delta;
+        Some(())
+    }
+
+    /// Whether no delta was negative, and none was above the `last_offset_delta` of the batch's header.
+    #[inline(always)]
+    fn is_valid(&self, last_offset_delta: i32) -> bool {
+        self.all_bits & 1 == 0 && self.next_min as i64 / 2 <= i64::from(last_offset_delta) + 1
+    }
 }
 
 /// The hash of the stem at `key_at`, from the `sum` over its first block. A longer stem is hashed again from its start.

@@ -54,7 +54,7 @@ pub(in crate::replay) struct OffsetsLog;
 
 impl LogKind for OffsetsLog {
     type Builder = OffsetsBuilder;
-    /// This log has no checkpoints, so no part of it is skipped: the scan always starts at the default, its first byte.
+    /// This load uses no checkpoint, so it skips nothing: the scan always starts at the default, the log's first byte.
     type Covered = ScanStart;
     type Map = OffsetMap;
     type Outcome = OffsetsPartition;

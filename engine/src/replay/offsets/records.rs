@@ -1,4 +1,5 @@
-//! The slow path that reads any batch of `__consumer_offsets` into updates.
+//! Reads the batches of `__consumer_offsets` into updates. This file has the slow path, which reads any batch, and the
+//! implementation of [`Candidates`], through which the scan calls both it and the [fast path](super::fast_path).
 //!
 //! The hash table has three kinds of keys, all in Kafka's format:
 //!
@@ -33,8 +34,8 @@ use crate::types::{Offset, ProducerId};
 /// The record types of the members of consumer, share and streams groups.
 const MEMBER_RECORDS: [i16; 3] = [5, 10, 19];
 
-/// If a step of the scan ends transactions that had at least this many updates waiting from other steps, the next step
-/// is a long one (see `step_bytes`). The limit is about a twentieth of a short step's records.
+/// With this many [held](super::transactions) updates, copying them costs more than a short [step](crate::scan) saves.
+/// It is about a twentieth of a short step's records.
 const HELD_UPDATES_MAX: usize = 128;
 /// The size of a short step of the scan.
 const SHORT_STEP_BYTES: usize = 256 << 10;
@@ -142,34 +143,7 @@ fn read_record(scan: &mut BatchScanner<'_, OffsetCandidates>, record: &Record<'_
             found.updates.push(update);
         }
         Key::Group { record_type, group } => {
-            let group_type = GroupType::of_record(record_type);
-            if replaces_group(record_type, value) {
-                let write_key = |out: &mut Vec<u8>| {
-                    encode_group_key(decode_utf8(group).as_bytes(), out)?;
-                    out.push(OWN_ROW);
-                    Ok(())
-                };
-                // The stored value is the record type, followed by the metadata if the group is classic.
-                let is_classic = group_type == Some(GroupType::Classic);
-                let parts = value.map(|value| {
-                    let metadata: &[u8] = if is_classic { value } else { &[] };
-                    [&stored[..RECORD_TYPE_BYTES], metadata]
-                });
-                let update = found.copy(scan.hasher, offset, write_key, parts)?;
-                found.group_updates.push(update);
-            }
-            if MEMBER_RECORDS.contains(&record_type) {
-                let write_key = |out: &mut Vec<u8>| {
-                    out.extend_from_slice(stored);
-                    out.push(OWN_ROW);
-                    Ok(())
-                };
-                // Members are only counted, so the stored value is empty.
-                let parts: Option<[&[u8]; 2]> = value.map(|_| Default::default());
-                let update = found.copy(scan.hasher, offset, write_key, parts)?;
-                found.group_updates.push(update);
-            }
-            found.group_records += 1;
+            read_group_record(found, scan.hasher, record, stored, record_type, group)?;
         }
         Key::Unknown { record_type } => {
             scan.note_unknown(offset, UnknownKind::Key(record_type));
@@ -178,6 +152,53 @@ fn read_record(scan: &mut BatchScanner<'_, OffsetCandidates>, record: &Record<'_
     }
 
     scan.stats.tombstones += u64::from(value.is_none());
+    Ok(())
+}
+
+/// Adds the updates of a valid record about a group: at most one for the group, and one for a member. `stored` is the
+/// bytes of its key, from which `record_type` and `group` were parsed.
+#[inline(always)]
+fn read_group_record(
+    found: &mut OffsetCandidates,
+    hasher: &IdHasher,
+    record: &Record<'_>,
+    stored: &[u8],
+    record_type: i16,
+    group: &[u8],
+) -> Result<(), ScanError> {
+    let offset = record.offset;
+    let value = record.value;
+    let group_type = GroupType::of_record(record_type);
+
+    if replaces_group(record_type, value) {
+        let write_key = |out: &mut Vec<u8>| {
+            encode_group_key(decode_utf8(group).as_bytes(), out)?;
+            out.push(OWN_ROW);
+            Ok(())
+        };
+        // The stored value is the record type, followed by the metadata if the group is classic.
+        let is_classic = group_type == Some(GroupType::Classic);
+        let parts = value.map(|value| {
+            let metadata: &[u8] = if is_classic { value } else { &[] };
+            [&stored[..RECORD_TYPE_BYTES], metadata]
+        });
+        let update = found.copy(hasher, offset, write_key, parts)?;
+        found.group_updates.push(update);
+    }
+
+    if MEMBER_RECORDS.contains(&record_type) {
+        let write_key = |out: &mut Vec<u8>| {
+            out.extend_from_slice(stored);
+            out.push(OWN_ROW);
+            Ok(())
+        };
+        // Members are only counted, so the stored value is empty.
+        let parts: Option<[&[u8]; 2]> = value.map(|_| Default::default());
+        let update = found.copy(hasher, offset, write_key, parts)?;
+        found.group_updates.push(update);
+    }
+
+    found.group_records += 1;
     Ok(())
 }
 
@@ -197,8 +218,8 @@ fn read_control_record(
 
 impl Candidates for OffsetCandidates {
     /// The size of a [step](crate::scan) of the scan, in bytes. A short step keeps its records in the L2 cache until
-    /// then. But the end of each step copies the commits of all open transactions. If those are many, it is faster to
-    /// scan the whole range that the thread has claimed in one step.
+    /// they are applied. But the end of each step copies the commits of all open transactions. If those are many, it is
+    /// faster to scan the whole range that the thread has claimed in one step.
     fn step_bytes(&self) -> usize {
         if self.ended.copies.updates.len() < HELD_UPDATES_MAX { SHORT_STEP_BYTES } else { usize::MAX }
     }

@@ -1,12 +1,18 @@
-//! Drops the commits that a later commit of the same step supersedes, before they reach a table.
+//! Drops the commits that a later commit of the same [step](crate::scan) supersedes, before they reach a table.
 //!
 //! A log is huge because a few consumers commit the same keys over and over. This filter goes backwards through a step's
 //! updates, and keeps only the first commit that it meets for each key. The map also counts the values of each
 //! [row], so one more update for each row carries the number of its dropped commits.
 //!
-//! A consumer usually commits several partitions of a topic together. The fast path then lists those [runs](StemRun), and only
-//! one key of a run is compared. Where neighbours have different topics, a run costs more than it saves. So after a step
-//! with short runs, the next steps do without them, and every key is compared.
+//! A consumer usually commits several partitions of a topic together, which gives a [run](StemRun) of keys with one
+//! [stem](super). Where neighbours have different topics, a run costs more than it saves. Where keys do not repeat, the
+//! whole filter does. So it has three modes:
+//!
+//! - *By run*, at first: the fast path lists the runs, and only one key of each is compared.
+//! - *By key*, after a step with short runs: every key is compared. After [`STEPS_WITHOUT_RUNS`] filtered steps, runs
+//!   are tried again.
+//! - *Paused*, after two filtered steps in a row have not paid: nothing is dropped. The interrupted mode then continues,
+//!   and each further failure in a row starts a longer pause, up to [`PAUSE_STEPS_MAX`].
 //!
 //! The filter runs once the step's transactions are decided, so a committed transactional value is dropped like any other.
 //! Tombstones and uncommitted values are always kept, and supersede nothing here. Every record has been validated before.
@@ -41,7 +47,7 @@ const STEPS_WITHOUT_RUNS: u32 = 32;
 /// How far before the current key the log is prefetched while every key is compared. A step does not fit the L1 cache.
 const PREFETCH_BYTES: usize = 2 << 10;
 
-/// Consecutive records of one batch that have one shape and one [stem](row::row_hash). A transaction treats them alike, so
+/// Consecutive records of one batch that have one shape and one [stem](super). A transaction treats them alike, so
 /// their updates stay together and have one effect.
 #[derive(Debug)]
 pub(super) struct StemRun {
@@ -74,9 +80,11 @@ struct SeenRow {
 #[derive(Debug, Default)]
 pub(super) struct RepeatFilter {
     stems: Vec<SeenStem>,
-    /// The length of the last pause, in steps. It grows while keys do not repeat, so that such a log costs almost nothing.
+    /// The length of the next pause, in steps. It grows while keys do not repeat, so that such a log costs almost nothing.
     pause_steps: u32,
+    /// While this is above 0, the filter is paused.
     paused_steps_left: u32,
+    /// Outside a pause, the filter works by key while this is above 0, and otherwise by run.
     steps_without_runs_left: u32,
 }
 
@@ -105,13 +113,12 @@ impl RepeatFilter {
         let dropped = cpu.run(DropRepeats { updates, runs, window, stems: &mut self.stems });
         let kept = updates.len() - dropped;
 
+        // Append the counts, which gives `[ dropped | kept | counts ]`. The drain must come last, because it shifts the
+        // updates to which `row.kept` points.
         let rows = self.stems.iter().flat_map(|stem| &stem.rows[..stem.rows_end.into()]);
         for row in rows.filter(|row| row.dropped > 0) {
-            updates.push(Update {
-                effect: Effect::Superseded,
-                value_len: row.dropped,
-                ..updates[row.kept as usize]
-            });
+            let count = updates[row.kept as usize].superseded(row.dropped);
+            updates.push(count);
         }
         updates.drain(..dropped);
 
@@ -135,6 +142,7 @@ impl RepeatFilter {
         if has_paid {
             self.pause_steps = 0;
         } else {
+            // At the first failure `pause_steps` is still 0, so one unusual step causes no pause.
             self.paused_steps_left = self.pause_steps;
             self.pause_steps = (4 * self.pause_steps).clamp(PAUSE_STEPS_MIN, PAUSE_STEPS_MAX);
         }

@@ -69,7 +69,7 @@ const fn first_in_row(last_byte: u8) -> u8 {
     last_byte & !(COLUMNS as u8 - 1)
 }
 
-/// The hash of a key's row, from the hash of its *stem*: all bytes but the last.
+/// The hash of a key's row, from the hash of its [stem](super).
 #[inline(always)]
 pub(super) fn row_hash(stem_hash: u64, last_byte: u8) -> u64 {
     // Steps of the golden ratio spread the rows of one stem evenly.

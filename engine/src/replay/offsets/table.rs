@@ -11,7 +11,7 @@ use std::io;
 use std::sync::atomic::Ordering;
 
 use super::cell::{self, Cell, Full, ValueBuffer};
-use super::common::{FastPathTable, VIEW};
+use super::fast_apply::{FastPathTable, VIEW};
 use super::fields::{OffsetRank, UNIT};
 use super::row::{self, COLUMNS, NO_CELL, OffsetRow};
 use super::slot::{self, bucket, position, tag};
@@ -167,7 +167,7 @@ impl OffsetTable {
         }
     }
 
-    /// Lends the table to the [fast path](super::common).
+    /// Lends the table to the [fast path](super::fast_apply).
     #[inline(always)]
     pub(super) fn with_fast_path<T>(&mut self, work: impl FnOnce(&mut FastPathTable<'_>) -> T) -> T {
         let mut lent = FastPathTable {

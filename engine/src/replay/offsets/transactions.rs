@@ -1,6 +1,6 @@
-//! Matches transactional offset commits with their markers, while the chunks of the log arrive in any order.
+//! Matches transactional offset commits with their markers, while the scan's [steps](crate::scan) arrive in any order.
 //!
-//! The producer's next marker decides a commit, and is usually in the same chunk. What a chunk leaves undecided is
+//! The producer's next marker decides a commit, and is usually in the same step. What a step leaves undecided is
 //! summarized as a [`LogSpan`], which has two things for each producer:
 //!
 //! - its first marker, which decides its commits before the span;
@@ -17,6 +17,7 @@
 //! | `Commit` | counts the value and stores it |
 //! | `Uncommitted` | only counts the value |
 //! | `LateCommit` | only stores the value, which it has already counted as `Uncommitted` |
+//! | `Superseded` | only counts the values of a row that the [filter](super::repeats) has dropped |
 //! | `Delete` | records the tombstone, which never waits for a marker |
 //! | `Held` | does not get the update; this effect marks the entries to remove from a list |
 
@@ -47,7 +48,7 @@ pub(super) struct DataBatch {
     pub(super) is_transactional: bool,
     pub(super) offset: Offset,
     pub(super) timestamp_ms: i64,
-    /// The range of its records among the updates of its chunk. They may include tombstones.
+    /// The range of its records among the updates of its step. They may include tombstones.
     pub(super) updates: Range<usize>,
 }
 
@@ -107,7 +108,7 @@ impl Copies {
 pub(super) struct Ended {
     pub(super) copies: Copies,
     /// The emptied buffers of those transactions, for the next ones.
-    spare: Vec<Copies>,
+    pub(super) spare: Vec<Copies>,
 }
 
 impl Ended {
@@ -205,15 +206,15 @@ impl LogSpan {
         }
     }
 
-    /// Summarizes a chunk. In `updates`, it marks the aborted values as uncommitted, and moves the undecided ones to
-    /// the span.
+    /// Summarizes a step. In `updates`, it marks the aborted values as uncommitted, and moves the undecided ones to
+    /// the span. It reuses the empty buffers in `spare` for them.
     pub(super) fn of(
         addresses: Range<u64>,
         hash: ProducerHash,
         events: &[ProducerEvent],
         updates: &mut Vec<Update>,
         buffers: &RecordBuffers<'_>,
-        ended: &mut Ended,
+        spare: &mut Vec<Copies>,
     ) -> Option<Self> {
         let mut span = Self::new(addresses, hash);
         span.first_markers.reserve(events.len() / 2);
@@ -230,7 +231,7 @@ impl LogSpan {
                     Some(true) => {}
                     // The transaction aborts.
                     Some(false) => set_effect(&mut updates[batch.updates.clone()], Effect::Uncommitted),
-                    // The marker is not in this chunk.
+                    // The marker is not in this step.
                     None => undecided.push(batch),
                 },
             }
@@ -243,7 +244,7 @@ impl LogSpan {
             let open = span
                 .open
                 .entry(batch.producer_id)
-                .or_insert_with(|| UndecidedTransaction::new(batch, ended.spare.pop().unwrap_or_default()));
+                .or_insert_with(|| UndecidedTransaction::new(batch, spare.pop().unwrap_or_default()));
             open.producer_epoch = batch.producer_epoch;
             let batch_updates = &mut updates[batch.updates.clone()];
             let values_only = |effect: Effect| (effect == Effect::Commit).then_some(effect);

@@ -57,6 +57,13 @@ impl Update {
         effect: Effect::Commit,
     };
 
+    /// The update that stands for `count` dropped commits to this update's row. It has no value, so `value_len` is free
+    /// to hold the count.
+    #[inline(always)]
+    pub(super) fn superseded(self, count: u32) -> Self {
+        Self { effect: Effect::Superseded, value_len: count, ..self }
+    }
+
     /// The bytes from the key to the end of its buffer.
     #[inline(always)]
     pub(super) fn bytes<'a>(&self, buffers: &RecordBuffers<'a>) -> &'a [u8] {

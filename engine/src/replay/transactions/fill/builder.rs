@@ -194,7 +194,11 @@ impl IndexBuilder {
         // nothing to the total, so the list would stay, and grow with the number of records instead of ids. To prevent
         // that, they are charged as if they had to be sorted.
         let cost = if is_sorted && !has_side_entries { 0 } else { NOTES_PER_SORTED * candidates.len() };
-        let needs_notes = self.index.read().add_list_cost(cost);
+        let needs_notes = {
+            let index = self.index.read();
+            index.add_list_cost(cost);
+            index.needs_notes()
+        };
         if needs_notes {
             self.index.change(|index| {
                 if index.form() == Form::Listed {

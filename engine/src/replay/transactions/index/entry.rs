@@ -16,8 +16,8 @@ pub(crate) enum RecordKind {
     State(TransactionState),
     /// The only record of an uncompressed batch, without a value.
     Tombstone,
-    /// A record of an uncompressed batch of tombstones. Its address is one batch header before the record, so its key
-    /// is found like that of a single record.
+    /// A record of an uncompressed batch of tombstones. Its address is the record's position minus `HEADER_LEN`, as if
+    /// it were the first of a batch. So its key is found like that of a single record.
     BatchedTombstone,
     /// Any other record; see [`Side`](super::Side).
     Side,
@@ -73,8 +73,15 @@ impl NewestRecord {
     }
 }
 
-/// A batch's position and its value's status byte in 32 bits. The [fast path](crate::replay::transactions::batches)
-/// keeps this form while it checks a run, and then turns it into a [`NewestRecord`].
+/// A short form of [`NewestRecord`], which the [fast path](crate::replay::transactions::batches) keeps while it checks a
+/// run of batches. That module defines run, view and status.
+///
+/// ```text
+/// RelativeRecord   │ position of the batch in the view: 28 bits │ status: 4 bits     │
+/// NewestRecord     │ address of the view + position: 40 bits    │ status + 1: 4 bits │
+/// ```
+///
+/// The status byte is stored before it is validated. An invalid one may overflow into the position.
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(transparent)]
 pub(crate) struct RelativeRecord(u32);
@@ -93,9 +100,11 @@ impl RelativeRecord {
         (self.0 >> KIND_BITS) as usize
     }
 
-    /// The entry for the index. The position counts from the address `base`, which may have wrapped below zero.
+    /// Equals `NewestRecord::new(base + position, kind)`, where the kind's code is the status plus one. The status must
+    /// be valid.
     ///
-    /// This adds one to the status to get the kind's code. So the status must be valid.
+    /// `base` is the address of the view. A view starts before its first batch, so at the start of the log `base` has
+    /// wrapped below zero. Adding the position wraps it back.
     #[inline(always)]
     pub(crate) fn at(self, base: u64) -> NewestRecord {
         NewestRecord(((base << KIND_BITS) + 1).wrapping_add(self.0.into()))

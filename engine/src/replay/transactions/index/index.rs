@@ -9,7 +9,7 @@ use super::apply::IdRules;
 use super::candidate::IdCandidate;
 use super::entry::{NewestRecord, RecordKind};
 use super::identity::{Digest, InLog, LogKeys, Noted};
-use super::list::{IdList, ListIds, ListedIds};
+use super::list::{AddToList, IdList, ListWithArena};
 use super::side::Side;
 use crate::hash::IdHasher;
 use crate::key_index::arena::{Arena, ArenaExtent};
@@ -18,7 +18,15 @@ use crate::machine::cpu::CpuKind;
 use crate::machine::lines::{Lines, WORDS};
 use crate::pieces::Threads;
 
-/// How ids are compared.
+/// How ids are compared. A new index is `InLog`, and a load changes its form with these methods of [`IdIndex`]:
+///
+/// | from | to | method | when |
+/// |---|---|---|---|
+/// | `InLog` | `Listed` | `start_list` | at the start, if the log does not stay mapped |
+/// | `InLog` | `Arena`, `ByHash` | `start_notes` | instead of `start_list`, with little memory or with digests |
+/// | `InLog` | `Arena`, `ByHash` | `start_notes` | the log stays mapped, and most records are updates |
+/// | `Listed` | `Arena` | `end_list` | the list has cost more than notes would |
+/// | any | `InLog` | `end_notes` | at the end, or if the notes for a mapped log take too much memory |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
     /// With the key of the older record, in the log.
@@ -80,26 +88,26 @@ macro_rules! apply {
                 cpu.run(Upsert { shape, words, candidates, rules })
             }
             (Form::Listed, Some(arena)) => {
-                let ids = ListedIds { list: &$index.list, arena };
-                // List the ids first. If the arena must grow for that, no candidate is applied.
-                let listed = cpu.run(ListIds { ids, candidates, long_ids });
-                if listed.is_none() {
-                    return 0;
+                let ids = ListWithArena { list: &$index.list, arena };
+                let is_listed = cpu.run(AddToList { ids, candidates, long_ids }).is_some();
+                if is_listed {
+                    // The list stands in for the log: it finds an id by the address of its record.
+                    let identity = InLog { long_ids, keys: &ids, side };
+                    cpu.run(Upsert { shape, words, candidates, rules: IdRules { side, identity, changes } })
+                } else {
+                    // The arena must grow before any candidate can be applied.
+                    0
                 }
-                // The list stands in for the log: it finds an id by the address of its record.
-                let identity = InLog { long_ids, keys: &ids, side };
-                cpu.run(Upsert { shape, words, candidates, rules: IdRules { side, identity, changes } })
             }
-            // `Form::Arena`.
-            (_, Some(arena)) => {
+            (Form::Arena, Some(arena)) => {
                 let identity = Noted { notes, kind: arena.writer(extent), log, has_unnoted_entries };
                 cpu.run(Upsert { shape, words, candidates, rules: IdRules { side, identity, changes } })
             }
-            // `Form::ByHash`.
-            (_, None) => {
+            (Form::ByHash, _) => {
                 let identity = Noted { notes, kind: Digest(hasher), log, has_unnoted_entries };
                 cpu.run(Upsert { shape, words, candidates, rules: IdRules { side, identity, changes } })
             }
+            (Form::Listed | Form::Arena, None) => unreachable!("these forms have an arena"),
         };
 
         for (count, change) in $index.counts.iter().zip(*changes).filter(|(_, change)| *change != 0) {
@@ -146,11 +154,14 @@ impl IdIndex {
         self.arena = Some(arena);
     }
 
-    /// Adds to the cost of the list, measured as the number of notes that could be written in the same time. Returns
-    /// whether the list has now cost more than notes for all ids would, so that it is time for
-    /// [`end_list`](Self::end_list).
-    pub(crate) fn add_list_cost(&self, notes: usize) -> bool {
-        self.list.add_cost(notes) > self.len()
+    /// Adds to the cost of the list, measured as the number of notes that could be written in the same time.
+    pub(crate) fn add_list_cost(&self, notes: usize) {
+        self.list.add_cost(notes);
+    }
+
+    /// Whether the list has cost more than notes for all ids would, so that it is time for [`end_list`](Self::end_list).
+    pub(crate) fn needs_notes(&self) -> bool {
+        self.list.cost() > self.len()
     }
 
     /// Changes from [`Form::Listed`] to [`Form::Arena`]. `notes` is as many zeroed lines as the table has.
@@ -160,7 +171,7 @@ impl IdIndex {
         };
         self.table.replace_notes(notes);
         let list = &std::mem::take(&mut self.list);
-        ListedIds { list, arena }.write_notes(cpu, &self.table, threads);
+        ListWithArena { list, arena }.write_notes(cpu, &self.table, threads);
         self.form = Form::Arena;
     }
 

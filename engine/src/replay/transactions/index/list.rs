@@ -11,6 +11,9 @@
 //! ```text
 //! entry   │ address, length of the id │ hash │ id, padded to words │
 //! ```
+//!
+//! One call of [`IdList::add`] makes a *part* of the list, which is divided into *runs* of up to 16 entries. A search
+//! finds the part, then the run, and then reads that run's entries.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -34,14 +37,13 @@ const RUN_ENTRIES: usize = 16;
 const AHEAD_WORDS: usize = 2 * RUN_ENTRIES * WORDS;
 /// A search takes about as long as writing this many notes.
 const NOTES_PER_SEARCH: usize = 32;
-/// A thread writes the notes of this many calls of [`IdList::add`] at a time, which are some thousand ids each.
+/// A thread writes the notes of this many parts as one [piece](crate::pieces) of work. A part has some thousand ids.
 const PARTS_PER_PIECE: usize = 2;
 
 /// An index of the entries in an arena, by address. It points to sorted runs of a few entries each.
 #[derive(Debug, Default)]
 pub(super) struct IdList {
-    /// The runs of each call of [`add`](Self::add), by the address of that call's last record. The address ranges of
-    /// two calls do not overlap.
+    /// The runs of each part, by the address of its last record. The address ranges of two parts do not overlap.
     parts: RwLock<BTreeMap<u64, Vec<ListedRun>>>,
     /// The number of runs in `parts`.
     runs: AtomicUsize,
@@ -60,7 +62,7 @@ struct ListedRun {
 }
 
 /// An entry of the list, as read from the arena.
-struct ListedId {
+struct ListEntry {
     address: u64,
     hash: u64,
     /// The index of the id's first word.
@@ -70,11 +72,11 @@ struct ListedId {
 
 impl ListedRun {
     #[inline(always)]
-    fn entries(&self, words: &[AtomicU64]) -> impl Iterator<Item = ListedId> {
+    fn entries(&self, words: &[AtomicU64]) -> impl Iterator<Item = ListEntry> {
         let mut at = self.at;
         (0..self.len).map(move |_| {
             let address_and_len = words[at].load(Ordering::Relaxed);
-            let entry = ListedId {
+            let entry = ListEntry {
                 address: address_and_len >> LEN_BITS,
                 hash: words[at + 1].load(Ordering::Relaxed),
                 id_at: at + HEADER_WORDS,
@@ -137,20 +139,23 @@ impl IdList {
         self.runs.load(Ordering::Relaxed) * size_of::<ListedRun>()
     }
 
-    /// Adds to [`cost`](Self::cost), and returns the new total.
-    pub(super) fn add_cost(&self, notes: usize) -> usize {
-        self.cost.fetch_add(notes, Ordering::Relaxed) + notes
+    pub(super) fn cost(&self) -> usize {
+        self.cost.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn add_cost(&self, notes: usize) {
+        self.cost.fetch_add(notes, Ordering::Relaxed);
     }
 }
 
 /// A list with the arena that has its entries.
 #[derive(Clone, Copy)]
-pub(super) struct ListedIds<'a> {
+pub(super) struct ListWithArena<'a> {
     pub(super) list: &'a IdList,
     pub(super) arena: &'a Arena,
 }
 
-impl LogKeys for ListedIds<'_> {
+impl LogKeys for ListWithArena<'_> {
     /// The list has no log bytes, so every comparison goes to `is`.
     #[inline(always)]
     fn from(&self, _: u64) -> &[u8] {
@@ -162,7 +167,7 @@ impl LogKeys for ListedIds<'_> {
     fn is(&self, address: u64, id: &[u8]) -> bool {
         self.list.add_cost(NOTES_PER_SEARCH);
         let words = self.arena.words();
-        // Find the call of `add` that covers the address, then its run, then the entry in that run.
+        // Find the part that covers the address, then its run, then the entry in that run.
         let entry = self.list.parts.read().range(address..).next().and_then(|(_, runs)| {
             let run = runs[..runs.partition_point(|run| run.first_address <= address)].last()?;
             run.entries(words).find(|entry| entry.address == address)
@@ -175,13 +180,13 @@ impl LogKeys for ListedIds<'_> {
 }
 
 /// [`IdList::add`], in the form that is compiled for each CPU path.
-pub(super) struct ListIds<'a> {
-    pub(super) ids: ListedIds<'a>,
+pub(super) struct AddToList<'a> {
+    pub(super) ids: ListWithArena<'a>,
     pub(super) candidates: &'a [IdCandidate],
     pub(super) long_ids: &'a [u8],
 }
 
-impl Work for ListIds<'_> {
+impl Work for AddToList<'_> {
     type Output = Option<()>;
     type Loop = loops::ListIds;
 
@@ -191,7 +196,7 @@ impl Work for ListIds<'_> {
     }
 }
 
-impl ListedIds<'_> {
+impl ListWithArena<'_> {
     /// Gives each slot of a table the note of the listed id at its address. No two ids have the same slot, so the threads
     /// never write the same note.
     pub(super) fn write_notes(self, cpu: CpuKind, table: &SlotTable, threads: Threads) {
@@ -204,7 +209,7 @@ impl ListedIds<'_> {
     }
 }
 
-/// [`ListedIds::write_notes`] for some runs.
+/// [`ListWithArena::write_notes`] for some runs.
 struct WriteNotes<'a> {
     runs: &'a [ListedRun],
     arena: &'a Arena,

@@ -228,9 +228,9 @@ fn a_list_asks_for_notes_after_updates_but_not_after_distinct_ids() {
     let (candidates, long_ids) = candidates(&log, &hasher);
     let mut index = index(Form::Listed, 1000);
     apply_all(&mut index, &candidates[..200], &long_ids, &log, &hasher, 0);
-    assert!(!index.add_list_cost(0));
+    assert!(!index.needs_notes());
     apply_all(&mut index, &candidates[200..], &long_ids, &log, &hasher, 0);
-    assert!(index.add_list_cost(0));
+    assert!(index.needs_notes());
 }
 
 #[test]
@@ -335,9 +335,9 @@ fn a_table_grows_until_its_bits_run_out() {
         }
 
         for _ in 0..doublings {
-            let lines_before = table.bytes();
+            let bytes_before = table.bytes();
             table.grow(0, Threads::One, lines)?;
-            assert_eq!(table.bytes(), 2 * lines_before);
+            assert_eq!(table.bytes(), 2 * bytes_before);
             for (content, hash) in hashes.iter().enumerate() {
                 let found =
                     table.find(CpuKind::detect(), *hash, |found| found.content() == content as u64 + 1);
