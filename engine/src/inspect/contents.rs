@@ -20,17 +20,15 @@ pub(super) const CONSUMER_OFFSETS: &str = "__consumer_offsets";
 const READ_MAX: usize = 1_000_000;
 const GROUPS_MAX: usize = 20;
 
-/// Whether a coordinator committed this transaction, as opposed to an earlier one of the same producer.
+/// Whether a coordinator committed this transaction, as opposed to an earlier one of the same producer. `None` if
+/// that depends on a part of the log that cannot be read.
 pub(super) fn was_committed(
     name: &TopicPartition,
     open: &OngoingTransaction,
     coordinators: &Coordinators<'_>,
     log: Option<&Log>,
     limits: &Limits,
-) -> bool {
-    let key = (open.producer_id, name.clone());
-    let commit_ms = coordinators.partitions.values().find_map(|one| one.evidence.commits.get(&key));
-
+) -> Option<bool> {
     // Under transaction version 2 the epoch identifies the transaction, even after compaction.
     // The coordinator bumps the epoch when a transaction ends, so the commit has the epoch after that of the records.
     let is_completed = coordinators.owner(open.producer_id).is_some_and(|owner| {
@@ -42,35 +40,44 @@ pub(super) fn was_committed(
     });
 
     if is_completed {
-        return true;
+        return Some(true);
     }
 
-    // The producer has committed on this partition at `commit_ms`, but that may have been an earlier transaction. It
-    // was if the log has that commit's marker before the open transaction starts. If the log cannot show such a marker,
-    // the open transaction counts as committed, so that the user is warned before an abort.
-    let Some(&commit_ms) = commit_ms else { return false };
-    let is_earlier_commit = log.is_some_and(|log| has_marker(log, open, commit_ms, limits).unwrap_or(false));
-    !is_earlier_commit
+    let key = (open.producer_id, name.clone());
+    let commit_ms = coordinators.partitions.values().find_map(|one| one.evidence.commits.get(&key));
+    let Some(&commit_ms) = commit_ms else { return Some(false) };
+    is_own_commit(log?, open, commit_ms, limits)
+}
+
+/// Whether the producer's commit at `commit_ms` was that of its open transaction. `None` if the log cannot be read.
+///
+/// A marker between that commit and this transaction's start shows that the commit was an earlier transaction's.
+fn is_own_commit(log: &Log, open: &OngoingTransaction, commit_ms: i64, limits: &Limits) -> Option<bool> {
+    let is_earlier_commit = has_marker(log, open, commit_ms, limits).ok()?;
+    Some(!is_earlier_commit)
 }
 
 /// Whether the producer has a marker between `since_ms` and the start of its open transaction.
 fn has_marker(log: &Log, open: &OngoingTransaction, since_ms: i64, limits: &Limits) -> Result<bool, Error> {
     let log = log.view();
-    let mut found = false;
     let Some(first) = log.find_by_timestamp(since_ms, ReadUpTo::LogEnd, limits)? else { return Ok(false) };
-    let next_segment = log.pinned_segments().partition_point(|segment| segment.base_offset() <= first.offset);
-    let first_segment = next_segment.saturating_sub(1);
+    let first_segment = log.segment_number(first.offset);
 
+    let mut found = false;
+    let mut is_done = false;
     for segment in &log.pinned_segments()[first_segment..] {
         segment.visit_from(first.offset, |at| {
             segment.check_crc(at)?;
             let Frame::Batch(batch) = &at.frame else { return Ok(ControlFlow::Continue(())) };
-            found |= batch.is_control()
+            found = batch.is_control()
                 && batch.producer_id() == open.producer_id
                 && batch.max_timestamp() >= since_ms;
-            let is_done = found || batch.base_offset() >= open.first_offset;
+            is_done = found || batch.base_offset() >= open.first_offset;
             Ok(if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         })?;
+        if is_done {
+            break;
+        }
     }
     Ok(found)
 }
@@ -103,4 +110,48 @@ pub(super) fn count_records(
         }
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log_dir::test_log::{COMMIT, NOW_MS, TestLog};
+
+    /// Under this version, only the log tells a producer's transactions apart.
+    const TRANSACTION_VERSION: i16 = 0;
+
+    fn is_open_transaction_committed(test: &TestLog) -> Option<bool> {
+        let open = test.log.ongoing_transactions()[0];
+        is_own_commit(&test.log, &open, NOW_MS, &Limits::default())
+    }
+
+    #[test]
+    fn a_commit_with_a_marker_is_an_earlier_one_despite_a_corrupt_later_segment() {
+        let mut test = TestLog::new(TRANSACTION_VERSION);
+        test.append_transaction(COMMIT);
+        test.append_data();
+        test.append_corrupt_segment();
+
+        assert_eq!(is_open_transaction_committed(&test), Some(false));
+    }
+
+    #[test]
+    fn a_commit_without_a_marker_counts_despite_a_corrupt_later_segment() {
+        let mut test = TestLog::new(TRANSACTION_VERSION);
+        test.append_data();
+        test.append_corrupt_segment();
+
+        assert_eq!(is_open_transaction_committed(&test), Some(true));
+    }
+
+    #[test]
+    fn corruption_before_the_marker_leaves_the_commit_unknown() {
+        let mut test = TestLog::new(TRANSACTION_VERSION);
+        test.append_data();
+        test.append_corrupt_segment();
+        test.append_marker(COMMIT, NOW_MS);
+        test.append_data();
+
+        assert_eq!(is_open_transaction_committed(&test), None);
+    }
 }

@@ -48,7 +48,7 @@ pub struct IdState {
 
 impl IdState {
     /// Whether the id has this producer id but has not reached this epoch.
-    pub(super) fn is_before(&self, producer_id: ProducerId, epoch: i16) -> bool {
+    pub(super) fn has_not_reached_epoch(&self, producer_id: ProducerId, epoch: i16) -> bool {
         self.metadata.producer_id == producer_id && self.metadata.producer_epoch < epoch
     }
 }
@@ -60,15 +60,15 @@ pub(super) fn partitions_of(metadata: &TransactionMetadata) -> BTreeSet<TopicPar
         .cold_collect()
 }
 
-/// How much of the transaction log to decode.
+/// What the transaction log is loaded for.
 #[derive(Clone, Copy)]
-pub(super) enum Depth<'a> {
-    /// Only ids with an open transaction.
+pub(super) enum Purpose<'a> {
+    /// Find the ids with an open transaction.
     OpenIds,
     /// Also scan the log for the watched producers.
     History,
-    /// Use the scans that verification made.
-    Scanned {
+    /// Cross-check the data partitions, with the scans that verification made.
+    Verify {
         /// The scan of each partition directory.
         scans: &'a BTreeMap<PathBuf, Scan<'a>>,
         /// If set, also check the [placement](super::placement) of the live ids for this partition count.
@@ -117,13 +117,13 @@ impl<'a> Coordinators<'a> {
     pub(super) fn load(
         inspector: &'a Inspector,
         watch: &Watch<'_>,
-        depth: Depth<'_>,
+        purpose: Purpose<'_>,
         partition_count: Option<NonZero<u32>>,
     ) -> Result<Self, Error> {
         let is_log = |name: &TopicPartition| name.topic == TRANSACTION_STATE_TOPIC;
         let names = inspector.dirs.iter().flat_map(LogDir::partitions).map(|copy| &copy.topic_partition);
         let names: BTreeSet<_> = names.filter(|name| is_log(name)).cold_collect();
-        let (reads, notices) = Self::read_within_memory(inspector, &names, watch, depth)?;
+        let (reads, notices) = Self::read_within_memory(inspector, &names, watch, purpose)?;
 
         let mut all = Self { notices, server_lag: ServerLag::of(&inspector.dirs), ..Self::default() };
         for (name, read) in reads {
@@ -156,39 +156,46 @@ impl<'a> Coordinators<'a> {
         inspector: &'a Inspector,
         names: &BTreeSet<&TopicPartition>,
         watch: &Watch<'_>,
-        depth: Depth<'_>,
+        purpose: Purpose<'_>,
     ) -> Result<Reads<Coordinator<'a>>, Error> {
-        // The partitions that are loaded at once divide the threads and the memory among them.
-        let read_at_once = |names: &BTreeSet<&TopicPartition>| {
-            let concurrent = names.len().clamp(1, inspector.threads.get());
-            let budget = memory_limit().map(|bytes| bytes / concurrent as u64);
-            inspector.read_partitions(
-                |name| names.contains(name),
-                |dir, partition| {
-                    let replay = Replay::open(Arc::clone(dir.storage()), [&partition.path])?
-                        .limit_threads(
-                            NonZero::new(inspector.threads.get() / concurrent).unwrap_or(inspector.threads),
-                        )
-                        .memory_budget(budget)
-                        .limits(inspector.limits.clone())
-                        .counts_live_bytes(false);
-                    Coordinator::load(inspector, &replay, dir, partition, watch, depth)
-                },
-            )
-        };
-        let (mut reads, mut notices) = read_at_once(names)?;
+        let (mut reads, mut notices) = Self::load_in_parallel(inspector, names, watch, purpose)?;
 
         // A partition that needs more than its share is loaded again, alone. The others have dropped their maps by now.
         let was_memory_divided = names.len() > 1 && inspector.threads.get() > 1;
         for (name, read) in &mut reads {
             if was_memory_divided && matches!(read, Err(Error::Memory { .. })) {
-                let (mut alone, mut new_notices) = read_at_once(&BTreeSet::from([&*name]))?;
+                let (mut alone, mut new_notices) =
+                    Self::load_in_parallel(inspector, &BTreeSet::from([&*name]), watch, purpose)?;
                 (_, *read) = alone.pop().expect("the selected partition");
                 new_notices.retain(|notice| !notices.contains(notice));
                 notices.append(&mut new_notices);
             }
         }
         Ok((reads, notices))
+    }
+
+    /// Loads the partitions `names`. Those that are loaded at once divide the threads and the memory among them.
+    fn load_in_parallel(
+        inspector: &'a Inspector,
+        names: &BTreeSet<&TopicPartition>,
+        watch: &Watch<'_>,
+        purpose: Purpose<'_>,
+    ) -> Result<Reads<Coordinator<'a>>, Error> {
+        let concurrent = names.len().clamp(1, inspector.threads.get());
+        let threads = NonZero::new(inspector.threads.get() / concurrent).unwrap_or(inspector.threads);
+        let budget = memory_limit().map(|bytes| bytes / concurrent as u64);
+
+        inspector.read_partitions(
+            |name| names.contains(name),
+            |dir, partition| {
+                let replay = Replay::open(Arc::clone(dir.storage()), [&partition.path])?
+                    .limit_threads(threads)
+                    .memory_budget(budget)
+                    .limits(inspector.limits.clone())
+                    .counts_live_bytes(false);
+                Coordinator::load(inspector, &replay, dir, partition, watch, purpose)
+            },
+        )
     }
 
     /// The partitions below the partition count that were not loaded.
@@ -254,25 +261,25 @@ impl<'a> Coordinator<'a> {
         dir: &LogDir,
         partition: &'a PartitionDir,
         watch: &Watch<'_>,
-        depth: Depth<'_>,
+        purpose: Purpose<'_>,
     ) -> Result<Self, Error> {
         let number = partition.topic_partition.partition;
         let incomplete = || Error::Incomplete { partitions: vec![partition.topic_partition.clone()] };
         let outcome = replay.run_with(&mut (), &inspector.cancel)?.partitions.pop();
         let (map, stats) = outcome.and_then(Arc::into_inner).ok_or_else(incomplete)?.result?;
 
-        let evidence = match depth {
-            Depth::OpenIds => Evidence::default(),
-            Depth::Scanned { scans, .. } => {
+        let evidence = match purpose {
+            Purpose::OpenIds => Evidence::default(),
+            Purpose::Verify { scans, .. } => {
                 scans.get(&partition.path).ok_or_else(incomplete)?.evidence.clone()
             }
-            Depth::History => scan_history(inspector, dir, partition, watch, stats.log_end_offset)?,
+            Purpose::History => scan_history(inspector, dir, partition, watch, stats.log_end_offset)?,
         };
 
         // Only the ids that concern the data partitions are kept, so that the map can be freed.
-        let states = relevant_states(&map, watch, &evidence, depth)?;
-        let placement = match depth {
-            Depth::Scanned { placement_count: Some(count), .. } => {
+        let states = relevant_states(&map, watch, &evidence, purpose)?;
+        let placement = match purpose {
+            Purpose::Verify { placement_count: Some(count), .. } => {
                 LivePlacement::check(&map, number, count, LISTED_MAX)?
             }
             _ => LivePlacement::default(),
@@ -297,7 +304,7 @@ fn relevant_states(
     map: &PartitionMap,
     watch: &Watch<'_>,
     evidence: &Evidence,
-    depth: Depth<'_>,
+    purpose: Purpose<'_>,
 ) -> Result<Vec<Arc<IdState>>, Error> {
     let topics: BTreeSet<_> = watch.data.keys().map(|name| name.topic.as_bytes()).cold_collect();
     let mut states = Vec::new();
@@ -309,7 +316,7 @@ fn relevant_states(
         let is_watched = producers.iter().any(|id| watch.producers.contains_key(id));
         // Verification also reports the ongoing transactions that have written nothing to a data partition. Their
         // producers may not be watched, so it needs every id whose transaction includes one of the topics.
-        let is_verification = matches!(depth, Depth::Scanned { .. });
+        let is_verification = matches!(purpose, Purpose::Verify { .. });
         if is_watched
             || (is_verification
                 && transaction_topics.any(|topic| topics.contains(topic.topic_name().as_bytes())))

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::assignment::Assignments;
-use super::coordinators::{Coordinator, Coordinators, Depth, IdState, LISTED_MAX, partitions_of};
+use super::coordinators::{Coordinator, Coordinators, IdState, LISTED_MAX, Purpose, partitions_of};
 use super::hanging::{Diagnosis, OpenTransactions, Verdict, diagnose};
 use super::inspector::Inspector;
 use super::placement::{CountHints, gcd};
@@ -110,6 +110,16 @@ struct PartitionFinding {
     kind: InconsistencyKind,
 }
 
+/// How much of the cluster's state the inputs have, and so what a missing record proves.
+#[derive(Clone, Copy)]
+struct Coverage {
+    /// Whether every partition of the transaction log was loaded. That needs a count that is given or confirmed.
+    is_complete: bool,
+    /// If the inputs are only part of a cluster, the Unix time in ms at which the first of their brokers stopped. Their
+    /// replicas may then lag.
+    stopped_ms: Option<i64>,
+}
+
 impl Inspector {
     /// Runs [`Verify`] and, from the same pass, checks coordinator state against the data partitions. The cross-check
     /// is `None` without a `__transaction_state` partition, and under a running broker.
@@ -125,14 +135,10 @@ impl Inspector {
     ) -> Result<(VerifyReport, Option<CrossCheck>), Error> {
         let verify = Verify::new(self.dirs.clone()).threads(self.threads).limits(self.limits.clone());
         let verify = verify.now(self.now_ms);
-        let names = self.dirs.iter().flat_map(LogDir::partitions).map(|copy| &copy.topic_partition);
-        let last = names.filter(|name| name.topic == TRANSACTION_STATE_TOPIC).max();
-        let seen = last.and_then(|last| NonZero::new(last.partition.unsigned_abs() + 1));
-        let seen = match seen {
-            Some(seen) if !self.is_live() => seen,
+        let hints = match self.count_hints(partition_count) {
+            Some(hints) if !self.is_live() => hints,
             _ => return Ok((verify.run(&self.cancel.flag(), progress)?, None)),
         };
-        let hints = CountHints { given: partition_count, seen };
 
         // The data partitions are read first, so that the pass over the transaction log knows which producers to watch.
         // The file checks report the unreadable partitions, so the list that this read makes of them is dropped.
@@ -144,50 +150,66 @@ impl Inspector {
         let scanned_divisor = scans.values().map(|scan| scan.evidence.divisor).fold(0, gcd);
         let is_placed = hints.is_placement_right(scanned_divisor);
 
-        let mut check = CrossCheck::default();
         if data.is_empty() && is_placed && !scans.values().any(|scan| scan.evidence.has_invalid) {
             // No finding can depend on an id's state, so the transaction log need not be loaded.
-            return Ok((files, Some(check)));
+            return Ok((files, Some(CrossCheck::default())));
         }
 
         let placement_count = if is_placed { None } else { Some(hints.assumed()) };
-        let depth = Depth::Scanned { scans: &scans, placement_count };
-        let coordinators = Coordinators::load(self, &watch, depth, partition_count)?;
+        let purpose = Purpose::Verify { scans: &scans, placement_count };
+        let coordinators = Coordinators::load(self, &watch, purpose, partition_count)?;
         coordinators.refused.iter().for_each(|(name, error)| report_refusal(&mut files, name, error));
-        // Whether every partition of the transaction log was loaded. That needs a count that is given or confirmed.
-        let is_complete = coordinators.missing.is_empty()
-            && (partition_count.is_some() || coordinators.inferred_count() == Some(seen.get()));
-        let stopped_ms = Assignments::partial_cluster_stopped_ms(&self.dirs);
-        let may_lag = stopped_ms.is_some();
+        let check = self.cross_check(&files, &watch, &coordinators, hints);
+        Ok((files, Some(check)))
+    }
 
-        self.check_open_transactions(&mut check, &files, &watch, &coordinators, is_complete, stopped_ms);
-        check.report_stray_markers(&watch, &coordinators, is_complete, may_lag);
+    /// The hints at the partition count of the transaction log. `None` if the inputs have none of its partitions.
+    fn count_hints(&self, given: Option<NonZero<u32>>) -> Option<CountHints> {
+        let names = self.dirs.iter().flat_map(LogDir::partitions).map(|copy| &copy.topic_partition);
+        let last = names.filter(|name| name.topic == TRANSACTION_STATE_TOPIC).max()?;
+        let seen = NonZero::new(last.partition.unsigned_abs() + 1)?;
+        Some(CountHints { given, seen })
+    }
+
+    /// Runs the checks that need the loaded transaction log.
+    fn cross_check(
+        &self,
+        files: &VerifyReport,
+        watch: &Watch<'_>,
+        coordinators: &Coordinators<'_>,
+        hints: CountHints,
+    ) -> CrossCheck {
+        let is_count_known = hints.given.is_some() || coordinators.inferred_count() == Some(hints.seen.get());
+        let coverage = Coverage {
+            is_complete: is_count_known && coordinators.missing.is_empty(),
+            stopped_ms: Assignments::partial_cluster_stopped_ms(&self.dirs),
+        };
+
+        let mut check = CrossCheck::default();
+        self.check_open_transactions(&mut check, files, watch, coordinators, coverage);
+        check.report_stray_markers(watch, coordinators, coverage);
         for coordinator in coordinators.partitions.values() {
-            check.report_incomplete_transactions(&watch, coordinator);
+            check.report_incomplete_transactions(watch, coordinator);
         }
 
         // After a second pass, this is the divisor of the live ids alone.
         if !hints.is_placement_right(coordinators.divisor()) {
-            check.report_misplaced_ids(&self.dirs[0], &coordinators, hints);
+            check.report_misplaced_ids(&self.dirs[0], coordinators, hints);
         }
         check
             .findings
             .cold_sort_by(|a, b| (&a.topic_partition, a.offset).cmp(&(&b.topic_partition, b.offset)));
-        Ok((files, Some(check)))
+        check
     }
 
     /// Counts the open transactions of the data partitions, and reports those that are certainly hanging.
-    ///
-    /// `is_complete` says whether every partition of the transaction log was loaded. If the inputs are only part of a
-    /// cluster, `stopped_ms` is the Unix time in ms at which the first of their brokers stopped.
     fn check_open_transactions(
         &self,
         check: &mut CrossCheck,
         files: &VerifyReport,
         watch: &Watch<'_>,
         coordinators: &Coordinators<'_>,
-        is_complete: bool,
-        stopped_ms: Option<i64>,
+        coverage: Coverage,
     ) {
         let unreliable = unreliable_partitions(files);
         let id_and_epoch = |open: &Diagnosis| (open.transaction.producer_id, open.transaction.producer_epoch);
@@ -201,14 +223,18 @@ impl Inspector {
             let uncoordinated = diagnoses.into_iter().filter(|open| open.verdict != Verdict::Coordinated);
             // Report a transaction as hanging only if no damaged file, missing partition or replication lag can
             // explain it. The others are undecided.
-            let (mut hanging, undecided): (Vec<_>, Vec<_>) = uncoordinated.partition(|open| {
+            let (mut hanging, mut undecided): (Vec<_>, Vec<_>) = uncoordinated.partition(|open| {
                 is_reliable
                     && open.verdict == Verdict::Hanging
-                    && (open.owner.is_some() || is_complete)
-                    && !stopped_ms.is_some_and(|stopped_ms| may_be_lag(open, producers, stopped_ms))
+                    && (open.owner.is_some() || coverage.is_complete)
+                    && !coverage.stopped_ms.is_some_and(|stopped_ms| may_be_lag(open, producers, stopped_ms))
             });
 
+            // Reading the records can reveal damage that makes a verdict undecided.
             self.add_contents(producers, coordinators, &mut hanging);
+            undecided.extend(hanging.iter().filter(|open| open.verdict != Verdict::Hanging).cloned());
+            hanging.retain(|open| open.verdict == Verdict::Hanging);
+
             check.open += producers.open.len();
             check.undecided += undecided.len();
             undecided_producers.extend(undecided.iter().map(id_and_epoch));
@@ -249,7 +275,9 @@ fn may_be_lag(open: &Diagnosis, producers: &Producers<'_>, stopped_ms: i64) -> b
         .newest_marker_ms
         .is_some_and(|newest_marker_ms| open.transaction.is_late(newest_marker_ms, TIMEOUT_MS_MAX));
     let updated_ms = open.owner.as_ref().map_or(0, |owner| owner.metadata.last_update_timestamp_ms);
-    !is_late && stopped_ms.saturating_sub(updated_ms.max(open.transaction.last_timestamp)) < LAG_MS
+    let active_ms = updated_ms.max(open.transaction.last_timestamp);
+    let was_active_near_stop = stopped_ms.saturating_sub(active_ms) < LAG_MS;
+    !is_late && was_active_near_stop
 }
 
 /// The completed decisions whose markers are missing. The scan has found candidates from the partitions' producer
@@ -262,9 +290,8 @@ fn without_marker(watch: &Watch<'_>, coordinator: &Coordinator<'_>) -> BTreeMap<
         let Producers { dir, partition, .. } = watch.data[name];
         let Ok(log) = dir.open_log(partition).map(|log| log.completions()) else { continue };
         for decision in decisions.values_mut().filter(|decision| decision.partitions.contains(name)) {
-            let has_marker =
-                log.has_marker_since(decision.producer_id, decision.producer_epoch, decision.start_ms);
-            if matches!(has_marker, Ok(true)) {
+            let marker = log.marker_since(decision.producer_id, decision.producer_epoch, decision.start_ms);
+            if matches!(marker, Ok(Some(_))) {
                 decision.partitions.retain(|other| other != name);
             }
         }
@@ -334,14 +361,12 @@ impl CrossCheck {
         }
     }
 
-    /// Reports the markers whose producer id or epoch no coordinator has issued. `is_complete` says whether every
-    /// partition of the transaction log was loaded, and `may_lag` whether the inputs lack some replicas.
+    /// Reports the markers whose producer id or epoch no coordinator has issued.
     fn report_stray_markers(
         &mut self,
         watch: &Watch<'_>,
         coordinators: &Coordinators<'_>,
-        is_complete: bool,
-        may_lag: bool,
+        coverage: Coverage,
     ) {
         let issued: HashSet<_> =
             coordinators.partitions.values().flat_map(|one| &one.evidence.producers).collect();
@@ -355,8 +380,8 @@ impl CrossCheck {
                     return false;
                 }
                 match coordinators.owner(id) {
-                    Some(owner) => owner.is_before(id, epoch),
-                    None => is_complete && !issued.contains(&id),
+                    Some(owner) => owner.has_not_reached_epoch(id, epoch),
+                    None => coverage.is_complete && !issued.contains(&id),
                 }
             });
 
@@ -368,7 +393,8 @@ impl CrossCheck {
                 let log = log.as_ref().ok().filter(|_| number < LISTED_MAX);
                 let offset = log.and_then(|log| Some(log.newest_marker(producer_id).ok()??.offset));
                 let owner = coordinators.owner(producer_id).cloned();
-                let may_lag = may_lag || coordinators.server_lag.may_explain(owner.is_some());
+                let may_lag =
+                    coverage.stopped_ms.is_some() || coordinators.server_lag.may_explain(owner.is_some());
                 // Without an owner, compaction may have removed the records of the producer's transactional id.
                 let is_proven = is_uncompacted || owner.is_some();
                 let severity = if is_proven && !may_lag { Severity::Error } else { Severity::Note };

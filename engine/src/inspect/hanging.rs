@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::contents::{CONSUMER_OFFSETS, count_records, was_committed};
-use super::coordinators::{Coordinators, Depth, IdState};
+use super::coordinators::{Coordinators, IdState, Purpose};
 use super::inspector::Inspector;
 use super::producers::{DataPartitions, LatestMarkers, Producers};
 use super::scan::Watch;
@@ -72,6 +72,9 @@ pub struct Diagnosis {
     /// The transaction log shows that this transaction was committed, but its marker is missing. Aborting it would
     /// discard committed records. `false` proves nothing, since compaction may have removed the decision.
     pub committed: bool,
+    /// The transaction log has a commit that may be this transaction's, but the part of the partition that would tell
+    /// cannot be read. The verdict is then undecided, and an abort may discard committed records.
+    pub may_be_committed: bool,
     /// Number of its records in this partition, if they were counted. Coordinated transactions usually are not.
     pub records: Option<u64>,
     /// In `__consumer_offsets`, up to 20 consumer groups whose offsets it commits.
@@ -130,12 +133,12 @@ impl Inspector {
         let watch = Watch::new(&data);
         let mut coordinators = Coordinators::default();
         let mut is_all_coordinated = watch.producers.is_empty();
-        for depth in [Depth::OpenIds, Depth::History] {
+        for purpose in [Purpose::OpenIds, Purpose::History] {
             if is_all_coordinated {
                 break;
             }
             let partition_count = None;
-            coordinators = Coordinators::load(self, &watch, depth, partition_count)?;
+            coordinators = Coordinators::load(self, &watch, purpose, partition_count)?;
             report.transactions =
                 data.values().flat_map(|producers| diagnose(producers, &coordinators)).collect();
             self.drop_completed(&data, &mut report)?;
@@ -180,6 +183,7 @@ impl Inspector {
     }
 
     /// Fills in `committed`, `records` and `groups` for open transactions of one partition. These need its records.
+    /// A hanging transaction becomes undecided if it [may be committed](Diagnosis::may_be_committed).
     pub(super) fn add_contents(
         &self,
         producers: &Producers<'_>,
@@ -190,7 +194,7 @@ impl Inspector {
         let opened = std::cell::LazyCell::new(|| {
             producers.dir.open_log(producers.partition).ok().map(|copy| (copy.log.producer_state(), copy.log))
         });
-        for Diagnosis { transaction, verdict, committed, records, groups, .. } in open {
+        for Diagnosis { transaction, verdict, committed, may_be_committed, records, groups, .. } in open {
             // Count the records of a coordinated transaction only in `__consumer_offsets`, where they name its groups.
             let is_coordinated = *verdict == Verdict::Coordinated;
             if is_coordinated && name.topic != CONSUMER_OFFSETS {
@@ -199,7 +203,13 @@ impl Inspector {
 
             if !is_coordinated {
                 let log = opened.as_ref().map(|(_, log)| log);
-                *committed = was_committed(name, transaction, coordinators, log, &self.limits);
+                match was_committed(name, transaction, coordinators, log, &self.limits) {
+                    Some(is_committed) => *committed = is_committed,
+                    None => *may_be_committed = true,
+                }
+                if *may_be_committed && *verdict == Verdict::Hanging {
+                    *verdict = Verdict::Undecided(UndecidedReason::IncompleteLog);
+                }
             }
             *records = opened.as_ref().and_then(|(state, log)| {
                 let last_offset = state.entry(transaction.producer_id)?.to_snapshot().last_batch?.last_offset;
@@ -248,7 +258,7 @@ pub(super) fn diagnose(producers: &Producers<'_>, coordinators: &Coordinators<'_
         let completing = coordinators.completing(producer_id, &producers.partition.topic_partition);
         let owner = completing.or(coordinators.owner(producer_id)).cloned();
         let has_newer_epoch =
-            owner.as_ref().is_some_and(|owner| owner.is_before(producer_id, producer_epoch));
+            owner.as_ref().is_some_and(|owner| owner.has_not_reached_epoch(producer_id, producer_epoch));
 
         let verdict = if completing.is_some() {
             Verdict::Coordinated
@@ -280,6 +290,7 @@ pub(super) fn diagnose(producers: &Producers<'_>, coordinators: &Coordinators<'_
             may_be_catching_up,
             owner,
             committed: false,
+            may_be_committed: false,
             records: None,
             groups: BTreeSet::new(),
         }

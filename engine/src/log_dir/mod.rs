@@ -14,6 +14,8 @@ mod compat;
 pub mod files;
 pub(crate) mod journal_recovery;
 mod manager;
+#[cfg(test)]
+pub(crate) mod test_log;
 mod txn_markers;
 mod view;
 

@@ -2,15 +2,12 @@
 //!
 //! The log's producer state usually tells whether a marker exists. The log itself is searched to find its offset.
 
-use std::collections::HashMap;
 use std::ops::ControlFlow;
-use std::sync::PoisonError;
 
 use crate::batch::{BatchFrame, ControlRecord, Decompressor, Limits, TransactionMarker};
 use crate::error::Error;
 use crate::log::{LogView, ReadUpTo};
 use crate::log_dir::{LogCopy, WrittenMarker};
-use crate::machine::sync::PoisoningMutex;
 use crate::producer_state::{ProducerStateEntry, ProducerStateManager};
 use crate::segment::Frame;
 use crate::transaction_log::TransactionMetadata;
@@ -37,26 +34,12 @@ pub enum Completion {
 pub struct Completions {
     log: LogView,
     producers: ProducerStateManager,
-    scanned: PoisoningMutex<ScannedTail>,
-}
-
-/// The end of the log that lookups have scanned so far. It saves scanning the same batches for each producer.
-#[derive(Debug, Default)]
-struct ScannedTail {
-    /// The first offset that was scanned, if any.
-    start: Option<Offset>,
-    /// Each producer's last control batch with its last timestamp, as [`marker_of`] decodes it.
-    last_markers: HashMap<ProducerId, Option<WrittenMarker>>,
 }
 
 impl LogCopy {
     /// Returns a marker lookup for this log. Copies the producer state.
     pub fn completions(&self) -> Completions {
-        Completions {
-            log: self.log.view(),
-            producers: self.log.producer_state(),
-            scanned: PoisoningMutex::new(ScannedTail::default()),
-        }
+        Completions { log: self.log.view(), producers: self.log.producer_state() }
     }
 }
 
@@ -64,7 +47,8 @@ impl Completions {
     /// Returns the marker status of a transaction in PrepareCommit or PrepareAbort, which must include this partition.
     ///
     /// Up to transaction version 1, a producer's transactions share one epoch. A marker then counts if it is not older
-    /// than the transaction's start time, which compares the clocks of two brokers.
+    /// than the transaction's start time, which compares the clocks of two brokers. The limit of
+    /// [`newest_marker`](Self::newest_marker) applies here too.
     ///
     /// # Errors
     /// As [`newest_marker`](Self::newest_marker).
@@ -90,57 +74,34 @@ impl Completions {
         }
 
         let TransactionMetadata { producer_id, producer_epoch, start_timestamp_ms, .. } = *transaction;
-        // Take the last match, because the previous transaction may have ended in the millisecond of this one's start.
-        let mut marker = None;
-        self.visit_markers_since(producer_id, producer_epoch, start_timestamp_ms, |found| {
-            marker = Some(found);
-            ControlFlow::Continue(())
+        // The previous transaction may have ended in the millisecond of this one's start, but not after its data.
+        let marker = self.search(start_timestamp_ms, |frame| {
+            is_written_since(frame, producer_id, producer_epoch, start_timestamp_ms)
+                && follows_data_of(frame, &producer)
         })?;
         Ok(marker.map_or(Completion::Missing, |marker| Completion::Written(Some(marker))))
     }
 
-    /// Whether the log has a marker of at least this epoch and time.
-    pub(crate) fn has_marker_since(
-        &self,
-        producer_id: ProducerId,
-        epoch: i16,
-        since_ms: i64,
-    ) -> Result<bool, Error> {
-        let mut is_found = false;
-        self.visit_markers_since(producer_id, epoch, since_ms, |_| {
-            is_found = true;
-            ControlFlow::Break(())
-        })?;
-        Ok(is_found)
-    }
-
-    /// Visits a producer's markers of at least this epoch and time, in offset order.
+    /// Searches the log for a marker of at least this epoch and time.
     ///
     /// Such a marker can exist even if the producer state has an older timestamp. A snapshot of Kafka 2.3 or older does
     /// not have the time of the marker, but that of the last data batch, which the client set.
-    fn visit_markers_since(
+    pub(crate) fn marker_since(
         &self,
         producer_id: ProducerId,
         epoch: i16,
         since_ms: i64,
-        mut see: impl FnMut(WrittenMarker) -> ControlFlow<()>,
-    ) -> Result<(), Error> {
-        let Some(start) = self.first_offset_since(since_ms)? else { return Ok(()) };
-        self.visit_batches(start, |frame| {
-            let is_wanted = frame.is_control()
-                && frame.producer_id() == producer_id
-                && frame.producer_epoch() >= epoch
-                && frame.max_timestamp() >= since_ms;
-            if is_wanted && let Some(marker) = marker_of(frame) {
-                return see(marker);
-            }
-            ControlFlow::Continue(())
-        })
+    ) -> Result<Option<WrittenMarker>, Error> {
+        self.search(since_ms, |frame| is_written_since(frame, producer_id, epoch, since_ms))
     }
 
     /// Returns the marker of the producer's last transaction, or `None` if one is open or the marker was removed.
     ///
-    /// Cost: a timestamp lookup, then a scan from that time to the end of the log. Later calls reuse the scan.
+    /// Of several markers with the same epoch and millisecond, and none of the producer's data between them, this
+    /// returns the first. Below transaction version 2, a transaction without data in this partition therefore gets the
+    /// marker of the previous one, if both ended in the same millisecond.
+    ///
+    /// Cost: a timestamp lookup, then a scan up to the marker, or to the end of the log if it was removed.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::Corrupt`] or [`Error::Unsupported`] if a scanned batch is unreadable.
@@ -152,74 +113,59 @@ impl Completions {
     }
 
     /// Finds the marker of a producer that has no open transaction. The marker is the producer's last batch, so it has
-    /// the producer's last timestamp.
-    ///
-    /// Earlier markers can have that timestamp too, and a log's timestamps need not rise. So only a scan to the end of
-    /// the log shows which marker is the last.
+    /// the producer's last timestamp and current epoch, and follows its data. The timestamp alone is not enough,
+    /// because several transactions can end in one millisecond.
     fn last_marker_of(&self, producer: &ProducerStateEntry<'_>) -> Result<Option<WrittenMarker>, Error> {
-        let Some(start) = self.first_offset_since(producer.last_timestamp())? else { return Ok(None) };
-        let mut scanned = self.scanned.lock().unwrap_or_else(PoisonError::into_inner);
-        if scanned.start.is_none_or(|scanned_start| start < scanned_start) {
-            self.extend_scan(&mut scanned, start)?;
-        }
-        Ok(scanned.last_markers.get(&producer.producer_id()).copied().flatten())
+        let timestamp = producer.last_timestamp();
+        self.search(timestamp, |frame| {
+            frame.producer_id() == producer.producer_id()
+                && frame.max_timestamp() == timestamp
+                && frame.producer_epoch() == producer.producer_epoch()
+                && follows_data_of(frame, producer)
+        })
     }
 
-    /// Extends `scanned` back to `start`. After an error, it is unchanged.
-    fn extend_scan(&self, scanned: &mut ScannedTail, start: Offset) -> Result<(), Error> {
-        let mut found = HashMap::new();
-        self.visit_batches(start, |frame| {
-            if scanned.start.is_some_and(|scanned_start| frame.base_offset() >= scanned_start) {
-                return ControlFlow::Break(());
-            }
-            if frame.is_control()
-                && let Some(producer) = self.producers.entry(frame.producer_id())
-                && frame.max_timestamp() == producer.last_timestamp()
-            {
-                found.insert(frame.producer_id(), marker_of(frame));
-            }
-            ControlFlow::Continue(())
-        })?;
-
-        // The markers of previous scans are later in the log, so they stay.
-        for (producer_id, marker) in found {
-            scanned.last_markers.entry(producer_id).or_insert(marker);
-        }
-        scanned.start = Some(start);
-        Ok(())
-    }
-
-    /// The offset of the first record at or after `timestamp`.
-    fn first_offset_since(&self, timestamp: i64) -> Result<Option<Offset>, Error> {
-        let first = self.log.find_by_timestamp(timestamp, ReadUpTo::LogEnd, &self.log.limits)?;
-        Ok(first.map(|first| first.offset))
-    }
-
-    /// Visits the batches from `start` on, until `see` breaks.
-    fn visit_batches(
+    /// The first marker that `is_wanted` accepts, from the first record at or after `timestamp`.
+    fn search(
         &self,
-        start: Offset,
-        mut see: impl FnMut(&BatchFrame<'_>) -> ControlFlow<()>,
-    ) -> Result<(), Error> {
+        timestamp: i64,
+        is_wanted: impl Fn(&BatchFrame<'_>) -> bool,
+    ) -> Result<Option<WrittenMarker>, Error> {
+        let first = self.log.find_by_timestamp(timestamp, ReadUpTo::LogEnd, &self.log.limits)?;
+        let Some(first) = first else { return Ok(None) };
         let segments = self.log.pinned_segments();
         let first_segment =
-            segments.partition_point(|segment| segment.base_offset() <= start).saturating_sub(1);
+            segments.partition_point(|segment| segment.base_offset() <= first.offset).saturating_sub(1);
 
-        let mut flow = ControlFlow::Continue(());
+        let mut found = None;
         for segment in &segments[first_segment..] {
-            segment.visit_from(start, |at| {
+            segment.visit_from(first.offset, |at| {
                 segment.check_crc(at)?;
-                if let Frame::Batch(frame) = &at.frame {
-                    flow = see(frame);
+                let Frame::Batch(frame) = &at.frame else { return Ok(ControlFlow::Continue(())) };
+                if !frame.is_control() || !is_wanted(frame) {
+                    return Ok(ControlFlow::Continue(()));
                 }
-                Ok(flow)
+                found = marker_of(frame);
+                Ok(if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
             })?;
-            if flow.is_break() {
+            if found.is_some() {
                 break;
             }
         }
-        Ok(())
+        Ok(found)
     }
+}
+
+/// Whether a batch has this producer id, and at least this epoch and time.
+fn is_written_since(frame: &BatchFrame<'_>, producer_id: ProducerId, epoch: i16, since_ms: i64) -> bool {
+    frame.producer_id() == producer_id && frame.producer_epoch() >= epoch && frame.max_timestamp() >= since_ms
+}
+
+/// Whether a batch follows all data of the producer's current epoch. A snapshot keeps the last data batch too.
+///
+/// A marker that bumps the epoch leaves no such data. The epoch then tells it from earlier markers.
+fn follows_data_of(frame: &BatchFrame<'_>, producer: &ProducerStateEntry<'_>) -> bool {
+    producer.newest_batch().is_none_or(|data| frame.base_offset() > data.metadata.last_offset)
 }
 
 /// Decodes a control batch. `None` if it is corrupt or was emptied by compaction.
@@ -236,79 +182,22 @@ pub(crate) fn marker_of(frame: &BatchFrame<'_>) -> Option<WrittenMarker> {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-    use std::sync::Arc;
-
     use super::*;
-    use crate::batch::EndTransactionMarker;
-    use crate::io::memory::MemoryStorage;
-    use crate::log::{Log, LogConfig, LogState, MarkerRequest};
+    use crate::log_dir::test_log::{ABORT, COMMIT, NOW_MS, PRODUCER, TestLog};
     use crate::transaction_log::TransactionState;
-    use crate::types::TopicPartition;
 
-    const NOW_MS: i64 = 1_700_000_000_000;
-    const PRODUCER: ProducerId = ProducerId(1);
-    const OTHER_PRODUCER: ProducerId = ProducerId(2);
-    const COMMIT: EndTransactionMarker = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
-    const ABORT: EndTransactionMarker = EndTransactionMarker { committed: false, coordinator_epoch: 0 };
+    /// A transaction version under which a producer's transactions share an epoch.
+    const SHARED_EPOCH: i16 = 0;
 
-    fn empty_log() -> Log {
-        let storage = Arc::new(MemoryStorage::new());
-        storage.create_directory("/logs");
-        let directory = Path::new("/logs/orders-0");
-        let partition = TopicPartition::new("orders", 0);
-        Log::open(storage, directory, partition, LogConfig::default(), &LogState::default()).unwrap().0
+    fn completions(test: &TestLog) -> Completions {
+        Completions { log: test.log.view(), producers: test.log.producer_state() }
     }
 
-    fn append(log: &Log, producer_id: ProducerId, end: EndTransactionMarker, now_ms: i64) -> WrittenMarker {
-        let marker = TransactionMarker { producer_id, producer_epoch: 0, end };
-        let request = MarkerRequest { marker, transaction_version: 0 };
-        let leader_epoch = 0;
-        let offset = log.append_markers(&[request], leader_epoch, now_ms).unwrap().results.remove(0).unwrap();
-        WrittenMarker { marker, offset }
-    }
-
-    fn completions(log: &Log) -> Completions {
-        Completions {
-            log: log.view(),
-            producers: log.producer_state(),
-            scanned: PoisoningMutex::new(ScannedTail::default()),
-        }
-    }
-
-    #[test]
-    fn the_newest_of_two_markers_in_one_millisecond_is_the_second() {
-        let log = empty_log();
-        append(&log, PRODUCER, ABORT, NOW_MS);
-        let second = append(&log, PRODUCER, COMMIT, NOW_MS);
-
-        assert_eq!(completions(&log).newest_marker(PRODUCER).unwrap(), Some(second));
-    }
-
-    #[test]
-    fn the_newest_marker_is_found_after_a_later_timestamp_and_a_roll_in_any_order_of_lookups() {
-        let log = empty_log();
-        append(&log, PRODUCER, COMMIT, NOW_MS);
-        let other = append(&log, OTHER_PRODUCER, COMMIT, NOW_MS + 1);
-        log.roll(NOW_MS).unwrap();
-        let newest = append(&log, PRODUCER, ABORT, NOW_MS);
-
-        for lookups in [[newest, other], [other, newest]] {
-            let completions = completions(&log);
-            for expected in lookups {
-                assert_eq!(completions.newest_marker(expected.marker.producer_id).unwrap(), Some(expected));
-            }
-        }
-    }
-
-    #[test]
-    fn a_transaction_that_starts_in_the_millisecond_of_the_previous_marker_gets_its_own() {
-        let log = empty_log();
-        append(&log, PRODUCER, ABORT, NOW_MS);
-        let own = append(&log, PRODUCER, COMMIT, NOW_MS);
-        let transaction = TransactionMetadata {
+    /// The coordinator's state of a transaction that started at `NOW_MS`, and that `written` commits.
+    fn prepared(written: WrittenMarker, version: i16) -> TransactionMetadata {
+        TransactionMetadata {
             producer_id: PRODUCER,
-            producer_epoch: 0,
+            producer_epoch: written.marker.producer_epoch,
             transaction_timeout_ms: 60_000,
             state: TransactionState::PrepareCommit,
             partitions: None,
@@ -317,15 +206,57 @@ mod tests {
             previous_producer_id: ProducerId::NONE,
             next_producer_id: ProducerId::NONE,
             next_producer_epoch: -1,
-            client_transaction_version: 0,
+            client_transaction_version: version,
             unknown_tagged_fields: Vec::new(),
-        };
-        let before_retry = completions(&log).of(&transaction).unwrap();
+        }
+    }
 
-        // After a retry under a clock that has gone back, the producer state is older than the transaction.
-        append(&log, PRODUCER, COMMIT, NOW_MS - 1);
-        let after_retry = completions(&log).of(&transaction).unwrap();
+    #[test]
+    fn the_second_of_two_transactions_in_one_millisecond_gets_its_own_marker() {
+        for version in [SHARED_EPOCH, EPOCH_FOR_EACH_TRANSACTION] {
+            let mut test = TestLog::new(version);
+            test.append_transaction(ABORT);
+            test.log.roll(NOW_MS).unwrap();
+            let own = test.append_transaction(COMMIT);
 
-        assert_eq!([before_retry, after_retry], [Completion::Written(Some(own)); 2]);
+            let completions = completions(&test);
+            assert_eq!(completions.newest_marker(PRODUCER).unwrap(), Some(own), "version {version}");
+            assert_eq!(completions.of(&prepared(own, version)).unwrap(), Completion::Written(Some(own)));
+        }
+    }
+
+    #[test]
+    fn a_transaction_without_data_gets_its_own_marker_under_version_2() {
+        let mut test = TestLog::new(EPOCH_FOR_EACH_TRANSACTION);
+        test.append_transaction(ABORT);
+        let own = test.append_marker(COMMIT, NOW_MS);
+
+        assert_eq!(completions(&test).newest_marker(PRODUCER).unwrap(), Some(own));
+    }
+
+    #[test]
+    fn a_transaction_that_is_newer_than_the_producer_state_gets_its_own_marker() {
+        let mut test = TestLog::new(SHARED_EPOCH);
+        test.append_transaction(ABORT);
+        let own = test.append_transaction(COMMIT);
+        // A retry under a clock that has gone back makes the producer state older than the transaction.
+        test.append_marker(COMMIT, NOW_MS - 1);
+
+        let completion = completions(&test).of(&prepared(own, SHARED_EPOCH)).unwrap();
+        assert_eq!(completion, Completion::Written(Some(own)));
+    }
+
+    #[test]
+    fn a_corrupt_batch_after_a_marker_does_not_hide_it() {
+        for version in [SHARED_EPOCH, EPOCH_FOR_EACH_TRANSACTION] {
+            let mut test = TestLog::new(version);
+            let own = test.append_transaction(COMMIT);
+            test.append_corrupt_segment();
+
+            let completions = completions(&test);
+            assert!(completions.search(NOW_MS, |_| false).is_err(), "a scan to the end must fail");
+            assert_eq!(completions.newest_marker(PRODUCER).unwrap(), Some(own), "version {version}");
+            assert_eq!(completions.of(&prepared(own, version)).unwrap(), Completion::Written(Some(own)));
+        }
     }
 }
