@@ -269,9 +269,9 @@ fn read_commits<const IS_BY_STEM: bool>(
         }
     }
 
-    // The checks that the loop left out: no delta is negative, the last is within the batch, and the records fill it.
-    let is_ordered = deltas.is_valid(frame.last_offset_delta());
-    (at == end && done == count && is_ordered).then_some(tombstones)
+    // The checks that the loop left out: the last delta is within the batch, and the records fill it.
+    let is_within_batch = deltas.is_within(frame.last_offset_delta());
+    (at == end && done == count && is_within_batch).then_some(tombstones)
 }
 
 /// Checks a batch's offset deltas while they are still zigzag-encoded: n is stored as 2n, and a negative delta as an odd
@@ -280,26 +280,23 @@ fn read_commits<const IS_BY_STEM: bool>(
 struct DeltaOrder {
     /// The lowest encoded delta that may follow, which is 2 above the previous one.
     next_min: usize,
-    /// The bitwise OR of all deltas so far. It is odd if any was negative.
-    all_bits: usize,
 }
 
 impl DeltaOrder {
-    /// Takes the next encoded delta. Returns `None` if it does not rise.
+    /// Takes the next encoded delta. Returns `None` if it is negative or does not rise.
     #[inline(always)]
     fn accept(&mut self, delta: usize) -> Option<()> {
-        if delta < self.next_min {
+        if delta & 1 != 0 || delta < self.next_min {
             return None;
         }
         self.next_min = delta + 2;
-        self.all_bits |= delta;
         Some(())
     }
 
-    /// Whether no delta was negative, and none was above the `last_offset_delta` of the batch's header.
+    /// Whether no delta was above the `last_offset_delta` of the batch's header.
     #[inline(always)]
-    fn is_valid(&self, last_offset_delta: i32) -> bool {
-        self.all_bits & 1 == 0 && self.next_min as i64 / 2 <= i64::from(last_offset_delta) + 1
+    fn is_within(&self, last_offset_delta: i32) -> bool {
+        self.next_min as i64 / 2 <= i64::from(last_offset_delta) + 1
     }
 }
 
