@@ -71,10 +71,10 @@ pub struct Diagnosis {
     pub owner: Option<Arc<IdState>>,
     /// The transaction log shows that this transaction was committed, but its marker is missing. Aborting it would
     /// discard committed records. `false` proves nothing, since compaction may have removed the decision.
+    ///
+    /// It is also set if the producer has a commit, and the part of the partition that could show this to be an earlier
+    /// transaction's is unreadable.
     pub committed: bool,
-    /// The transaction log has a commit that may be this transaction's, but the part of the partition that would tell
-    /// cannot be read. The verdict is then undecided, and an abort may discard committed records.
-    pub may_be_committed: bool,
     /// Number of its records in this partition, if they were counted. Coordinated transactions usually are not.
     pub records: Option<u64>,
     /// In `__consumer_offsets`, up to 20 consumer groups whose offsets it commits.
@@ -183,7 +183,6 @@ impl Inspector {
     }
 
     /// Fills in `committed`, `records` and `groups` for open transactions of one partition. These need its records.
-    /// A hanging transaction becomes undecided if it [may be committed](Diagnosis::may_be_committed).
     pub(super) fn add_contents(
         &self,
         producers: &Producers<'_>,
@@ -194,7 +193,7 @@ impl Inspector {
         let opened = std::cell::LazyCell::new(|| {
             producers.dir.open_log(producers.partition).ok().map(|copy| (copy.log.producer_state(), copy.log))
         });
-        for Diagnosis { transaction, verdict, committed, may_be_committed, records, groups, .. } in open {
+        for Diagnosis { transaction, verdict, committed, records, groups, .. } in open {
             // Count the records of a coordinated transaction only in `__consumer_offsets`, where they name its groups.
             let is_coordinated = *verdict == Verdict::Coordinated;
             if is_coordinated && name.topic != CONSUMER_OFFSETS {
@@ -203,13 +202,9 @@ impl Inspector {
 
             if !is_coordinated {
                 let log = opened.as_ref().map(|(_, log)| log);
-                match was_committed(name, transaction, coordinators, log, &self.limits) {
-                    Some(is_committed) => *committed = is_committed,
-                    None => *may_be_committed = true,
-                }
-                if *may_be_committed && *verdict == Verdict::Hanging {
-                    *verdict = Verdict::Undecided(UndecidedReason::IncompleteLog);
-                }
+                // In doubt, warn: an abort of a committed transaction cannot be undone.
+                *committed =
+                    was_committed(name, transaction, coordinators, log, &self.limits).unwrap_or(true);
             }
             *records = opened.as_ref().and_then(|(state, log)| {
                 let last_offset = state.entry(transaction.producer_id)?.to_snapshot().last_batch?.last_offset;
@@ -290,7 +285,6 @@ pub(super) fn diagnose(producers: &Producers<'_>, coordinators: &Coordinators<'_
             may_be_catching_up,
             owner,
             committed: false,
-            may_be_committed: false,
             records: None,
             groups: BTreeSet::new(),
         }
