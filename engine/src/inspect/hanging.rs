@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::contents::{CONSUMER_OFFSETS, count_records, was_committed};
-use super::coordinators::{Coordinators, Depth, IdState};
+use super::coordinators::{Coordinators, IdState, Purpose};
 use super::inspector::Inspector;
 use super::producers::{DataPartitions, LatestMarkers, Producers};
 use super::scan::Watch;
@@ -71,6 +71,9 @@ pub struct Diagnosis {
     pub owner: Option<Arc<IdState>>,
     /// The transaction log shows that this transaction was committed, but its marker is missing. Aborting it would
     /// discard committed records. `false` proves nothing, since compaction may have removed the decision.
+    ///
+    /// It is also set if the producer has a commit, and the part of the partition that could show this to be an earlier
+    /// transaction's is unreadable.
     pub committed: bool,
     /// Number of its records in this partition, if they were counted. Coordinated transactions usually are not.
     pub records: Option<u64>,
@@ -130,12 +133,12 @@ impl Inspector {
         let watch = Watch::new(&data);
         let mut coordinators = Coordinators::default();
         let mut is_all_coordinated = watch.producers.is_empty();
-        for depth in [Depth::OpenIds, Depth::History] {
+        for purpose in [Purpose::OpenIds, Purpose::History] {
             if is_all_coordinated {
                 break;
             }
             let partition_count = None;
-            coordinators = Coordinators::load(self, &watch, depth, partition_count)?;
+            coordinators = Coordinators::load(self, &watch, purpose, partition_count)?;
             report.transactions =
                 data.values().flat_map(|producers| diagnose(producers, &coordinators)).collect();
             self.drop_completed(&data, &mut report)?;
@@ -199,7 +202,9 @@ impl Inspector {
 
             if !is_coordinated {
                 let log = opened.as_ref().map(|(_, log)| log);
-                *committed = was_committed(name, transaction, coordinators, log, &self.limits);
+                // In doubt, warn: an abort of a committed transaction cannot be undone.
+                *committed =
+                    was_committed(name, transaction, coordinators, log, &self.limits).unwrap_or(true);
             }
             *records = opened.as_ref().and_then(|(state, log)| {
                 let last_offset = state.entry(transaction.producer_id)?.to_snapshot().last_batch?.last_offset;
@@ -248,7 +253,7 @@ pub(super) fn diagnose(producers: &Producers<'_>, coordinators: &Coordinators<'_
         let completing = coordinators.completing(producer_id, &producers.partition.topic_partition);
         let owner = completing.or(coordinators.owner(producer_id)).cloned();
         let has_newer_epoch =
-            owner.as_ref().is_some_and(|owner| owner.is_before(producer_id, producer_epoch));
+            owner.as_ref().is_some_and(|owner| owner.has_not_reached_epoch(producer_id, producer_epoch));
 
         let verdict = if completing.is_some() {
             Verdict::Coordinated
