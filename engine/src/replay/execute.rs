@@ -25,9 +25,9 @@ use crate::hash::IdHasher;
 use crate::pool::{for_each_on_threads, run_on_pool};
 use crate::scan::{Cancel, LoadContext, MapBudget, Mappings, ScanConfig, Totals};
 
-/// Work on an outcome after it is published, such as counting its live bytes. The function gets the memory mappings
+/// Counts the live bytes of an outcome after it is published. The function gets the memory mappings
 /// through which the log was scanned. It gets `None` if the scan failed to start, or was repeated on a new listing.
-type Revisit<O> = fn(&O, Option<&Mappings<'_>>, &Cancel);
+type CountLiveBytes<O> = fn(&O, Option<&Mappings<'_>>, &Cancel);
 
 /// What the caller does with the outcomes during the load.
 pub(super) struct Callbacks<'a, O> {
@@ -36,7 +36,7 @@ pub(super) struct Callbacks<'a, O> {
     /// Tells the observer of an outcome as soon as it is published.
     pub(super) announce: fn(&mut dyn Observer, &O),
     /// Runs for each outcome on the load's threads, after all are published and before the log is released.
-    pub(super) revisit: Option<Revisit<O>>,
+    pub(super) count_live_bytes: Option<CountLiveBytes<O>>,
     /// The outcomes and the progress that the observer has seen, also in earlier attempts at this load.
     pub(super) already_reported: Announced,
 }
@@ -88,10 +88,8 @@ pub(super) fn execute<K: LogKind>(
 enum Workers {
     /// A rayon pool of this many threads. The calling thread reports while they work.
     Pool(usize),
-    /// As many plain threads as listed the partitions, including the calling thread. They have nothing to scan.
-    ListingThreads(usize),
-    /// The calling thread alone.
-    Caller,
+    /// This many plain threads, including the calling thread. There are several only if nothing needs a scan.
+    Plain(usize),
 }
 
 impl Workers {
@@ -99,7 +97,7 @@ impl Workers {
         // Starting a pool takes longer than a short load. A one-thread load is expected to be short if it reads a log
         // that this process has open, or if checkpoints or an earlier load cover everything.
         let expects_little_to_scan = plan.settings.open_log.is_some() || plan.is_covered;
-        let is_short = plan.threads == 1 && expects_little_to_scan && callbacks.revisit.is_none();
+        let is_short = plan.threads == 1 && expects_little_to_scan && callbacks.count_live_bytes.is_none();
         if is_short { Self::without_pool(plan) } else { Self::Pool(plan.threads) }
     }
 
@@ -107,9 +105,9 @@ impl Workers {
     fn without_pool<K: LogKind>(plan: &Plan<'_, K>) -> Self {
         if plan.is_covered {
             // With nothing to scan, loading a partition is about as much work as listing it.
-            Self::ListingThreads(plan.settings.listing_threads(plan.jobs.len()))
+            Self::Plain(plan.settings.listing_threads(plan.jobs.len()))
         } else {
-            Self::Caller
+            Self::Plain(1)
         }
     }
 
@@ -117,12 +115,12 @@ impl Workers {
     fn scan_threads(self) -> usize {
         match self {
             Self::Pool(threads) => threads,
-            Self::ListingThreads(_) | Self::Caller => 1,
+            Self::Plain(_) => 1,
         }
     }
 }
 
-/// Makes one attempt at the load: sets up the scheduler, runs it on `workers`, and collects the outcomes.
+/// Sets up the scheduler, runs it on `workers`, and collects the outcomes.
 fn execute_on<K: LogKind>(
     workers: Workers,
     kind: &K,
@@ -179,13 +177,12 @@ fn execute_on<K: LogKind>(
     };
     match workers {
         Workers::Pool(threads) => collector.run_with_pool(threads, preparing)?,
-        Workers::ListingThreads(threads) => collector.run_without_pool(threads)?,
-        Workers::Caller => collector.run_without_pool(1)?,
+        Workers::Plain(threads) => collector.run_without_pool(threads)?,
     }
     if let Some(fallback) = collector.fallback {
         return Ok(LoadAttempt::Abandoned(fallback));
     }
-    collector.revisit()?;
+    collector.count_live_bytes()?;
 
     let Collector { mut published, elapsed, .. } = collector;
     scheduler.release();
@@ -243,15 +240,15 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
         Ok(())
     }
 
-    /// Runs the `revisit` callback, if there is one, for every outcome.
-    fn revisit(&self) -> Result<(), Error> {
-        if let Some(revisit) = self.callbacks.revisit {
+    /// Runs the `count_live_bytes` callback, if there is one, for every outcome.
+    fn count_live_bytes(&self) -> Result<(), Error> {
+        if let Some(count_live_bytes) = self.callbacks.count_live_bytes {
             let scheduler = self.scheduler;
             let published = &self.published;
             let cancel = self.context.cancel;
             for_each_on_threads(published.len(), self.context.threads, &|number| {
                 let published = &published[number];
-                revisit(&published.outcome, scheduler.mappings(published), cancel);
+                count_live_bytes(&published.outcome, scheduler.mappings(published), cancel);
             });
             self.check_not_cancelled()?;
         }

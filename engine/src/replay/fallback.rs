@@ -1,10 +1,10 @@
-//! Repeats a load whose way of running, and not its log, has caused a refusal.
+//! Repeats a load that failed because of its thread count or I/O mode.
 //!
 //! Threads and io_uring only make a load faster, so they must never cost an answer. But each partition in progress needs
 //! several times the memory of its finished map, and the kernel may refuse a ring although an earlier probe got one.
 //!
-//! The whole load starts again, not only the refused partition. The finished maps of the others would take memory that
-//! this partition has on one thread, where the largest is loaded first.
+//! The whole load starts again, not only the refused partition. All maps are dropped first, so that the retry needs no
+//! more memory than a load that began on one thread.
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
@@ -52,6 +52,7 @@ pub(super) struct Announced {
     /// Whether each announced partition was loaded.
     partitions: BTreeMap<i32, bool>,
     progress: Progress,
+    /// Whether an earlier attempt was abandoned.
     pub(super) is_repeated: bool,
 }
 

@@ -152,7 +152,7 @@ impl Replay {
     }
 
     /// Sets the number of threads. Each takes its own partitions, then helps with the remaining ones. Default: the
-    /// cores available to the process, but no more than pay, which is about the square root of the log's size in MiB.
+    /// cores available to the process, but at most about the square root of the log's size in MiB.
     pub fn threads(mut self, threads: NonZero<usize>) -> Self {
         self.settings.threads = threads;
         self.settings.are_threads_chosen = true;
@@ -219,9 +219,9 @@ impl Replay {
     /// than appends, this has no effect.
     pub(crate) fn after(mut self, earlier: Arc<ReplayedPartition>, version: &LogVersion) -> Self {
         let open_log = self.settings.open_log.as_ref().expect("an open log");
-        // `applied` only tells the kinds of change apart. Here every change but an append rules out reuse.
-        let applied = Offset(0);
-        if open_log.version.change_since(version, applied) == LogChange::Appended {
+        // Whether the log was only appended to does not depend on the offset, so any will do.
+        let any_offset = Offset(0);
+        if open_log.version.change_since(version, any_offset) == LogChange::Appended {
             self.settings.earlier = Some(earlier);
         }
         self
@@ -326,9 +326,9 @@ impl Replay {
         self
     }
 
-    /// Sets the bytes that a thread scans between table updates; at least 61. A positioned read has about that size,
-    /// but at most 226 KiB for the transaction log, and grows for a larger batch. An io_uring read is four times as
-    /// large, from 4 KiB to 1 MiB. Default 1 MiB.
+    /// Sets the bytes that a thread scans between table updates; at least 61, the size of a batch header. A positioned
+    /// read is about one chunk, but at most 226 KiB for the transaction log, and grows for a larger batch. An io_uring
+    /// read is four times as large, from 4 KiB to 1 MiB. Default 1 MiB.
     pub fn chunk_bytes(mut self, bytes: usize) -> Self {
         self.settings.chunk_bytes = bytes.max(CHUNK_BYTES_MIN);
         self
@@ -379,7 +379,11 @@ impl Replay {
         let callbacks = Callbacks {
             observer,
             announce: |observer, outcome| observer.partition(outcome),
-            revisit: if live_bytes == LiveBytesCount::DuringLoad { Some(count_live_bytes) } else { None },
+            count_live_bytes: if live_bytes == LiveBytesCount::DuringLoad {
+                Some(count_live_bytes)
+            } else {
+                None
+            },
             already_reported: Announced::default(),
         };
         self.load(&kind, callbacks, cancel).map(Report::into_loaded)
@@ -425,7 +429,7 @@ impl Replay {
         let callbacks = Callbacks {
             observer,
             announce: |_, _| {},
-            revisit: None,
+            count_live_bytes: None,
             already_reported: Announced::default(),
         };
         replay.load(&OffsetsLog, callbacks, cancel).map(Report::into_loaded_offsets)

@@ -125,12 +125,12 @@ impl Cluster {
         self.wait_in_sync()
     }
 
-    /// Returns the leader's node id, or -1, for each partition of `__transaction_state`.
+    /// Returns the leader's node id, or -1, for each partition of the coordinator's log that was created last.
     pub fn leaders(&self) -> io::Result<Vec<i32>> {
         Ok(self.partitions()?.iter().map(|partition| partition.leader_id.0).collect())
     }
 
-    /// Waits until every partition of `__transaction_state` has a leader and a full ISR.
+    /// Waits until every partition of the coordinator's log that was created last has a leader and a full ISR.
     pub fn wait_in_sync(&self) -> io::Result<()> {
         wait_for("a full ISR", WAIT_LIMIT, || {
             let partitions = self.partitions()?;
@@ -140,7 +140,8 @@ impl Cluster {
         })
     }
 
-    /// Has the active controller fence a broker. The broker's next heartbeat ends that, so a lone replica is elected again.
+    /// Fences a broker until its next heartbeat, which forces a new election even with one replica. `controller` must
+    /// be the active one.
     pub fn fence(&mut self, broker: i32, controller: i32) -> io::Result<()> {
         let log = self.broker(broker).log()?;
         let registered = format!("Successfully registered broker {broker} with broker epoch ");
@@ -148,6 +149,7 @@ impl Cluster {
             log.split_once(&registered).and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
         let epoch = epoch.ok_or_else(|| io::Error::other("Kafka did not log its broker epoch"))?;
 
+        // A broker's epoch is the metadata offset of its registration, so a running broker has reached that offset.
         let request = BrokerHeartbeatRequest::default()
             .with_broker_id(broker.into())
             .with_broker_epoch(epoch)

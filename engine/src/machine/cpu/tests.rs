@@ -33,10 +33,13 @@ impl Work for CheckBytes {
 
     fn run<C: Cpu>(self, cpu: C) {
         let keys = std::array::from_fn(|key| 0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(key as u64 + 1));
+        // ASCII, and long enough for a padded message of 512 bytes that starts at byte 18.
         let one: Vec<u8> = (0..530).map(|at| (at * 29 + 3) as u8 & 0x7f).collect();
+        // The lengths end just past four blocks of 64 bytes.
         for len in (0..=260_usize).filter(|len| !cfg!(miri) || [0, 9, 40, 64, 65, 257].contains(len)) {
             assert_eq!(cpu.crc32c(&one[..len]), crc32c::crc32c(&one[..len]), "{len} bytes");
 
+            // This covers 1 to 16 blocks of 32 bytes. The three messages differ in alignment and padding.
             let blocks = 1 + len / 17;
             let messages = [0, 5, 18]
                 .map(|at| Padded { bytes: one[at..].first_chunk().unwrap(), padding: (len + at) % 32 });
@@ -48,6 +51,7 @@ impl Work for CheckBytes {
                 std::array::from_fn(|word| u64::from_ne_bytes(one[len..].as_chunks().0[word]).into());
             assert_eq!(cpu.load_shared(&shared), one[len..][..BLOCK]);
 
+            // One byte becomes non-ASCII. An operation must notice that only within the bytes that it covers.
             for changed in [0, len / 2, len.saturating_sub(1), len, 63] {
                 let what = format!("{}, {len} bytes, byte {changed} changed", self.0);
                 let mut other = one.clone();
@@ -55,6 +59,8 @@ impl Work for CheckBytes {
                 assert_eq!(cpu.is_same_start(&one, &other, len), changed >= len, "{what}");
                 assert_eq!(cpu.is_same_start(&one[..len], &other[..len], len), changed >= len, "{what}");
                 assert!(!cpu.is_same_start(&one, &one[..len], len + 1), "{what}");
+
+                // The remaining operations cover at most one block. The mask hides the changed bit from `len` on.
                 let block = other.first_chunk().unwrap();
                 let bytes = &other[..len.min(BLOCK)];
                 let mask = std::array::from_fn(|at| if at < len { 0x80 } else { 0x7f });
@@ -75,10 +81,14 @@ impl Work for CheckProbe {
     type Loop = loops::Test;
 
     fn run<C: Cpu>(self, cpu: C) {
+        const MATCHING: u64 = 0x1_8000_0042;
+        const ZERO_IN_LOWER_HALF: u64 = 0x42 << 32;
+        const DIFFERENT: u64 = 0x42_0000_0100;
+
         // Try every combination of eight words that each match (0), are zero (1) or differ (2).
         for line in (0..3_usize.pow(8)).step_by(if cfg!(miri) { 401 } else { 1 }) {
             let kind = |at: usize| line / 3_usize.pow(at as u32) % 3;
-            let words = std::array::from_fn(|at| [0x1_8000_0042, 0x42 << 32, 0x42_0000_0100][kind(at)]);
+            let words = std::array::from_fn(|at| [MATCHING, ZERO_IN_LOWER_HALF, DIFFERENT][kind(at)]);
             let set = |wanted| (0..8).map(|at| u32::from(kind(at) == wanted) << at).sum();
             assert_eq!(cpu.probe(&words, 0xff, 0x42), (set(0), set(1)), "{words:x?}");
         }

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! An update reads a hash bucket, then a row, then a cell, and each read depends on the one before. So the loop is a
-//! pipeline, in which each step takes four different updates through one stage each:
+//! pipeline, in which each *tick* takes four different updates through one stage each:
 //!
 //! 1. Prefetch the bucket.
 //! 2. Guess the row from the hash bits in the bucket, and prefetch it.
@@ -31,14 +31,16 @@ use super::update::{RecordBuffers, Update};
 use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::prefetch_at;
 
-/// The number of steps between two stages of an update. Together they should take as long as a cache miss.
+/// The number of ticks between two stages of an update. Together they should take as long as a cache miss.
 const DISTANCE: usize = 12;
-/// By how many steps stages 2, 3 and 4 follow stage 1, the prefetch of the bucket.
+/// By how many ticks stages 2, 3 and 4 follow stage 1, the prefetch of the bucket.
 const GUESS_LAG: usize = DISTANCE;
 const CELL_LAG: usize = 2 * DISTANCE;
 const APPLY_LAG: usize = 3 * DISTANCE;
 /// The number of guesses that are kept: those of the updates between the second stage and the last.
 const GUESSES: usize = (APPLY_LAG - GUESS_LAG + 1).next_power_of_two();
+/// The most updates whose rows the two-stage loop guesses before it applies them.
+const ROUND_LEN_MAX: usize = GUESSES;
 /// A table of this size stays in the L2 cache, where four stages cost more than they save.
 const CACHED_BYTES: usize = 512 << 10;
 /// This many records stay in the L2 cache between their scan and their update.
@@ -81,7 +83,7 @@ impl Work for Apply<'_> {
 
         // The table is too large for the cache, so use four stages for the remaining updates.
         let prefetches_records = tables > 1 || updates.len() > CACHED_RECORDS;
-        let mut pipeline = Pipeline { updates, buffers, prefetches_records, step: 0, guesses: [0; GUESSES] };
+        let mut pipeline = Pipeline { updates, buffers, prefetches_records, tick: 0, guesses: [0; GUESSES] };
         loop {
             let declined = cpu.call(
                 loops::ApplyPrefetchedOffsets,
@@ -112,7 +114,7 @@ fn apply_cached<'u>(
     // Each round guesses the rows of some updates, and then applies them. A declined update wastes the other
     // guesses of its round, and a new table declines many. So the rounds start short, and double in length.
     let mut round_len = 2;
-    let mut rows = [0; GUESSES];
+    let mut rows = [0; ROUND_LEN_MAX];
     while !updates.is_empty() {
         let (round, rest) = updates.split_at(round_len.min(updates.len()));
         for (row_at, update) in rows.iter_mut().zip(round) {
@@ -129,7 +131,7 @@ fn apply_cached<'u>(
             }
         }
         updates = rest;
-        round_len = GUESSES.min(2 * round_len);
+        round_len = ROUND_LEN_MAX.min(2 * round_len);
     }
     updates
 }
@@ -147,8 +149,8 @@ struct Pipeline<'a> {
     buffers: RecordBuffers<'a>,
     /// Whether the records are far apart, or have left the L2 cache since their scan.
     prefetches_records: bool,
-    /// The next step, which is also the number of the update that enters the first stage.
-    step: usize,
+    /// The next tick, which is also the number of the update that enters the first stage.
+    tick: usize,
     /// The guessed position of each update's row, in multiples of `UNIT` bytes. The index is the update's number modulo
     /// `GUESSES`.
     guesses: [u32; GUESSES],
@@ -161,14 +163,14 @@ impl Pipeline<'_> {
         let updates = self.updates;
         // The hash of the update whose row was guessed last.
         let mut previous_hash = 0;
-        for step in self.step..updates.len() + APPLY_LAG {
-            if let Some(update) = updates.get(step) {
+        for tick in self.tick..updates.len() + APPLY_LAG {
+            if let Some(update) = updates.get(tick) {
                 table.prefetch_bucket(update);
             }
 
-            // In the first steps, no update has reached the later stages. The subtractions then wrap, and `get` finds
+            // In the first ticks, no update has reached the later stages. The subtractions then wrap, and `get` finds
             // nothing.
-            let to_guess = step.wrapping_sub(GUESS_LAG);
+            let to_guess = tick.wrapping_sub(GUESS_LAG);
             if let Some(update) = updates.get(to_guess) {
                 // A batch usually has several consecutive partitions of one topic, which share a row and its hash.
                 let row_at = if update.hash == previous_hash {
@@ -182,7 +184,7 @@ impl Pipeline<'_> {
                 self.guesses[to_guess % GUESSES] = (row_at / UNIT) as u32;
             }
 
-            let to_prefetch = step.wrapping_sub(CELL_LAG);
+            let to_prefetch = tick.wrapping_sub(CELL_LAG);
             if let Some(update) = updates.get(to_prefetch) {
                 table.prefetch_cell(update, self.guess(to_prefetch));
                 if self.prefetches_records {
@@ -190,11 +192,11 @@ impl Pipeline<'_> {
                 }
             }
 
-            let to_apply = step.wrapping_sub(APPLY_LAG);
+            let to_apply = tick.wrapping_sub(APPLY_LAG);
             if let Some(update) = updates.get(to_apply) {
                 let applied = table.apply(cpu, update, self.guess(to_apply), &self.buffers);
                 if applied.is_none() {
-                    self.step = step + 1;
+                    self.tick = tick + 1;
                     return Some(to_apply);
                 }
             }

@@ -21,8 +21,8 @@ use crate::scan::{LoadContext, MapBuilder, PartitionContext, ScannedChunk};
 #[derive(Debug)]
 pub(crate) struct OffsetsBuilder {
     shared: SharedTables,
-    /// One for each thread of the load's pool, or none if the partition is mostly scanned by one thread. Only that thread
-    /// locks it before the scan has ended.
+    /// One for each thread of the load's pool, or none if the partition is mostly scanned by one thread. During the
+    /// scan, only its owner locks a private table.
     private: Vec<Mutex<PrivateTable>>,
     /// The memory of all private tables.
     private_bytes: AtomicUsize,
@@ -44,8 +44,8 @@ pub(crate) struct BuiltOffsets {
 }
 
 impl OffsetsBuilder {
-    /// Applies the updates whose outcome a step decides by itself. The transactional updates whose marker is not in the
-    /// step move to the returned span.
+    /// Applies the updates whose outcome a step decides by itself, after [dropping repeats](super::repeats). The
+    /// transactional updates whose marker is not in the step move to the returned span.
     #[inline(always)]
     fn apply_decided(
         &self,
@@ -64,7 +64,7 @@ impl OffsetsBuilder {
 
         repeats.filter(partition.context.config.cpu, updates, runs, scanned.window);
         updates.append(group_updates);
-        self.update(partition, updates, buffers, by_table)?;
+        self.apply_to_tables(partition, updates, buffers, by_table)?;
         Ok(span)
     }
 
@@ -98,12 +98,12 @@ impl OffsetsBuilder {
         drop(transactions);
         added.ok_or_else(|| self.transaction_too_large(partition))?;
 
-        self.update(partition, &ended.copies.updates, ended.copies.buffers(), by_table)?;
+        self.apply_to_tables(partition, &ended.copies.updates, ended.copies.buffers(), by_table)?;
         self.charge(partition, held_bytes).map(drop)
     }
 
     /// Applies updates to their tables. `by_table` is scratch space.
-    fn update(
+    fn apply_to_tables(
         &self,
         partition: &PartitionContext<'_>,
         updates: &[Update],
@@ -139,9 +139,10 @@ impl OffsetsBuilder {
         // Any waiting thread may run a merge. That cannot deadlock, because no holder of these locks waits for the pool.
         let failure = Mutex::new(None);
         let tables_per_piece = 1;
-        partition.context.pool().all(self.private.len(), tables_per_piece, &|threads| {
-            let merged =
-                self.private[threads].iter().try_for_each(|private| private.lock().merge_into(&self.shared));
+        partition.context.pool().all(self.private.len(), tables_per_piece, &|table_range| {
+            let merged = self.private[table_range]
+                .iter()
+                .try_for_each(|private| private.lock().merge_into(&self.shared));
             merged.map_err(|source| *failure.lock() = Some(source)).is_ok()
         });
         failure.into_inner().map_or(Ok(()), |source| Err(self.allocation_failed(partition, &source)))
@@ -218,7 +219,7 @@ impl MapBuilder for OffsetsBuilder {
         let open = transactions.finish(&mut ended);
         let held_bytes = transactions.bytes();
         let open = open.ok_or_else(|| self.transaction_too_large(partition))?;
-        self.update(partition, &ended.copies.updates, ended.copies.buffers(), &mut Vec::new())?;
+        self.apply_to_tables(partition, &ended.copies.updates, ended.copies.buffers(), &mut Vec::new())?;
         self.merge_private_tables(partition)?;
 
         let bytes = self.charge(partition, held_bytes)?;

@@ -4,7 +4,8 @@
 //! and its cell may be in another core's cache. If each key has many records, it is cheaper to collect them privately, so
 //! that the shared work grows with the keys and not with the records. Ranks make the order of the merges irrelevant.
 //!
-//! A private table would double the work on distinct keys. So a thread starts without one, and gives it up if it fills.
+//! A private table would double the work on distinct keys. So a thread starts without one, and gives it up if it fills
+//! before it has paid.
 
 use std::io;
 
@@ -14,7 +15,7 @@ use super::table::OffsetTable;
 use super::update::{RecordBuffers, Update};
 use crate::scan::PartitionContext;
 
-/// Adding a key to a private table and merging it costs about as much as this many private updates save.
+/// A private table pays for its merge once each key gets this many updates, on average.
 const UPDATES_PER_KEY_MIN: u64 = 8;
 /// The size of a typical commit in the log.
 const RECORD_BYTES: u64 = 100;
@@ -26,6 +27,10 @@ const BYTES_MIN: usize = 8 << 10;
 const BUDGET_DIVISOR: u64 = 8;
 
 /// Where one thread puts its updates of a partition.
+///
+/// - `NotStarted` becomes `Filling` when keys repeat and enough of the log is left.
+/// - A full table that has [paid](UPDATES_PER_KEY_MIN) is merged, and becomes `NotStarted` again.
+/// - A full table that has not paid is merged, and becomes `GivenUp` for the rest of the scan.
 #[derive(Debug, Default)]
 pub(super) enum PrivateTable {
     /// In the shared tables, until the keys repeat.
@@ -78,7 +83,7 @@ impl PrivateTable {
         Ok(())
     }
 
-    /// Moves the table's keys to the shared tables, and frees it.
+    /// Moves the table's keys to the shared tables, and frees it. The state becomes `NotStarted`.
     pub(super) fn merge_into(&mut self, shared: &SharedTables) -> io::Result<()> {
         match std::mem::take(self) {
             Self::Filling { table, .. } => shared.merge(&table),

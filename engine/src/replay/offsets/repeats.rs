@@ -6,7 +6,7 @@
 //!
 //! A consumer usually commits several partitions of a topic together, which gives a [run](StemRun) of keys with one
 //! [stem](super). Where neighbours have different topics, a run costs more than it saves. Where keys do not repeat, the
-//! whole filter does. So it has three modes:
+//! whole filter costs more than it saves. So it has three modes:
 //!
 //! - *By run*, at first: the fast path lists the runs, and only one key of each is compared.
 //! - *By key*, after a step with short runs: every key is compared. After [`STEPS_WITHOUT_RUNS`] filtered steps, runs
@@ -77,6 +77,12 @@ struct SeenRow {
 }
 
 /// One thread's filter. It keeps no record from one step to the next.
+///
+/// | mode | `paused_steps_left` | `steps_without_runs_left` |
+/// |---|---|---|
+/// | by run | 0 | 0 |
+/// | by key | 0 | above 0 |
+/// | paused | above 0 | kept for after the pause |
 #[derive(Debug, Default)]
 pub(super) struct RepeatFilter {
     stems: Vec<SeenStem>,
@@ -176,6 +182,7 @@ impl Work for DropRepeats<'_> {
         let mut first_kept = updates.len();
 
         let Some(runs) = runs else {
+            // By key: each update is a run of its own.
             for number in (0..updates.len()).rev() {
                 let update = &updates[number];
                 prefetch_at(window, (update.key_at as usize).wrapping_sub(PREFETCH_BYTES));
@@ -188,6 +195,7 @@ impl Work for DropRepeats<'_> {
             return first_kept;
         };
 
+        // By run: the stem of a run's last update stands for the whole run.
         let mut earlier_runs = runs.iter();
         let mut unvisited = updates.len();
         while let Some(last) = updates[..unvisited].last() {
@@ -265,7 +273,7 @@ fn find_or_add_stem<'a>(
         return stems.last_mut();
     }
 
-    // A stem contains the lengths of its names, so stems that agree in the bytes of one have the same length.
+    // Each name has a length prefix, so no stem is a prefix of another.
     let stem = &mut stems[usize::from(*place)];
     let stem_len = update.key_len as usize - 1;
     cpu.is_same_start(&window[stem.key_at as usize..], &window[update.key_at as usize..], stem_len)

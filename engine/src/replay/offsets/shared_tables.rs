@@ -7,7 +7,7 @@ use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::apply::Apply;
-use super::slot::{position, tag};
+use super::slot::{position, tag, tag_of};
 use super::table::OffsetTable;
 use super::update::{RecordBuffers, Update};
 use crate::machine::cpu::CpuKind;
@@ -86,7 +86,7 @@ impl SharedTables {
         slots.sort_unstable();
         let mut by_table = vec![Vec::new(); self.tables.len()];
         for slot in slots {
-            by_table[table_of_tag(slot as u32, self.tables.len())].push(slot);
+            by_table[table_of_tag(tag_of(slot), self.tables.len())].push(slot);
         }
 
         let merge_rows = |table: &mut OffsetTable, slots: &[u64]| {
@@ -96,9 +96,9 @@ impl SharedTables {
                 }
                 if let Some(&next) = slots.get(number + 1) {
                     other.prefetch_cells(position(next));
-                    table.prefetch_likely_row(next as u32);
+                    table.prefetch_likely_row(tag_of(next));
                 }
-                table.merge_row(slot as u32, other.row(position(slot)))?;
+                table.merge_row(tag_of(slot), other.row(position(slot)))?;
             }
             Ok(())
         };
@@ -132,8 +132,8 @@ impl SharedTables {
         let keys_before = table.len();
         let changed = work(table, items);
 
-        // Every new key takes memory, and most updates add none. Those need not write the counters that all threads share.
         let new_keys = table.len() - keys_before;
+        // If the size is unchanged, no key was added, so skip the counters that all threads share.
         if table.bytes() != bytes_before {
             self.bytes.fetch_add(table.bytes() - bytes_before, Ordering::Relaxed);
             self.keys.fetch_add(new_keys, Ordering::Relaxed);

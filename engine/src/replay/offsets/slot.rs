@@ -21,6 +21,12 @@ pub(super) fn new(tag: u32, position: usize) -> u64 {
     ((position / UNIT) as u64) << 32 | u64::from(tag)
 }
 
+/// The tag that a slot holds.
+#[inline(always)]
+pub(super) fn tag_of(slot: u64) -> u32 {
+    slot as u32
+}
+
 /// The position of the slot's row.
 #[inline(always)]
 pub(super) fn position(slot: u64) -> usize {

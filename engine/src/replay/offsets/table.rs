@@ -264,7 +264,7 @@ impl OffsetTable {
             Effect::Superseded => row::count_values(&mut self.arena[row..], update.value_len.into()),
             Effect::Delete => self.delete(place, key, rank)?,
             // A copy of this update waits for its transaction's marker.
-            Effect::Held => {}
+            Effect::Removed => {}
         }
         Ok(())
     }

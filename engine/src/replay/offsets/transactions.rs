@@ -1,10 +1,11 @@
 //! Matches transactional offset commits with their markers, while the scan's [steps](crate::scan) arrive in any order.
 //!
-//! The producer's next marker decides a commit, and is usually in the same step. What a step leaves undecided is
+//! A *value* is the record of an offset commit. It has the effect `Commit` from the start, even while it is undecided.
+//! The producer's next marker decides a value, and is usually in the same step. What a step leaves undecided is
 //! summarized as a [`LogSpan`], which has two things for each producer:
 //!
-//! - its first marker, which decides its commits before the span;
-//! - its commits after its last marker, which are *held* until a later span has a marker.
+//! - its first marker, which decides its values before the span;
+//! - its values after its last marker, which are *held* until a later span has a marker.
 //!
 //! Adjacent spans are joined as soon as both exist, so memory depends on the open transactions and not on the length of
 //! the log. The functions here return `None` only if copies of records would exceed 4 GiB.
@@ -19,7 +20,7 @@
 //! | `LateCommit` | only stores the value, which it has already counted as `Uncommitted` |
 //! | `Superseded` | only counts the values of a row that the [filter](super::repeats) has dropped |
 //! | `Delete` | records the tombstone, which never waits for a marker |
-//! | `Held` | does not get the update; this effect marks the entries to remove from a list |
+//! | `Removed` | does not get the update; this effect marks the entries to remove from a list |
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -86,18 +87,18 @@ impl Copies {
         self.bytes.extend_from_slice(bytes);
 
         // Usually all updates are kept. Copying them all and then adjusting each takes fewer instructions than building
-        // them one by one. `Held` here only marks the ones to drop.
+        // them one by one.
         let start = self.updates.len();
         self.updates.extend_from_slice(updates);
         let mut has_dropped = false;
         for update in &mut self.updates[start..] {
             update.key_at = update.key_at.wrapping_add(shift);
             update.is_copied = true;
-            update.effect = new_effect(update.effect).unwrap_or(Effect::Held);
-            has_dropped |= update.effect == Effect::Held;
+            update.effect = new_effect(update.effect).unwrap_or(Effect::Removed);
+            has_dropped |= update.effect == Effect::Removed;
         }
         if has_dropped {
-            self.updates.extract_if(start.., |update| update.effect == Effect::Held).for_each(drop);
+            self.updates.extract_if(start.., |update| update.effect == Effect::Removed).for_each(drop);
         }
         Some(())
     }
@@ -190,7 +191,7 @@ pub(super) struct LogSpan {
     addresses: Range<u64>,
     /// Whether each producer's first marker commits.
     first_markers: HashMap<ProducerId, bool, ProducerHash>,
-    /// Each producer's commits after its last marker.
+    /// Each producer's values after its last marker.
     open: HashMap<ProducerId, UndecidedTransaction, ProducerHash>,
     /// The memory of `open`.
     bytes: usize,
@@ -249,10 +250,10 @@ impl LogSpan {
             let batch_updates = &mut updates[batch.updates.clone()];
             let values_only = |effect: Effect| (effect == Effect::Commit).then_some(effect);
             open.held.add(batch_updates, buffers, values_only)?;
-            set_effect(batch_updates, Effect::Held);
+            set_effect(batch_updates, Effect::Removed);
         }
 
-        updates.extract_if(first_held.., |update| update.effect == Effect::Held).for_each(drop);
+        updates.extract_if(first_held.., |update| update.effect == Effect::Removed).for_each(drop);
         span.bytes = span.open.values().map(UndecidedTransaction::bytes).sum();
         Some(span)
     }

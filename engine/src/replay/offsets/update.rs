@@ -20,7 +20,7 @@ pub(super) enum Effect {
     /// A tombstone.
     Delete,
     /// Moved to its open transaction, and not to be applied now.
-    Held,
+    Removed,
 }
 
 /// A record, by the position of its key in a buffer. Its value starts `gap` bytes after the end of its key.

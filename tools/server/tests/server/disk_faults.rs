@@ -2,6 +2,9 @@
 //!
 //! The *reserve* is the file `redrive-reserve`. On a full disk, a node takes the space of that file to start or to
 //! delete a topic. The tests kill a node by dropping its process.
+//!
+//! A *frame* is an entry in the Raft log's file, and a *purge* removes old entries. A start copies the Raft log to a
+//! new file if there is space, which makes frames durable that were only in the page cache.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -167,8 +170,8 @@ fn frames_that_a_restart_found_only_in_the_page_cache_survive_a_remount() {
     assert_eq!(consume(address), ["first", "second", "third"]);
 }
 
-/// The image is sparse, so its blocks of zeros cannot be written while the tmpfs below it is full. It has no journal,
-/// which would turn the file system read-only.
+/// The image is sparse, so its blocks of zeros cannot be written while the tmpfs below it is full. ext4 has no journal
+/// here, because a failed journal write makes it read-only.
 #[test]
 #[ignore = "needs kcat, root and loop devices; run by .ci/deep long"]
 fn writes_after_a_failed_sync_on_ext4_survive_a_remount() {

@@ -70,6 +70,7 @@ impl Checker {
     }
 
     /// Remembers the first segments that the stopped node of `root` was deleting.
+    /// They excuse later findings of [outdated epochs](Self::has_outdated_epochs).
     pub(crate) fn note_stop(&mut self, image: &Image, root: &Path) {
         let deleted = image.list(root, "deleted");
         for segment in deleted.iter().filter(|path| path.to_str().unwrap().ends_with(".log.deleted")) {
