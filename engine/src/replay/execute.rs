@@ -52,6 +52,8 @@ pub(super) enum LoadAttempt<O> {
 pub(super) struct Executed<O> {
     /// The outcome of each job, by partition number.
     pub(super) outcomes: Vec<O>,
+    /// The threads that could scan. This is 1 if the planned pool failed to start.
+    pub(super) threads: usize,
     /// Time from the start of the load until the last outcome was published.
     pub(super) elapsed: Duration,
     pub(super) peak_map_bytes: u64,
@@ -189,7 +191,7 @@ fn execute_on<K: LogKind>(
     debug_assert_eq!(published.len(), plan.jobs.len(), "each job has one outcome");
     published.cold_sort_by_key(|published| plan.jobs[published.job].topic_partition.partition);
     let outcomes = published.into_iter().map(|published| published.outcome).collect();
-    Ok(LoadAttempt::Finished(Executed { outcomes, elapsed, peak_map_bytes: context.budget.peak() }))
+    Ok(LoadAttempt::Finished(Executed { outcomes, threads, elapsed, peak_map_bytes: context.budget.peak() }))
 }
 
 /// The calling thread's part of a load: it runs the workers, receives their outcomes and informs the observer.

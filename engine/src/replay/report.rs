@@ -39,7 +39,7 @@ impl<O> Report<O> {
             topic: plan.topic.to_owned(),
             partitions: executed.outcomes,
             notices: plan.directories.iter().flat_map(LogDir::notices).cloned().collect(),
-            threads: plan.threads,
+            threads: executed.threads,
             io: plan.io,
             cache: plan.cache,
             identity: plan.settings.identity,
