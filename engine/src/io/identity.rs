@@ -57,22 +57,23 @@ impl FileId {
     /// The identity of an overlay's file. `base` identifies the file below the overlay, if the overlay's file is an
     /// unchanged prefix of it.
     pub(super) fn in_overlay<T: Any + Send + Sync>(inode: &Arc<T>, base: Option<Self>) -> Self {
-        let content_id = base.and_then(|base| base.of_content());
+        let content_id = base.and_then(|base| base.content_id());
         Self { kind: FileIdKind::Memory { inode: Arc::<T>::downgrade(inode), content_id }, len: None }
     }
 
     /// The [persistent](Self::persistent) identity of the file that holds the bytes: this file, or the file below an
-    /// overlay.
-    pub(crate) fn of_content(&self) -> Option<[u64; 2]> {
+    /// overlay. A checkpoint recognizes its segments by it.
+    pub(crate) fn content_id(&self) -> Option<[u64; 2]> {
         match self.kind {
             FileIdKind::Inode(_) => self.persistent(),
             FileIdKind::Memory { content_id, .. } => content_id,
         }
     }
 
-    /// Like [`of_content`](Self::of_content), but uses a birth time of 0 where the file system has none. The inode
+    /// Like [`content_id`](Self::content_id), but uses a birth time of 0 where the file system has none. The inode
     /// number alone usually tells a copy from its original, but a copy may reuse the inode of a deleted original.
-    pub(crate) fn of_original(&self) -> Option<[u64; 2]> {
+    /// The journal identifies its files by it.
+    pub(crate) fn content_id_or_inode(&self) -> Option<[u64; 2]> {
         match self.kind {
             FileIdKind::Inode(inode) => self.persistent().or(Some([inode.number, 0])),
             FileIdKind::Memory { content_id, .. } => content_id,

@@ -52,7 +52,7 @@ pub(crate) fn create_witness(storage: &dyn Storage, partition: &Path) -> Result<
 
 /// The identity of a journal file, or zeros if the storage knows neither its inode number nor its birth time.
 pub(super) fn identity(id: Option<FileId>) -> [u64; 2] {
-    id.and_then(|id| id.of_original()).unwrap_or_default()
+    id.and_then(|id| id.content_id_or_inode()).unwrap_or_default()
 }
 
 /// Whether a path is named like a numbered journal file.

@@ -336,7 +336,7 @@ pub(super) fn read(
     // A load recognizes a segment by the identity of its file. A copied segment has a new identity, so its bytes had to
     // be compared in full. A new checkpoint would store the new identities, and spare later loads that comparison,
     // unless the storage cannot identify files at all.
-    let has_identities = segments.last().segment.file().id().is_some_and(|id| id.of_content().is_some());
+    let has_identities = segments.last().segment.file().id().is_some_and(|id| id.content_id().is_some());
     let needs_rewrite = was_compared_in_full && has_identities;
     let index =
         CheckpointIndex { table, entries: header.entries as usize, tombstones: header.tombstones as usize };

@@ -19,7 +19,7 @@ pub(super) enum Effect {
     Superseded,
     /// A tombstone.
     Delete,
-    /// Moved to its open transaction, and not to be applied now.
+    /// Marks an entry to remove from its list, because it was dropped or has moved to its open transaction.
     Removed,
 }
 

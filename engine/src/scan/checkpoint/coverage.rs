@@ -228,7 +228,7 @@ impl CoveredSegment {
 
 /// A file's inode number and birth time, and its modification time. All are zero if the storage cannot report them.
 fn stamp(file: &dyn StorageFile) -> ([u64; 2], i64) {
-    let inode = file.id().and_then(|id| id.of_content());
+    let inode = file.id().and_then(|id| id.content_id());
     match (inode, file.modified_ms()) {
         (Some(inode), Ok(modified_ms)) => (inode, modified_ms),
         _ => (UNKNOWN_INODE, 0),

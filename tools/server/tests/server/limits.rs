@@ -6,6 +6,14 @@
 //! A large request arrives in parts, which are charged to the budget for partial requests. Once it is complete, or is
 //! refused a part, it is charged in full to the budget for whole requests. A stalled connection is closed when another
 //! waits for its budget. The server's `transfer.rs` has these rules.
+//!
+//! Partial requests and whole requests each have a budget of `--max-in-flight-bytes`:
+//!
+//! - A request of up to 4 KiB uses neither.
+//! - A larger one first takes a *part* of up to 64 KiB from the budget for partial requests. A further part may take at
+//!   most 1/32 of that budget, and less as it fills. So 4 MB is too little for a second part of 192 KiB.
+//! - Once it has arrived or is refused a part, it reserves its size plus that of its largest decoded form in the budget
+//!   for whole requests. A reservation is capped at the whole budget.
 
 use std::io::Write;
 use std::sync::{Arc, Mutex};
@@ -110,6 +118,7 @@ fn a_stalled_request_is_closed_only_when_others_need_its_memory() {
     for socket in &mut stalled {
         socket.0.write_all(&encode(&large)[..20]).unwrap();
     }
+    // Each check takes 100 ms. The four checks and the two below outlast the 500 ms for which a transfer may stall.
     for _ in 0..2 {
         assert!(stalled.iter_mut().all(Socket::is_waiting));
     }
