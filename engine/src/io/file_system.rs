@@ -118,6 +118,8 @@ impl Storage for FileSystem {
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        // The parent of a bare file name is the empty path.
+        let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
         File::open(path)?.sync_all()
     }
 

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use nix::libc;
 use parking_lot::Mutex;
 
 use super::{DirectFile, Entry, FileLock, FileSystem, Storage, StorageFile, WritableFile};
@@ -107,6 +108,14 @@ fn parent(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
+/// Gives a new directory the ownership of its parent. The parent's owner may have replaced it with a link, whose target must
+/// not be given away.
+fn inherit_ownership(path: &Path) -> io::Result<()> {
+    let directory =
+        File::options().read(true).custom_flags(libc::O_DIRECTORY | libc::O_NOFOLLOW).open(path)?;
+    FileOwnership::of(&fs::metadata(parent(path))?).apply(&directory)
+}
+
 impl Storage for PreservingFileSystem {
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         self.create_empty(path)?;
@@ -115,7 +124,7 @@ impl Storage for PreservingFileSystem {
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         FileSystem.create_dir(path)?;
-        FileOwnership::of(&fs::metadata(parent(path))?).apply(&File::open(path)?)
+        inherit_ownership(path)
     }
 
     fn lock_file(&self, path: &Path) -> io::Result<FileLock> {
@@ -165,5 +174,21 @@ impl Storage for PreservingFileSystem {
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         FileSystem.sync_directory(path)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[cfg_attr(miri, ignore = "uses the file system")]
+    fn a_link_in_place_of_a_new_directory_is_not_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = tempfile::tempdir().unwrap();
+        let link = dir.path().join("orders-0");
+        std::os::unix::fs::symlink(&target, &link).unwrap();
+
+        assert!(inherit_ownership(&link).is_err());
     }
 }

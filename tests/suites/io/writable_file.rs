@@ -5,6 +5,7 @@ use std::path::Path;
 
 use redrive::io::{FileSystem, Storage};
 use redrive::testing::{Fault, MemoryStorage, Operation};
+use redrive_tests::isolation::ran_in_child;
 
 const DIRECTORY: &str = "/log/data-0";
 
@@ -261,4 +262,17 @@ fn a_region_that_races_with_writes_and_truncations_never_changes() -> std::io::R
             return Ok(());
         }
     }
+}
+
+#[test]
+fn a_file_in_the_working_directory_is_replaced_by_its_bare_name() {
+    if ran_in_child() {
+        return;
+    }
+    let dir = tempfile::tempdir().expect("a directory");
+    std::env::set_current_dir(&dir).expect("a working directory");
+
+    redrive::io::replace_file(&FileSystem, Path::new("state"), b"new").expect("replaced and synced");
+
+    assert_eq!(std::fs::read("state").expect("the file"), b"new");
 }
