@@ -2,6 +2,7 @@
 
 mod compaction;
 mod coordinator;
+mod decompression;
 mod mappings;
 mod producer;
 mod replay;

@@ -170,12 +170,15 @@ pub enum CompressionError {
         /// [`Limits::decompressed_bytes_max`].
         limit: usize,
     },
+    /// An allocation failed during decompression. The batch may be valid.
+    #[error("there is not enough memory to decompress this {0} batch; raise the memory limit of the process")]
+    OutOfMemory(Compression),
 }
 
 impl CompressionError {
-    /// Returns whether a missing codec or a [limit](Limits) is the cause, rather than corruption.
+    /// Returns whether a missing codec, a [limit](Limits) or a lack of memory is the cause, rather than corruption.
     pub fn is_unsupported(&self) -> bool {
-        matches!(self, Self::Unsupported(_) | Self::TooLarge { .. })
+        matches!(self, Self::Unsupported(_) | Self::TooLarge { .. } | Self::OutOfMemory(_))
     }
 }
 
@@ -272,10 +275,13 @@ fn read_bounded(
     use std::io::Read;
     let capacity = limits.decompressed_bytes_max.saturating_sub(out.len());
     // Ask for one byte more than fits, to tell output that is exactly at the limit from output that exceeds it.
-    let read = reader
-        .take((capacity as u64).saturating_add(1))
-        .read_to_end(out)
-        .map_err(|e| CompressionError::Damaged { codec, reason: e.to_string() })?;
+    let read =
+        reader.take((capacity as u64).saturating_add(1)).read_to_end(out).map_err(|error| {
+            match error.kind() {
+                std::io::ErrorKind::OutOfMemory => CompressionError::OutOfMemory(codec),
+                _ => CompressionError::Damaged { codec, reason: error.to_string() },
+            }
+        })?;
     if read > capacity {
         return Err(CompressionError::TooLarge { limit: limits.decompressed_bytes_max });
     }

@@ -43,10 +43,10 @@ impl ZstdContext {
         limits: &Limits,
     ) -> Result<(), CompressionError> {
         let decoded = self.decode(stored, out, limits);
-        // The library allocates its window with `malloc`, which fails when the process reaches its memory bound. If the
-        // process has such a bound, report a lack of memory, so that a valid batch is not called corrupt.
+        // The library allocates its window with `malloc`, and reports a failure like corrupt data.
         if decoded.as_ref().is_err_and(|error| error.to_string().contains(ALLOCATION_ERROR)) {
             refuse_if_bounded();
+            return Err(CompressionError::OutOfMemory(Compression::Zstd));
         }
         decoded
     }

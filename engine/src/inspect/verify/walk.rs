@@ -18,10 +18,10 @@ use super::indexes::{IndexedBatch, Indexes};
 use super::report::{Findings, Location, VerifyCounts};
 use super::snapshots::Snapshots;
 use super::transactions::{self, StableOffsets, Walked};
-use crate::batch::legacy::{LegacyError, LegacyMessage};
+use crate::batch::legacy::LegacyMessage;
 use crate::batch::{
-    BatchFrame, CRC_START, CompressionError, ControlRecord, CrcMismatch, Decompressor, FrameError,
-    HEADER_LEN, LOG_OVERHEAD, Limits, RecordsError,
+    BatchFrame, CRC_START, ControlRecord, CrcMismatch, Decompressor, FrameError, HEADER_LEN, LOG_OVERHEAD,
+    Limits, RecordsError,
 };
 use crate::error::{Error, Reason};
 use crate::inspect::batches::ACCESS;
@@ -543,11 +543,7 @@ impl<'a> LogWalk<'a> {
                     expected = found.next();
                 }
             }
-            Err(
-                fault @ LegacyError::Compression(
-                    CompressionError::Unsupported(_) | CompressionError::TooLarge { .. },
-                ),
-            ) => {
+            Err(fault) if fault.is_unsupported() => {
                 findings.push(location, FindingKind::NotChecked(fault.to_string()));
             }
             Err(fault) => findings.push(location, FindingKind::Records(fault.to_string())),
@@ -682,9 +678,7 @@ fn check_records(
     // The caller has verified the CRC.
     let records = match frame.without_crc_check().records(decompressor, limits) {
         Ok(records) => records,
-        Err(RecordsError::Compression(
-            fault @ (CompressionError::Unsupported(_) | CompressionError::TooLarge { .. }),
-        )) => {
+        Err(RecordsError::Compression(fault)) if fault.is_unsupported() => {
             findings.push(location, FindingKind::NotChecked(fault.to_string()));
             return 0;
         }

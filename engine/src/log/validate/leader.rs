@@ -203,7 +203,9 @@ impl LogValidator {
 fn refuse_compression(fault: CompressionError) -> AppendRejection {
     match fault {
         CompressionError::Unsupported(codec) => AppendRejection::UnsupportedCompression(codec),
-        CompressionError::TooLarge { .. } => AppendRejection::DecompressedTooLarge(fault),
+        CompressionError::TooLarge { .. } | CompressionError::OutOfMemory(_) => {
+            AppendRejection::DecompressedTooLarge(fault)
+        }
         fault => InvalidBatch::Compression(fault).into(),
     }
 }

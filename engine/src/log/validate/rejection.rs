@@ -35,7 +35,7 @@ pub enum AppendRejection {
         /// The setting.
         most: u32,
     },
-    /// A batch exceeds the decompression limit.
+    /// A batch exceeds the decompression limit, or the available memory.
     #[error("{0}")]
     DecompressedTooLarge(CompressionError),
     /// The append is larger than `segment.bytes` (RecordBatchTooLargeException).
