@@ -52,9 +52,7 @@ use super::row::row_hash;
 use super::shape::{RECORD_BYTES_MIN, RecordView};
 use super::transactions::ProducerEvent;
 use super::update::{Effect, Update};
-use crate::batch::{
-    BatchFrame, Compression, ControlRecord, HEADER_LEN, Records, has_valid_crc, short_varint,
-};
+use crate::batch::{BatchFrame, Compression, ControlRecord, HEADER_LEN, Records, has_valid_crc};
 use crate::hash::{IdHasher, finish_quick};
 use crate::machine::cpu::{BLOCK, Cpu, Work, loops};
 use crate::machine::prefetch::{fault_ahead, prefetch_far};
@@ -192,7 +190,8 @@ fn read_commits<const IS_BY_STEM: bool>(
     let end = start + frame.size();
     // The CRC reads a whole batch before its records are parsed. So the loop prefetches one batch ahead.
     let prefetch_distance = frame.size().clamp(AHEAD_MIN, AHEAD_MAX);
-    let hash_keys = hasher.short_keys()?;
+    // A copy can stay in vector registers.
+    let hash_keys = &hasher.short_keys().copied()?;
     let first = updates.len();
     let base_offset = frame.base_offset().0;
     let count = frame.records_count() as usize;
@@ -206,7 +205,8 @@ fn read_commits<const IS_BY_STEM: bool>(
     let new_updates = &mut updates[first..];
 
     while done < new_updates.len() {
-        let mut record: &RecordView = window.get(at..)?.first_chunk()?;
+        let mut unread = window.get(at..)?;
+        let mut record: &RecordView = unread.first_chunk()?;
         let shape = shapes.find(cpu, record)?;
         let first_record = record;
         let run_start = done;
@@ -223,10 +223,10 @@ fn read_commits<const IS_BY_STEM: bool>(
             stem_hash = finish_stem_hash(cpu, hasher, sum, window, at + key_at, stem_len);
         }
 
+        // This loop is short of registers, so it advances only `unread`, from which `at` follows afterwards.
         while let Some(update) = new_updates.get_mut(done) {
             prefetch_far(record, prefetch_distance, AHEAD_LINES);
-            let (delta, _) = short_varint(record, shape.delta_at.into())?;
-            deltas.accept(delta)?;
+            let delta = deltas.accept(shape.encoded_delta(record))?;
 
             *update = shape.update;
             update.last_byte = record[last_byte_at];
@@ -236,13 +236,13 @@ fn read_commits<const IS_BY_STEM: bool>(
                 // Until the run ends, `update.hash` holds only the sum that `finish_stem_hash` takes.
                 (update.hash, _) = cpu.nh32(record[key_at..].first_chunk()?, stem_len, hash_keys);
             }
-            update.offset = Offset(base_offset.wrapping_add((delta / 2) as i64));
+            update.offset = Offset(base_offset.wrapping_add(delta as i64));
             // A segment is smaller than 2³¹ bytes, so the position fits.
-            update.key_at = (at + key_at) as u32;
+            update.key_at = (window.len() + key_at - unread.len()) as u32;
 
-            at += shape.size;
             done += 1;
-            record = window.get(at..at + size_of::<RecordView>())?.first_chunk()?;
+            unread = unread.get(shape.size..)?;
+            record = unread.first_chunk()?;
             let continues_run = if IS_BY_STEM {
                 shape.matches_with_stem(cpu, record, first_record)
             } else {
@@ -252,6 +252,8 @@ fn read_commits<const IS_BY_STEM: bool>(
                 break;
             }
         }
+
+        at = window.len() - unread.len();
 
         if IS_BY_STEM {
             let last_key_at = (at - shape.size + key_at) as u32;
@@ -269,34 +271,36 @@ fn read_commits<const IS_BY_STEM: bool>(
         }
     }
 
-    // The checks that the loop left out: the last delta is within the batch, and the records fill it.
-    let is_within_batch = deltas.is_within(frame.last_offset_delta());
-    (at == end && done == count && is_within_batch).then_some(tombstones)
+    // The checks that the loop left out: no delta is negative, the last is within the batch, and the records fill it.
+    let is_ordered = deltas.is_valid(frame.last_offset_delta());
+    (at == end && done == count && is_ordered).then_some(tombstones)
 }
 
-/// Checks a batch's offset deltas while they are still zigzag-encoded: n is stored as 2n, and a negative delta as an odd
-/// number.
+/// Decodes and checks a batch's offset deltas.
 #[derive(Default)]
 struct DeltaOrder {
-    /// The lowest encoded delta that may follow, which is 2 above the previous one.
-    next_min: usize,
+    /// The lowest delta that may follow.
+    next_min: u64,
 }
 
 impl DeltaOrder {
-    /// Takes the next encoded delta. Returns `None` if it is negative or does not rise.
+    /// Decodes the next delta. Returns `None` if it does not rise.
     #[inline(always)]
-    fn accept(&mut self, delta: usize) -> Option<()> {
-        if delta & 1 != 0 || delta < self.next_min {
+    fn accept(&mut self, encoded: u64) -> Option<u64> {
+        // The zigzag encoding stores n as 2n, and a negative delta as an odd number. The rotation halves the one, and makes
+        // the other at least 2⁶³. Deltas only rise, so `is_valid` then fails.
+        let delta = encoded.rotate_right(1);
+        if delta < self.next_min {
             return None;
         }
-        self.next_min = delta + 2;
-        Some(())
+        self.next_min = delta + 1;
+        Some(delta)
     }
 
-    /// Whether no delta was above the `last_offset_delta` of the batch's header.
+    /// Whether no delta was negative, and none was above the `last_offset_delta` of the batch's header.
     #[inline(always)]
-    fn is_within(&self, last_offset_delta: i32) -> bool {
-        self.next_min as i64 / 2 <= i64::from(last_offset_delta) + 1
+    fn is_valid(&self, last_offset_delta: i32) -> bool {
+        u64::try_from(last_offset_delta).is_ok_and(|last| self.next_min <= last + 1)
     }
 }
 

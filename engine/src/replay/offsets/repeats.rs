@@ -41,7 +41,7 @@ const KEY_COST: usize = 6;
 
 /// The bounds for the steps that are left unfiltered after the filter has not paid twice in a row.
 const PAUSE_STEPS_MIN: u32 = 8;
-const PAUSE_STEPS_MAX: u32 = 256;
+const PAUSE_STEPS_MAX: u32 = 1024;
 /// The filtered steps that do without runs before they are tried again. A failed try makes one step half again as slow.
 const STEPS_WITHOUT_RUNS: u32 = 32;
 /// How far before the current key the log is prefetched while every key is compared. A step does not fit the L1 cache.

@@ -66,17 +66,26 @@ pub(super) struct RecordShape {
     expected: [u8; RECORD_BYTES_MAX],
     /// The bits in which another record must equal `expected`.
     mask: [u8; RECORD_BYTES_MAX],
-    /// The same, and all bits of the key's [stem](super::row::row_hash).
+    /// The same, and all bits of the key's [stem](super).
     mask_with_stem: [u8; RECORD_BYTES_MAX],
     /// The size of such a record in bytes.
     pub(super) size: usize,
     /// The position of the offset delta, which has one or two bytes.
-    pub(super) delta_at: u8,
+    delta_at: u8,
+    /// The value of a 1 in the byte after `delta_at`: 128 if that byte belongs to the delta, and otherwise 0.
+    second_byte_weight: u64,
     /// The update for such a record at position 0, without its hash and offset.
     pub(super) update: Update,
 }
 
 impl RecordShape {
+    /// The zigzag-encoded offset delta of a record that has this shape.
+    #[inline(always)]
+    pub(super) fn encoded_delta(&self, record: &RecordView) -> u64 {
+        let at = usize::from(self.delta_at);
+        u64::from(record[at] & 0x7f) + u64::from(record[at + 1]) * self.second_byte_weight
+    }
+
     #[inline(always)]
     pub(super) fn matches(&self, cpu: impl Cpu, record: &RecordView) -> bool {
         self.is_like(cpu, record, &self.expected, &self.mask)
@@ -163,6 +172,7 @@ impl RecordShape {
             mask_with_stem,
             size,
             delta_at: delta_at as u8,
+            second_byte_weight: if delta_bytes == 2 { 128 } else { 0 },
             update,
         };
         // All that may follow the value is a header count of 0.
