@@ -24,6 +24,9 @@ use super::workload::PARTITIONS;
 use super::{broker, mutations, transactions};
 
 const SEQUENCES: usize = 400;
+/// After this mutation, a disk has an unknown directory id. Kafka then `serves` after some starts and `differs` after others.
+/// The recording has the worse answer, because `verify` must warn of it.
+const SOMETIMES_SERVED: &str = "disk2/meta.properties is another node's";
 
 /// Kafka's answers, by the name of the mutation.
 struct Recording {
@@ -45,6 +48,7 @@ impl Recording {
 
     /// Checks a real broker's answer against the recorded one, or records it.
     fn confirm(&mut self, name: &str, answer: &str) {
+        let answer = if name == SOMETIMES_SERVED && answer == "serves" { "differs" } else { answer };
         if !is_recording() {
             return assert_eq!(answer, self.get(name), "{name}");
         }
