@@ -208,21 +208,55 @@ pub(super) fn records_of<'a>(
     position: u64,
 ) -> Result<Records<'a>, Error> {
     let offset = frame.base_offset();
-    frame.without_crc_check().records(decompressor, limits).map_err(|fault| {
-        match Reason::from_records(fault) {
-            Ok(reason) => corrupt(path, position, offset, reason),
-            Err(reason) => Error::Unsupported { path: path.into(), offset, position, reason },
-        }
-    })
+    let records = frame.without_crc_check().records(decompressor, limits);
+    records.map_err(|fault| corrupt(path, position, offset, Reason::records(fault)))
 }
 
 fn convert(message: LegacyMessage<'_>, limits: &Limits) -> Result<Vec<u8>, Reason> {
     message.verify().map_err(Reason::Crc)?;
-    message.to_batch(Offset(0), limits).map_err(|fault| Reason::Records(fault.to_string()))
+    message.to_batch(Offset(0), limits).map_err(Reason::legacy)
 }
 
+/// The [error](Corruption::into_error) for a batch that cannot be read.
 pub(super) fn corrupt(path: &Path, position: u64, offset: Offset, reason: Reason) -> Error {
     let path = path.to_path_buf();
     let broker = BrokerView::Unknown;
-    Error::Corrupt(Box::new(Corruption { path, offset, position, reason, transactional_id: None, broker }))
+    Corruption { path, offset, position, reason, transactional_id: None, broker }.into_error()
+}
+
+#[cfg(all(test, feature = "gzip"))]
+mod tests {
+    use super::*;
+    use crate::batch::Compression;
+    use crate::batch::cursor::BatchCursor;
+
+    /// A message of format 0 with a null key, at offset 0.
+    fn legacy_message(attributes: u8, value: &[u8]) -> Vec<u8> {
+        const MAGIC: u8 = 0;
+        const NULL_KEY: [u8; 4] = (-1_i32).to_be_bytes();
+        let with_length = |bytes: &[u8]| [&(bytes.len() as i32).to_be_bytes(), bytes].concat();
+
+        let body = [&[MAGIC, attributes][..], &NULL_KEY, &with_length(value)].concat();
+        let message = [&crc32fast::hash(&body).to_be_bytes()[..], &body].concat();
+        [&0_i64.to_be_bytes()[..], &with_length(&message)].concat()
+    }
+
+    #[test]
+    fn a_legacy_message_above_the_decompression_limit_is_no_corruption() {
+        const UNCOMPRESSED: u8 = 0;
+        const GZIP: u8 = 1;
+        let mut compressed = Vec::new();
+        Compression::Gzip.compress(&legacy_message(UNCOMPRESSED, &[0; 100]), &mut compressed).unwrap();
+        let wrapper = legacy_message(GZIP, &compressed);
+        let mut cursor = BatchCursor::new(&wrapper, 0);
+        let Frame::Legacy(message) = cursor.next().unwrap().unwrap().frame else {
+            panic!("not a legacy message")
+        };
+        convert(message, &Limits::default()).unwrap();
+
+        let reason = convert(message, &Limits { decompressed_bytes_max: 10 }).unwrap_err();
+        let error = corrupt(Path::new("segment"), 0, Offset(0), reason);
+
+        assert!(matches!(error, Error::Unsupported { .. }), "{error}");
+    }
 }

@@ -110,7 +110,7 @@ impl Compression {
     /// for zstd, and ignored for lz4 and snappy. `None` is the codec's default.
     ///
     /// # Errors
-    /// [`CompressionError::Unsupported`] if the build lacks the codec.
+    /// [`CompressionError::Unsupported`] if the build lacks the codec; [`CompressionError::OutOfMemory`].
     #[cfg_attr(
         not(any(feature = "gzip", feature = "zstd")),
         expect(unused_variables, reason = "the codecs of this build know no levels")
@@ -170,8 +170,8 @@ pub enum CompressionError {
         /// [`Limits::decompressed_bytes_max`].
         limit: usize,
     },
-    /// An allocation failed during decompression. The batch may be valid.
-    #[error("there is not enough memory to decompress this {0} batch; raise the memory limit of the process")]
+    /// An allocation failed in the codec. The batch may be valid.
+    #[error("there is not enough memory for this {0} batch; raise the memory limit of the process")]
     OutOfMemory(Compression),
 }
 

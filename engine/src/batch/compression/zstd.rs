@@ -25,6 +25,15 @@ fn damaged(reason: impl ToString) -> CompressionError {
     CompressionError::Damaged { codec: Compression::Zstd, reason: reason.to_string() }
 }
 
+/// The library allocates its window with `malloc`, and reports a failure like corrupt data. This tells the two apart.
+fn detect_out_of_memory(error: CompressionError) -> CompressionError {
+    if !error.to_string().contains(ALLOCATION_ERROR) {
+        return error;
+    }
+    refuse_if_bounded();
+    CompressionError::OutOfMemory(Compression::Zstd)
+}
+
 /// The decoder's state between batches. Setting it up costs as much as decoding a small batch.
 #[derive(Default)]
 pub(super) struct ZstdContext(Option<DCtx<'static>>);
@@ -42,13 +51,7 @@ impl ZstdContext {
         out: &mut Vec<u8>,
         limits: &Limits,
     ) -> Result<(), CompressionError> {
-        let decoded = self.decode(stored, out, limits);
-        // The library allocates its window with `malloc`, and reports a failure like corrupt data.
-        if decoded.as_ref().is_err_and(|error| error.to_string().contains(ALLOCATION_ERROR)) {
-            refuse_if_bounded();
-            return Err(CompressionError::OutOfMemory(Compression::Zstd));
-        }
-        decoded
+        self.decode(stored, out, limits).map_err(detect_out_of_memory)
     }
 
     fn decode(&mut self, stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionError> {
@@ -71,4 +74,5 @@ pub(super) fn compress(
 ) -> Result<(), CompressionError> {
     zstd::stream::copy_encode(records, out, level.map_or(LEVEL, |level| level.clamp(LEVEL_MIN, LEVEL_MAX)))
         .map_err(damaged)
+        .map_err(detect_out_of_memory)
 }

@@ -11,7 +11,7 @@ use crate::batch::{Decompressor, Limits};
 use crate::cold::ColdCollect;
 use crate::error::{Error, Reason};
 use crate::inspect::assignment::{DIRECTORY_ID_MIN, METADATA_LOG, check_metadata_record, snapshot_id};
-use crate::inspect::batches::{corrupt, each_batch};
+use crate::inspect::batches::{corrupt, each_batch, records_of};
 use crate::io::Storage;
 use crate::io::storage::read_small;
 use crate::log::{LogListing, RecoveryState, SegmentInfo};
@@ -112,6 +112,9 @@ pub(super) fn check_snapshot(
             let location = Location::at(path, at.position, at.offset);
             findings.push_as(severity, location, FindingKind::Records(at.reason.to_string()));
         }
+        Err(Error::Unsupported { position, offset, reason, .. }) => {
+            findings.push(Location::at(path, position, offset), FindingKind::NotChecked(reason));
+        }
         Err(error) => {
             let is_held = false;
             findings.push(Location::file(path), kind_of(&error, is_held));
@@ -136,8 +139,7 @@ fn read_snapshot(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
     let stop_at = None;
     each_batch(storage, &listing, Offset(0), stop_at, &Limits::default(), |frame, _, position| {
         let invalid = |reason: String| corrupt(path, position, frame.base_offset(), Reason::Records(reason));
-        let records = frame.without_crc_check().records(&mut decompressor, &Limits::default());
-        for record in records.map_err(|fault| invalid(fault.to_string()))? {
+        for record in records_of(frame, &mut decompressor, &Limits::default(), path, position)? {
             let record = record.map_err(|fault| invalid(fault.to_string()))?;
             let control_key = record.key.filter(|_| frame.is_control());
             let is_first_record = position == 0 && record.offset == frame.base_offset();

@@ -5,7 +5,9 @@
 //! read. Every other record must be well-formed, because a single malformed record would make all offsets in its
 //! partition unreadable.
 
-use crate::batch::{BatchFrame, Decompressor, Limits};
+use crate::batch::{BatchFrame, CompressionError, Decompressor, Limits, RecordsError};
+use crate::log::AppendError;
+use crate::log::validate::AppendRejection;
 use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, Key};
 use crate::replay::check_offsets_record;
 use crate::store::error::{Result, StoreError};
@@ -26,8 +28,7 @@ pub(crate) fn check_record(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<(
     Err(StoreError::invalid_name(CONSUMER_OFFSETS_TOPIC, reason))
 }
 
-/// Checks each record of a batch. A batch that cannot be parsed passes here, because the log then rejects it with a
-/// better reason.
+/// Checks each record of a batch. A malformed batch passes here, because the log then rejects it with a better reason.
 pub(crate) fn check_batch(batch: &[u8], limits: &Limits) -> Result<()> {
     let Ok((frame, _)) = BatchFrame::parse(batch) else { return Ok(()) };
     // Kafka keeps the offsets of every batch with a producer id pending until a marker. A batch outside a transaction
@@ -35,7 +36,14 @@ pub(crate) fn check_batch(batch: &[u8], limits: &Limits) -> Result<()> {
     let stays_pending = frame.producer_id().is_some() && !frame.is_transactional();
     let Ok(batch) = frame.verify() else { return Ok(()) };
     let mut decompressor = Decompressor::new();
-    let Ok(records) = batch.records(&mut decompressor, limits) else { return Ok(()) };
+    let records = match batch.records(&mut decompressor, limits) {
+        Ok(records) => records,
+        // The log's own attempt could succeed, with more free memory or a raised limit, and store unchecked records.
+        Err(RecordsError::Compression(
+            fault @ (CompressionError::OutOfMemory(_) | CompressionError::TooLarge { .. }),
+        )) => return Err(AppendError::from(AppendRejection::DecompressedTooLarge(fault)).into()),
+        Err(_) => return Ok(()),
+    };
 
     for record in records.map_while(Result::ok) {
         check_record(record.key, record.value)?;
@@ -46,4 +54,24 @@ pub(crate) fn check_batch(batch: &[u8], limits: &Limits) -> Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(all(test, feature = "lz4"))]
+mod tests {
+    use super::*;
+    use crate::batch::{BatchBuilder, Compression, NewRecord};
+    use crate::types::Offset;
+
+    #[test]
+    fn a_batch_that_is_too_large_to_check_is_rejected() {
+        let record = NewRecord { timestamp: 0, key: None, value: Some(&[0; 100]), headers: &[] };
+        let mut builder = BatchBuilder::new(Offset(0));
+        builder.compression(Compression::Lz4).push(&record).unwrap();
+        let batch = builder.build().unwrap();
+        check_batch(&batch, &Limits::default()).unwrap();
+
+        let checked = check_batch(&batch, &Limits { decompressed_bytes_max: 10 });
+
+        assert!(matches!(checked, Err(StoreError::Rejected(_))), "{checked:?}");
+    }
 }

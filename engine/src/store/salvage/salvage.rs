@@ -229,7 +229,8 @@ fn run_salvage(
 /// again.
 ///
 /// # Errors
-/// The directory is locked, is an unfinished backup or needs a newer release; any I/O error.
+/// The directory is locked, is an unfinished backup or needs a newer release; a batch of the transaction log needs
+/// more memory or a missing codec; any I/O error.
 pub fn salvage(storage: &Arc<dyn Storage>, root: &Path) -> Result<SalvageReport> {
     let options = RecoverOptions { accepts_loss: true, ..RecoverOptions::default() };
     let (_recovery, report) = recover_store(storage, root, &options)?;

@@ -13,6 +13,7 @@
 //! A transaction in doubt whose outcome is not known is aborted.
 
 use std::collections::{BTreeMap, HashMap};
+use std::io;
 use std::ops::Range;
 
 use super::plan::{Edit, LogPlan, Part};
@@ -263,9 +264,15 @@ fn read_decisions(
     let limits = Limits::default();
     log.visit(storage, &mut |part| {
         let Part::Batch(Frame::Batch(batch), _) = part else { return Ok(()) };
-        // Skip records that are malformed in spite of their CRC. The coordinator reports them when it loads this log.
-        let Ok(records) = batch.without_crc_check().records(&mut decompressor, &limits) else {
-            return Ok(());
+        let records = match batch.without_crc_check().records(&mut decompressor, &limits) {
+            Ok(records) => records,
+            // The batch may be valid. Without its decisions, the salvage could abort a committed transaction.
+            Err(fault) if fault.is_unsupported() => {
+                let reason = format!("offset {}: {fault}", batch.base_offset());
+                return Err(Error::io("read", &log.partition.path)(io::Error::other(reason)));
+            }
+            // Skip records that are malformed in spite of their CRC. The coordinator reports them when it loads this log.
+            Err(_) => return Ok(()),
         };
         for record in records.map_while(Result::ok) {
             let Some(Ok(Value::Known(value))) = record.value.map(Value::parse) else { continue };

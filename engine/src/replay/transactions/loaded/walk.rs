@@ -392,8 +392,10 @@ impl Walker<'_> {
         }
 
         let header_share = HEADER_LEN.div_ceil(frame.records_count().max(1) as usize);
-        let all = batch.records(&mut self.decompressor, self.limits);
-        for (found, ordinal) in all.map_err(|fault| records.changed(address, fault))?.zip(0..) {
+        let all = batch
+            .records(&mut self.decompressor, self.limits)
+            .map_err(|fault| records.unreadable(address, frame.base_offset(), &fault))?;
+        for (found, ordinal) in all.zip(0..) {
             let found = found.map_err(|fault| records.changed(address, fault))?;
             let mut record = WalkedRecord {
                 position,

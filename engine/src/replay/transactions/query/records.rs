@@ -12,7 +12,9 @@ use std::sync::{Arc, OnceLock};
 
 use super::dense::visit_dense;
 use super::entry::{EntryRef, TransactionEntry};
-use crate::batch::{BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record, single_record};
+use crate::batch::{
+    BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record, RecordsError, single_record,
+};
 use crate::compaction::types::LivePosition;
 use crate::error::Error;
 use crate::io::{Cache, Region, Storage, StorageFile};
@@ -330,7 +332,9 @@ impl RecordReader {
         let frame = BatchFrame::new(bytes).map_err(|fault| changed(&fault))?;
         let batch = frame.verify().map_err(|fault| changed(&fault))?;
         let share = HEADER_LEN.div_ceil(frame.records_count().max(1) as usize);
-        let records = batch.records(&mut decompressor, &self.limits).map_err(|fault| changed(&fault))?;
+        let records = batch
+            .records(&mut decompressor, &self.limits)
+            .map_err(|fault| self.unreadable(address, frame.base_offset(), &fault))?;
         for (record, ordinal) in records.zip(0..) {
             visit(record.map_err(|fault| changed(&fault))?, ordinal, share);
         }
@@ -346,6 +350,18 @@ impl RecordReader {
             position,
             reason: reason.to_string(),
         }
+    }
+
+    /// The error for a batch that the load could decompress, but a later read cannot. A lack of memory is no sign
+    /// that the batch has changed.
+    #[cold]
+    pub(crate) fn unreadable(&self, address: u64, offset: Offset, fault: &RecordsError) -> Error {
+        if !fault.is_unsupported() {
+            return self.changed(address, fault);
+        }
+        let (number, position) = self.addresses.locate(address);
+        let path = self.listing.segments[number].path.clone();
+        Error::Unsupported { path, offset, position, reason: fault.to_string() }
     }
 }
 
