@@ -33,6 +33,11 @@ impl LockedFile {
     /// Creates the file if necessary. Fails with `WouldBlock` if it is locked.
     pub(super) fn lock(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+        Self::lock_open(file, path)
+    }
+
+    /// Like [`lock`](Self::lock), for a file that is already open for writing.
+    pub(super) fn lock_open(file: File, path: &Path) -> io::Result<Self> {
         set_lock(&file, whole_file(libc::F_WRLCK)).map_err(|errno| match errno {
             Errno::EACCES | Errno::EAGAIN => io::ErrorKind::WouldBlock.into(),
             other => explain(other),

@@ -97,12 +97,12 @@ impl Storage for FileSystem {
 
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
-        Ok(Arc::new(SystemFile::writable(file)?))
+        into_writable(file)
     }
 
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         let file = open_without_hanging(path, OpenOptions::new().read(true).write(true))?;
-        Ok(Arc::new(SystemFile::writable(file)?))
+        into_writable(file)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -126,6 +126,11 @@ impl Storage for FileSystem {
     fn lock_file(&self, path: &Path) -> io::Result<FileLock> {
         LockedFile::lock(path).map(FileLock::new)
     }
+}
+
+/// Wraps a file that is open for reading and writing.
+pub(super) fn into_writable(file: File) -> io::Result<Arc<dyn WritableFile>> {
+    Ok(Arc::new(SystemFile::writable(file)?))
 }
 
 /// Opens a file. Unlike a plain `open`, it does not block if the path is a pipe.

@@ -11,6 +11,8 @@ use std::sync::Arc;
 use nix::libc;
 use parking_lot::Mutex;
 
+use super::file_lock::LockedFile;
+use super::file_system::into_writable;
 use super::{DirectFile, Entry, FileLock, FileSystem, Storage, StorageFile, WritableFile};
 
 /// The user id of root.
@@ -98,9 +100,11 @@ impl PreservingFileSystem {
         Ok(*names.find_map(|name| directory.files.get(name)).unwrap_or(&directory.default))
     }
 
-    fn create_empty(&self, path: &Path) -> io::Result<()> {
+    fn create_empty(&self, path: &Path) -> io::Result<File> {
         let ownership = self.ownership_for(path)?;
-        ownership.apply(&File::create_new(path)?).inspect_err(|_| drop(fs::remove_file(path)))
+        let file = File::create_new(path)?;
+        ownership.apply(&file).inspect_err(|_| drop(fs::remove_file(path)))?;
+        Ok(file)
     }
 }
 
@@ -118,8 +122,8 @@ fn inherit_ownership(path: &Path) -> io::Result<()> {
 
 impl Storage for PreservingFileSystem {
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        self.create_empty(path)?;
-        FileSystem.open_writable(path)
+        // The path is not opened again, because the directory's owner may have replaced the file with a link.
+        into_writable(self.create_empty(path)?)
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
@@ -128,10 +132,14 @@ impl Storage for PreservingFileSystem {
     }
 
     fn lock_file(&self, path: &Path) -> io::Result<FileLock> {
-        match self.create_empty(path) {
-            Err(e) if e.kind() != io::ErrorKind::AlreadyExists => Err(e),
-            _ => FileSystem.lock_file(path),
-        }
+        let file = match self.create_empty(path) {
+            // This must not create the file, because the path may be a link to any place.
+            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
+                File::options().read(true).write(true).open(path)?
+            }
+            created => created?,
+        };
+        LockedFile::lock_open(file, path).map(FileLock::new)
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
@@ -190,5 +198,17 @@ mod tests {
         std::os::unix::fs::symlink(&target, &link).unwrap();
 
         assert!(inherit_ownership(&link).is_err());
+    }
+
+    #[test]
+    #[cfg_attr(miri, ignore = "uses the file system")]
+    fn locking_a_dangling_link_does_not_create_its_target() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("target");
+        let link = dir.path().join(".lock");
+        std::os::unix::fs::symlink(&target, &link).unwrap();
+
+        assert!(PreservingFileSystem::default().lock_file(&link).is_err());
+        assert!(!target.exists());
     }
 }
