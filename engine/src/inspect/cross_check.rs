@@ -223,17 +223,13 @@ impl Inspector {
             let uncoordinated = diagnoses.into_iter().filter(|open| open.verdict != Verdict::Coordinated);
             // Report a transaction as hanging only if no damaged file, missing partition or replication lag can
             // explain it. The others are undecided.
-            let (mut hanging, mut undecided): (Vec<_>, Vec<_>) = uncoordinated.partition(|open| {
+            let (mut hanging, undecided): (Vec<_>, Vec<_>) = uncoordinated.partition(|open| {
                 is_reliable
                     && open.verdict == Verdict::Hanging
                     && (open.owner.is_some() || coverage.is_complete)
                     && !coverage.stopped_ms.is_some_and(|stopped_ms| may_be_lag(open, producers, stopped_ms))
             });
-
-            // Reading the records can reveal damage that makes a verdict undecided.
             self.add_contents(producers, coordinators, &mut hanging);
-            undecided.extend(hanging.iter().filter(|open| open.verdict != Verdict::Hanging).cloned());
-            hanging.retain(|open| open.verdict == Verdict::Hanging);
 
             check.open += producers.open.len();
             check.undecided += undecided.len();

@@ -72,9 +72,11 @@ pub struct Diagnosis {
     /// The transaction log shows that this transaction was committed, but its marker is missing. Aborting it would
     /// discard committed records. `false` proves nothing, since compaction may have removed the decision.
     ///
-    /// It is also set if the producer has a commit, and the part of the partition that could show this to be an earlier
-    /// transaction's is unreadable.
+    /// It is also set with [`is_commit_in_doubt`](Self::is_commit_in_doubt).
     pub committed: bool,
+    /// The producer has a commit, but the part of the partition that shows whether it ended this transaction or an
+    /// earlier one is unreadable.
+    pub is_commit_in_doubt: bool,
     /// Number of its records in this partition, if they were counted. Coordinated transactions usually are not.
     pub records: Option<u64>,
     /// In `__consumer_offsets`, up to 20 consumer groups whose offsets it commits.
@@ -193,7 +195,7 @@ impl Inspector {
         let opened = std::cell::LazyCell::new(|| {
             producers.dir.open_log(producers.partition).ok().map(|copy| (copy.log.producer_state(), copy.log))
         });
-        for Diagnosis { transaction, verdict, committed, records, groups, .. } in open {
+        for Diagnosis { transaction, verdict, committed, is_commit_in_doubt, records, groups, .. } in open {
             // Count the records of a coordinated transaction only in `__consumer_offsets`, where they name its groups.
             let is_coordinated = *verdict == Verdict::Coordinated;
             if is_coordinated && name.topic != CONSUMER_OFFSETS {
@@ -202,9 +204,10 @@ impl Inspector {
 
             if !is_coordinated {
                 let log = opened.as_ref().map(|(_, log)| log);
+                let is_committed = was_committed(name, transaction, coordinators, log, &self.limits);
                 // In doubt, warn: an abort of a committed transaction cannot be undone.
-                *committed =
-                    was_committed(name, transaction, coordinators, log, &self.limits).unwrap_or(true);
+                *committed = is_committed.unwrap_or(true);
+                *is_commit_in_doubt = is_committed.is_none();
             }
             *records = opened.as_ref().and_then(|(state, log)| {
                 let last_offset = state.entry(transaction.producer_id)?.to_snapshot().last_batch?.last_offset;
@@ -285,6 +288,7 @@ pub(super) fn diagnose(producers: &Producers<'_>, coordinators: &Coordinators<'_
             may_be_catching_up,
             owner,
             committed: false,
+            is_commit_in_doubt: false,
             records: None,
             groups: BTreeSet::new(),
         }

@@ -243,6 +243,29 @@ fn only_a_commit_after_the_partitions_last_marker_makes_a_transaction_committed(
 }
 
 #[test]
+fn a_commit_that_damage_leaves_in_doubt_is_not_stated_as_a_fact() {
+    let root = scratch_dir().unwrap();
+    let [earlier_data, marker, open_data] = late_data(7);
+    let first_segment = write_topic(root.path(), "orders-0", &[earlier_data, marker]);
+    fs::write(first_segment.with_file_name("00000000000000000002.log"), open_data.encode()).unwrap();
+    let commit = TransactionValue {
+        last_update_timestamp_ms: TIME,
+        ..transaction(PREPARE_COMMIT, 7, Some(("orders", 0)))
+    };
+    write_log(root.path(), 0, &batches(&[(b"a", Some(commit)), (b"a", Some(transaction(EMPTY, 7, None)))]));
+    // Recovery writes the snapshots, from which the open transaction is known in spite of the damage.
+    run("recover --in-place", &[&root]).expect(0);
+
+    // The segment ends with the marker that shows the commit to be an earlier transaction's.
+    let mut bytes = fs::read(&first_segment).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(&first_segment, bytes).unwrap();
+
+    let found = run("find-hanging", &[&root]).expect(1);
+    assert!(found.text().contains("this transaction may have been committed"), "{}", found.text());
+}
+
+#[test]
 fn printed_commands_run() {
     // One broker keeps the coordinator, and the other the data.
     let (_coordinator_dir, coordinator) = copy("data-hanging");

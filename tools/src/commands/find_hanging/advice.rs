@@ -154,16 +154,22 @@ pub(super) fn running_advice(finding: &TransactionFinding, connection: &Connecti
     }
 }
 
-/// Describes the loss from an abort, if the transaction is known to be committed.
+/// Describes the loss from an abort, if the transaction is [committed](Diagnosis::committed).
 pub(crate) fn commit_warning(open: &Diagnosis) -> Option<String> {
+    if !open.committed {
+        return None;
+    }
+
+    let partition = &open.partition.topic_partition;
+    let evidence = if open.is_commit_in_doubt {
+        format!("may have been committed, but the part of {partition} that would show this is unreadable")
+    } else {
+        format!("was committed, but its marker is missing from {partition}")
+    };
     let records = open.records.map_or_else(|| "records".to_owned(), |records| counted(records, "record"));
-    open.committed.then(|| {
-        format!(
-            "this transaction was committed, but its marker is missing from {}: an abort would lose its {records} \
-             there for read_committed consumers",
-            open.partition.topic_partition
-        )
-    })
+    Some(format!(
+        "this transaction {evidence}: an abort would lose its {records} there for read_committed consumers"
+    ))
 }
 
 /// The next steps for a hanging, late or undecided transaction that was found in log directories.
@@ -188,8 +194,9 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
             .option("--from", transaction.first_offset.to_string());
         let filter = format!("grep '\"producerId\":{},'", transaction.producer_id);
         steps.push(Step::new(warning));
+        let condition = if open.is_commit_in_doubt { " if it was committed" } else { "" };
         steps.push(Step::with_command(
-            "first save its records, so that you can produce them again",
+            format!("first save its records, so that you can produce them again{condition}"),
             format!("{read} --format ndjson | {filter}"),
         ));
     }
