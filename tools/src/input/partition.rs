@@ -280,3 +280,38 @@ pub fn segment_path(dir: &Path, base_offset: Offset, kind: SegmentFileKind) -> P
     let name = SegmentFileName { offset: base_offset, kind, state: SegmentFileState::Live };
     dir.join(name.to_string())
 }
+
+#[cfg(test)]
+mod tests {
+    use redrive_tests::logs::BatchSpec;
+
+    use super::*;
+    use crate::output::console::ColorChoice;
+
+    /// Returns the result of `tell_cuts` for a partition with this segment.
+    fn has_corruption(segment: &[u8]) -> bool {
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join("orders-0");
+        std::fs::create_dir(&directory).unwrap();
+        std::fs::write(segment_path(&directory, Offset(0), SegmentFileKind::Log), segment).unwrap();
+        let is_quiet = true;
+        let mut console = Console::new(ColorChoice::Never, is_quiet);
+        console.err = Box::new(io::sink());
+
+        let partition = PartitionArgs { directory, partition: None }.open(&mut console).unwrap();
+
+        assert_eq!(cuts(&partition.copy).len(), 1);
+        partition.tell_cuts(&mut console)
+    }
+
+    #[test]
+    fn a_wrong_crc_is_corruption_but_a_torn_tail_is_not() {
+        let batch = |offset| BatchSpec::single(offset, b"key".to_vec(), None);
+        let corrupt = BatchSpec { crc_flip: 1, ..batch(0) };
+        let mut torn = batch(1).encode();
+        torn.pop();
+
+        assert!(has_corruption(&[corrupt.encode(), batch(1).encode()].concat()));
+        assert!(!has_corruption(&[batch(0).encode(), torn].concat()));
+    }
+}

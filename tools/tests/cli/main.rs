@@ -44,6 +44,7 @@ mod help;
 mod hostile;
 mod in_place;
 mod inputs;
+mod library;
 mod limits;
 mod list;
 mod markers;

@@ -173,6 +173,17 @@ mod tests {
     }
 
     #[test]
+    fn the_stream_continues_directly_after_the_last_response() {
+        let (client, mut broker) = UnixStream::pair().unwrap();
+        broker.write_all(&encode_response(&ApiVersionsResponse::default(), 0, 1).unwrap()).unwrap();
+        broker.write_all(b"token").unwrap();
+        broker.shutdown(std::net::Shutdown::Write).unwrap();
+        let mut connection = Connection::new(client).unwrap();
+
+        assert_eq!(std::io::read_to_string(connection.stream_mut()).unwrap(), "token");
+    }
+
+    #[test]
     fn responses_of_large_clusters_are_decoded() {
         let list =
             ListTransactionsResponse::default()
