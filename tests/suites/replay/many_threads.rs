@@ -12,8 +12,10 @@ use redrive::io::{Cache, DirectFile, FileSystem, Storage};
 use redrive::replay::{Cancel, IoChoice, IoUsed, Observer, Replay, ReplayedPartition};
 use redrive_tests::harness::hooked::{Hooks, with_hooks};
 use redrive_tests::harness::replay::{self as harness, PARTITION, ReferenceDir, Root};
+use redrive_tests::isolation::ran_in_child;
 use redrive_tests::logs::{BatchSpec, SegmentFile, Shape, TransactionValue, encode_key, random_log};
 use redrive_tests::scale::scaled;
+use redrive_tests::seccomp::refuse_new_threads;
 
 use super::parallel::with_dense_indexes;
 use super::support::WHOLE_LOG;
@@ -161,4 +163,19 @@ fn io_uring_that_fails_during_a_load_is_replaced_unless_it_was_requested() {
     assert_eq!(automatic.io, IoUsed::Pread);
     assert!(automatic.is_complete());
     assert!(matches!(load(IoChoice::Uring).partitions[0].error(), Some(Error::IoUnavailable { .. })));
+}
+
+#[test]
+fn a_load_whose_threads_cannot_start_is_complete_and_reports_one_thread() {
+    if ran_in_child() {
+        return;
+    }
+    let replay = with_dense_indexes(&log_of(0..100)).replay().chunk_bytes(200).threads(threads(4));
+    assert_eq!(replay.run().expect("a load").threads, 4);
+
+    refuse_new_threads();
+    let loaded = replay.run().expect("a load");
+
+    assert_eq!(loaded.threads, 1);
+    assert_eq!(loaded.partitions[0].stats().expect("a loaded partition").records, 100);
 }
