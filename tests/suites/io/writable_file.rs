@@ -272,7 +272,7 @@ fn a_file_in_the_working_directory_is_replaced_by_its_bare_name() {
     let dir = tempfile::tempdir().expect("a directory");
     std::env::set_current_dir(&dir).expect("a working directory");
 
-    redrive::io::replace_file(&FileSystem, Path::new("state"), b"new").expect("replaced and synced");
+    redrive::internals::replace_file(&FileSystem, Path::new("state"), b"new").expect("replaced and synced");
 
     assert_eq!(std::fs::read("state").expect("the file"), b"new");
 }

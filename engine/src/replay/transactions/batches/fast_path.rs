@@ -33,7 +33,7 @@
 //! harmless:
 //!
 //! ```text
-//!  0    RUN_START             until       log_end                        size_of::<View>()
+//!  0    RUN_START             until       log_end                     size_of::<RunView>()
 //!  │ any │ batch │ batch │ … │ batch │ bat│ any bytes                                     │
 //! ```
 //!
