@@ -180,7 +180,7 @@ mod tests {
         broker.shutdown(std::net::Shutdown::Write).unwrap();
         let mut connection = Connection::new(client).unwrap();
 
-        assert_eq!(std::io::read_to_string(connection.stream_mut()).unwrap(), "token");
+        assert_eq!(io::read_to_string(connection.stream_mut()).unwrap(), "token");
     }
 
     #[test]
