@@ -183,6 +183,11 @@ impl Log {
         self.lock().producers.ongoing_transactions().collect()
     }
 
+    /// The first offset of the transaction that holds back the last stable offset. It may be below the log start offset.
+    pub(crate) fn first_unstable_offset(&self) -> Option<Offset> {
+        self.lock().producers.first_unstable_offset()
+    }
+
     /// All batches and index entries below this offset are durable.
     pub fn recovery_point(&self) -> Offset {
         self.core.recovery_point()

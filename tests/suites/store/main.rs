@@ -14,6 +14,7 @@ mod support;
 
 // An application's topics, producers and readers.
 mod api;
+mod commit_waits;
 mod config;
 mod deleted_topics;
 mod errors;

@@ -81,6 +81,7 @@ impl Partition {
                     // Retention can raise the last stable offset into an open transaction.
                     FirstOffset::At(first) => first.max(offsets.log_start_offset) == stable,
                 })
+                && !self.has_client_transaction_at_log_start(offsets, &committing)
         };
 
         let mut checked = Ok(());
@@ -98,6 +99,23 @@ impl Partition {
             Ok(()) if self.log().last_stable_offset() <= offset => checked.and(self.0.context.check()),
             waited => waited.and(checked),
         }
+    }
+
+    /// Whether a deletion of records has reached a broker client's transaction that still holds back the last stable
+    /// offset. That offset is then the log start offset, where one of the commits in `committing` may start too.
+    fn has_client_transaction_at_log_start(&self, offsets: LogOffsets, committing: &[FirstOffset]) -> bool {
+        let log_start = offsets.log_start_offset;
+        // The usual wait ends this check here, without taking the log's lock.
+        if log_start == Offset(0) || offsets.last_stable_offset != log_start {
+            return false;
+        }
+
+        let Some(oldest) = self.log().first_unstable_offset() else { return false };
+        let may_be_own = committing.iter().any(|first| match *first {
+            FirstOffset::AtLeast(first) => first <= oldest,
+            FirstOffset::At(first) => first == oldest,
+        });
+        oldest <= log_start && !may_be_own
     }
 
     /// Waits until the offsets satisfy `is_done`. Fails if the partition leaves `role`, or if the store stops first.
