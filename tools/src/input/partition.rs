@@ -292,8 +292,8 @@ mod tests {
     fn has_corruption(segment: &[u8]) -> bool {
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("orders-0");
-        std::fs::create_dir(&directory).unwrap();
-        std::fs::write(segment_path(&directory, Offset(0), SegmentFileKind::Log), segment).unwrap();
+        fs::create_dir(&directory).unwrap();
+        fs::write(segment_path(&directory, Offset(0), SegmentFileKind::Log), segment).unwrap();
         let is_quiet = true;
         let mut console = Console::new(ColorChoice::Never, is_quiet);
         console.err = Box::new(io::sink());
