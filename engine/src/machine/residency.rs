@@ -13,7 +13,7 @@
 use std::collections::hash_map::RandomState;
 use std::fs::File;
 use std::hash::BuildHasher;
-use std::io::{self, Read};
+use std::io::{self, PipeReader, PipeWriter, Read};
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 
@@ -57,7 +57,7 @@ impl Cache {
 ///
 /// Where `mincore` is not used, the kernel may load sampled pages that were not cached.
 ///
-/// Cost: up to three mappings, and up to three system calls per sample. It waits for at most one read from the disk.
+/// Cost: up to three mappings, and up to four system calls per sample. It waits for at most one read from the disk.
 pub(crate) fn residency(file: &File, len: u64, samples: usize) -> Cache {
     if len == 0 {
         return Cache::Warm;
@@ -148,29 +148,64 @@ fn is_warm_by_faults(file: &File, len: u64, samples: u64) -> io::Result<bool> {
     let page_bytes = page_bytes()?;
     let pages = sampled(len.div_ceil(page_bytes as u64), samples.min(FAULTS_MIN + len / BYTES_PER_FAULT));
 
-    // The kernel touches each page, by copying a byte of it into a pipe. If a broker has truncated the file, or the disk
-    // fails, that is an error, where a read by this thread would raise SIGBUS.
-    let (mut pipe_reader, pipe_writer) = io::pipe()?;
-    let before = getrusage(UsageWho::RUSAGE_THREAD)?;
-    let mut after = before;
+    // The thread's counts include faults on the program's own code, which may not be cached. So run that code once on a
+    // byte of the stack, before any count matters.
+    let mut probe = FaultProbe::new()?;
+    let stack_byte = 0_u8;
+    probe.touch(&raw const stack_byte)?;
+
+    let mut has_minor_fault = false;
     // In this order, a cold file gets only its last page loaded, which does not disturb the readahead of a scan.
     for &page in pages.iter().rev() {
-        let byte = mapping.as_ptr().wrapping_add(page as usize * page_bytes);
-        // SAFETY: the descriptor is open, and the kernel only reads one byte, which is inside the mapping.
-        Errno::result(unsafe { libc::write(pipe_writer.as_raw_fd(), byte.cast(), 1) })?;
-        pipe_reader.read_exact(&mut [0])?;
-
-        after = getrusage(UsageWho::RUSAGE_THREAD)?;
-        if after.major_page_faults() > before.major_page_faults() {
-            return Ok(false);
+        match probe.touch(mapping.as_ptr().wrapping_add(page as usize * page_bytes))? {
+            Some(PageFault::Major) => return Ok(false),
+            Some(PageFault::Minor) => has_minor_fault = true,
+            None => {}
         }
     }
 
     // The first touch of a new mapping always faults. A sandbox that has not counted it would not count a miss either.
-    if after.minor_page_faults() == before.minor_page_faults() {
+    if !has_minor_fault {
         return Err(io::ErrorKind::Unsupported.into());
     }
     Ok(true)
+}
+
+enum PageFault {
+    /// The page was in memory.
+    Minor,
+    /// The page had to be read.
+    Major,
+}
+
+/// Makes the kernel touch a page, by copying a byte of it into a pipe. If a broker has truncated the file, or the disk
+/// fails, that is an error, where a read by this thread would raise SIGBUS.
+struct FaultProbe {
+    reader: PipeReader,
+    writer: PipeWriter,
+}
+
+impl FaultProbe {
+    fn new() -> io::Result<Self> {
+        let (reader, writer) = io::pipe()?;
+        Ok(Self { reader, writer })
+    }
+
+    /// Returns the fault that touching `byte` has caused, if any. It is never inlined, so that the first call loads the
+    /// code of all later calls.
+    #[inline(never)]
+    fn touch(&mut self, byte: *const u8) -> io::Result<Option<PageFault>> {
+        let before = getrusage(UsageWho::RUSAGE_THREAD)?;
+        // SAFETY: the descriptor is open. Only the kernel reads the byte, and it returns an error for a bad address.
+        Errno::result(unsafe { libc::write(self.writer.as_raw_fd(), byte.cast(), 1) })?;
+        let after = getrusage(UsageWho::RUSAGE_THREAD)?;
+        self.reader.read_exact(&mut [0])?;
+
+        if after.major_page_faults() > before.major_page_faults() {
+            return Ok(Some(PageFault::Major));
+        }
+        Ok((after.minor_page_faults() > before.minor_page_faults()).then_some(PageFault::Minor))
+    }
 }
 
 /// Maps a whole file, and fails if it is shorter than `len`.
@@ -251,6 +286,7 @@ fn sampled(pages: u64, samples: u64) -> Vec<u64> {
 mod tests {
     use std::os::unix::fs::FileExt;
     use std::path::PathBuf;
+    use std::process::Command;
 
     use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 
@@ -332,6 +368,24 @@ mod tests {
 
         assert!(is_warm_by_faults(&file.1, BYTES as u64, 64).expect("an answer"));
         assert!(is_warm_by_faults(&file.1, BYTES as u64 + 1, 64).is_err(), "shorter than it should be");
+    }
+
+    #[test]
+    #[ignore = "needs a page cache that can be dropped; run by .ci/run external"]
+    fn page_faults_on_a_cold_program_do_not_hide_a_warm_file() {
+        crate::machine::kernel_probe::require_eviction();
+        let program = SampledFile::new("program");
+        // If this process wrote the copy, a child of another test could inherit the descriptor and prevent its start.
+        let tests = std::env::current_exe().expect("this program");
+        let copied = Command::new("cp").arg("-p").arg(tests).arg(&program.0).status().expect("cp");
+        assert!(copied.success());
+        program.1.sync_all().expect("written");
+        posix_fadvise(&program.1, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).expect("advice");
+
+        let run = Command::new(&program.0).arg("page_faults_show_that_a_mapped_file_is_warm").output();
+
+        let report = String::from_utf8(run.expect("a child").stdout).expect("text");
+        assert!(report.contains("ok. 1 passed"), "{report}");
     }
 
     #[test]
