@@ -9,7 +9,7 @@ use redrive::log::Log;
 use redrive::log_dir::{LogDir, LogManager, PartitionDir};
 use redrive::{Durability, Error, Offset, Store};
 use redrive_tests::harness::faults::{IO_ERROR, KILL, POWER_LOSS, Sweep, disk_with};
-use redrive_tests::harness::log::{NOW, bounds, lead_at, log_name, range};
+use redrive_tests::harness::log::{NOW, bounds, lead_at, log_name, range, timed};
 use redrive_tests::scale::scaled;
 use tempfile::TempDir;
 
@@ -478,4 +478,50 @@ fn a_refused_log_opens_once_its_segment_is_restored() {
 
     let manager = open_checked(&file_system(), dir.path());
     assert_eq!(bounds(&manager.log(&partition(0)).unwrap()).len(), 8);
+}
+
+/// The log of [`write_log`], with an offset gap from 32 up to 39 that is no loss. The segment at 20 ends with the
+/// batches at 30 and 31, and the second of them has its largest timestamp.
+fn with_gap_after_rising_timestamps() -> TempDir {
+    changed_log(|log| {
+        let next_epoch = 8;
+        log.truncate_to(Offset(30), NOW).unwrap();
+        for timestamp in [NOW + 1, NOW + 2] {
+            lead_at(log, &timed(0, &[timestamp]), next_epoch, NOW).unwrap().unwrap();
+        }
+
+        append_batch(log);
+        log.truncate_to(Offset(39), NOW).unwrap();
+        log.roll(NOW).unwrap();
+        append_batch(log);
+    })
+}
+
+#[test]
+fn a_time_index_whose_damaged_offset_points_into_a_gap_is_rebuilt() {
+    let dir = with_gap_after_rising_timestamps();
+    let time_index = dir.path().join("t-0").join(log_name(20)).with_extension("timeindex");
+    let intact = std::fs::read(&time_index).unwrap();
+
+    let mut damaged = intact.clone();
+    let relative_offset = damaged.last_mut().unwrap();
+    assert_eq!(*relative_offset, 31 - 20);
+    *relative_offset = 35 - 20;
+    std::fs::write(&time_index, damaged).unwrap();
+
+    assert_opens_with_end(dir.path(), 49);
+    assert_eq!(std::fs::read(&time_index).unwrap(), intact);
+}
+
+#[test]
+fn a_lost_batch_that_only_the_time_index_shows_is_refused() {
+    let dir = with_gap_after_rising_timestamps();
+    let segment = dir.path().join("t-0").join(log_name(20));
+
+    let bytes = std::fs::read(&segment).unwrap();
+    let last_batch_bytes = timed(0, &[NOW]).encode().len();
+    std::fs::write(&segment, &bytes[..bytes.len() - last_batch_bytes]).unwrap();
+    std::fs::write(segment.with_extension("index"), "").unwrap();
+
+    assert_refused(&open_checked(&file_system(), dir.path()), 31..39);
 }

@@ -80,6 +80,16 @@ pub(crate) fn is_contiguous(
     Ok(next > segment.base_offset)
 }
 
+/// The largest timestamp in a segment's batch headers, or `None` if it has no batch. It reads every header.
+pub(crate) fn max_timestamp_of(storage: &dyn Storage, segment: &SegmentInfo) -> Result<Option<i64>, Error> {
+    let mut reader = open(storage, segment)?;
+    let mut largest = None;
+    while let Next::Frame(at) = reader.next()? {
+        largest = largest.max(Some(at.frame.max_timestamp()));
+    }
+    Ok(largest)
+}
+
 /// Opens a segment at its last index entry, or at the start if the index is missing or does not match.
 pub(crate) fn open_at_tail(storage: &dyn Storage, segment: &SegmentInfo) -> Result<SegmentReader, Error> {
     let mut reader = open(storage, segment)?;

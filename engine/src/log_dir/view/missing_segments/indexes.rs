@@ -9,6 +9,7 @@ use crate::cold::ColdCollect;
 use crate::error::{Error, MissingRecords};
 use crate::io::storage::read_full_at;
 use crate::log::{LogListing, SegmentInfo};
+use crate::log_dir::view::segments::max_timestamp_of;
 use crate::segment::index::{OffsetIndexEntry, TimeIndexEntry};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
@@ -177,9 +178,14 @@ impl Evidence<'_> {
             }
         }
 
-        let [.., r0, r1, r2, r3] = time_entry?;
+        let [timestamp @ .., r0, r1, r2, r3] = time_entry?;
         let offset = if_absent([r0, r1, r2, r3])?;
-        Some((offset, time_index))
+
+        // An entry points to the first batch that reaches its timestamp. If the segment still has that batch, the
+        // entry's offset is damaged, and shows no loss. If the segment cannot be read, the entry stands.
+        let has_indexed_batch = max_timestamp_of(&**self.dir.storage(), segment)
+            .is_ok_and(|largest| largest == Some(i64::from_be_bytes(timestamp)));
+        (!has_indexed_batch).then_some((offset, time_index))
     }
 
     /// Whether a time index is absent, empty or filled with zeros.
