@@ -525,3 +525,17 @@ fn a_lost_batch_that_only_the_time_index_shows_is_refused() {
 
     assert_refused(&open_checked(&file_system(), dir.path()), 31..39);
 }
+
+#[test]
+fn a_batch_whose_damaged_offset_goes_back_is_not_blamed_on_the_time_index() {
+    let dir = with_gap_after_rising_timestamps();
+    let segment = dir.path().join("t-0").join(log_name(20));
+
+    let mut bytes = std::fs::read(&segment).unwrap();
+    let last_batch = bytes.len() - timed(0, &[NOW]).encode().len();
+    let lowered_base_offset = 30_i64.to_be_bytes();
+    bytes[last_batch..][..lowered_base_offset.len()].copy_from_slice(&lowered_base_offset);
+    std::fs::write(&segment, bytes).unwrap();
+
+    assert_refused(&open_checked(&file_system(), dir.path()), 31..39);
+}

@@ -80,14 +80,25 @@ pub(crate) fn is_contiguous(
     Ok(next > segment.base_offset)
 }
 
-/// The largest timestamp in a segment's batch headers, or `None` if it has no batch. It reads every header.
-pub(crate) fn max_timestamp_of(storage: &dyn Storage, segment: &SegmentInfo) -> Result<Option<i64>, Error> {
-    let mut reader = open(storage, segment)?;
+/// The largest timestamp of a segment, or `None` if it is empty, unreadable or corrupt. It reads and checks every batch.
+pub(crate) fn intact_max_timestamp(storage: &dyn Storage, segment: &SegmentInfo) -> Option<i64> {
+    let mut reader = open(storage, segment).ok()?;
+    let mut next_offset = segment.base_offset;
     let mut largest = None;
-    while let Next::Frame(at) = reader.next()? {
-        largest = largest.max(Some(at.frame.max_timestamp()));
+    loop {
+        let frame = match reader.next().ok()? {
+            Next::Frame(at) => at.frame,
+            Next::End => return largest,
+            Next::Bad(_) => return None,
+        };
+        // The CRC does not cover the base offset.
+        if frame.verify().is_err() || frame.base_offset() < next_offset {
+            return None;
+        }
+
+        next_offset = frame.last_offset().next();
+        largest = largest.max(Some(frame.max_timestamp()));
     }
-    Ok(largest)
 }
 
 /// Opens a segment at its last index entry, or at the start if the index is missing or does not match.

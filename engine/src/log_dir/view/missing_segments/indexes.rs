@@ -9,7 +9,7 @@ use crate::cold::ColdCollect;
 use crate::error::{Error, MissingRecords};
 use crate::io::storage::read_full_at;
 use crate::log::{LogListing, SegmentInfo};
-use crate::log_dir::view::segments::max_timestamp_of;
+use crate::log_dir::view::segments::intact_max_timestamp;
 use crate::segment::index::{OffsetIndexEntry, TimeIndexEntry};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
@@ -139,7 +139,8 @@ impl Evidence<'_> {
     }
 
     /// Looks for an index of the segment whose last entry is one of the `absent` offsets, which follow the segment's
-    /// last batch. Returns that offset and the index's path.
+    /// last batch. Returns that offset and the index's path. If only the time index has such an entry, the whole
+    /// segment is read, to tell a lost batch from a damaged entry.
     fn indexed_beyond(&self, segment: &SegmentInfo, absent: Range<Offset>) -> Option<(Offset, PathBuf)> {
         // Compaction replaces the files of a segment one at a time. While it has a `.swap` file, its indexes may belong
         // to the other version of the segment.
@@ -181,10 +182,10 @@ impl Evidence<'_> {
         let [timestamp @ .., r0, r1, r2, r3] = time_entry?;
         let offset = if_absent([r0, r1, r2, r3])?;
 
-        // An entry points to the first batch that reaches its timestamp. If the segment still has that batch, the
-        // entry's offset is damaged, and shows no loss. If the segment cannot be read, the entry stands.
-        let has_indexed_batch = max_timestamp_of(&**self.dir.storage(), segment)
-            .is_ok_and(|largest| largest == Some(i64::from_be_bytes(timestamp)));
+        // An entry points to the first batch that reaches its timestamp. If the segment is intact and still has that
+        // batch, the entry's offset is damaged, and shows no loss.
+        let largest = intact_max_timestamp(&**self.dir.storage(), segment);
+        let has_indexed_batch = largest == Some(i64::from_be_bytes(timestamp));
         (!has_indexed_batch).then_some((offset, time_index))
     }
 
