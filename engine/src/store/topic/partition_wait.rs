@@ -55,8 +55,8 @@ impl Partition {
 
     /// Waits until the last stable offset passes `offset`, for as long as one of this store's own commits holds it
     /// back. Such commits end soon. A broker client's transaction may stay open for minutes, so the call does not wait
-    /// for one. Nor does it wait for a commit that has already returned behind such a transaction, whose marker may not
-    /// be replicated yet.
+    /// for one. Nor does it wait for a commit that has already returned behind such a transaction, even if that
+    /// commit's marker is not replicated yet.
     ///
     /// `check` runs each time the call is about to wait. If it fails, the wait ends with its error.
     pub(crate) async fn wait_visible(
