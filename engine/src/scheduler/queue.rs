@@ -59,6 +59,8 @@ struct JobState {
     running_on: Vec<ThreadId>,
     /// Whether the job became due during a run. That run may have missed the cause, so the job must run again.
     must_run_again: bool,
+    /// Whether the wall clock was set back during a run, whose readings may then lie far in the future.
+    has_stale_clock: bool,
     deadline: Option<Instant>,
     wall_deadline_ms: Option<i64>,
     /// The end of the job's interval or backoff.
@@ -103,6 +105,7 @@ impl JobState {
             ready: 0,
             running_on: Vec::new(),
             must_run_again: false,
+            has_stale_clock: false,
             deadline: None,
             wall_deadline_ms: None,
             not_before_ms: None,
@@ -284,6 +287,7 @@ impl<J: Job> JobQueue<J> {
         self.advance_wall_clock_to(i64::MAX);
         for entry in self.entries.values_mut() {
             entry.not_before_ms = None;
+            entry.has_stale_clock = !entry.running_on.is_empty();
         }
     }
 
@@ -326,6 +330,12 @@ impl<J: Job> JobQueue<J> {
         let must_run_again = mem::take(&mut entry.must_run_again);
         let repeat = must_run_again.then_some(Due::Now);
         let next = match outcome {
+            // `reset_wall_clock` could not end the waits that this run asks for, so they end here.
+            RunOutcome::Done { next, .. } if entry.has_stale_clock => {
+                entry.not_before_ms = None;
+                entry.failures = None;
+                if matches!(next, Some(Due::WallClock(_))) { Some(Due::Now) } else { next }
+            }
             RunOutcome::Done { next, started_ms } => {
                 let interval = started_ms.zip(entry.policy.interval_ms);
                 entry.not_before_ms =
@@ -339,6 +349,9 @@ impl<J: Job> JobQueue<J> {
                 Some(Due::Now)
             }
         };
+        if entry.running_on.is_empty() {
+            entry.has_stale_clock = false;
+        }
 
         // The deadlines that were set during the run must respect the new interval or backoff. So remove them, and
         // schedule them again.

@@ -122,6 +122,22 @@ fn a_job_with_an_interval_waits_for_it_unless_the_clock_is_set_back() {
 }
 
 #[test]
+fn a_clock_that_is_set_back_during_a_run_does_not_postpone_the_next_run() {
+    let due_again_at =
+        |now_ms| RunOutcome::Done { next: Some(Due::WallClock(now_ms)), started_ms: Some(now_ms) };
+    let mut queue = JobQueue::new(Box::new(policy));
+    queue.schedule(&"interval", Due::Now);
+    assert!(take(&mut queue, "interval"));
+
+    queue.reset_wall_clock();
+    finish(&mut queue, "interval", due_again_at(300_000));
+    assert!(take(&mut queue, "interval"));
+
+    finish(&mut queue, "interval", due_again_at(1000));
+    assert_eq!(queue.next_wall_deadline_ms(), Some(1500), "the run after that waits for its interval again");
+}
+
+#[test]
 fn a_failed_job_backs_off_ever_longer_and_only_a_duty_is_reported_until_it_succeeds() {
     for (job, is_disk_full, waits_ms, is_reported) in [
         ("duty", true, [10_000, 20_000, 40_000], true),
