@@ -247,6 +247,34 @@ impl Image {
         false
     }
 
+    /// Whether the damage restores an older index whose last entry is past the end of its segment, for example one
+    /// from before a compaction. A segment that has lost its end looks the same, so the store may refuse it.
+    fn looks_like_lost_end(&self, name: &Path, damage: Damage, earlier: &[Image]) -> bool {
+        let Damage::Older { image } = damage else { return false };
+        let index = &earlier[image].files[name];
+        let relative_offset = match (kind_of(name), &index[..]) {
+            // An entry of the offset index ends with a position, and one of the time index with its offset.
+            (StoreFile::OffsetIndex, [rest @ .., _, _, _, _]) | (StoreFile::TimeIndex, rest) => {
+                rest.last_chunk()
+            }
+            _ => None,
+        };
+        let Some(relative_offset) = relative_offset else { return false };
+        let Some(segment) = self.files.get(&name.with_extension("log")) else { return false };
+
+        // A time index entry with the segment's largest timestamp names a batch that is still there.
+        if let (StoreFile::TimeIndex, [rest @ .., _, _, _, _]) = (kind_of(name), &index[..]) {
+            let timestamp = rest.last_chunk().copied().map(i64::from_be_bytes);
+            if timestamp == frames(segment).map(|batch| batch.max_timestamp()).max() {
+                return false;
+            }
+        }
+
+        let base_offset = base_of(name).expect("an index is named after its base offset");
+        let indexed = Offset(base_offset.0 + i64::from(i32::from_be_bytes(*relative_offset)));
+        frames(segment).all(|batch| batch.last_offset() < indexed)
+    }
+
     /// Whether the store may be unable to detect the damage. `docs/design/crash-recovery.md` lists these cases.
     fn may_lack_evidence(&self, name: &Path, damage: Damage, earlier: &[Image]) -> bool {
         let has_crashed = !self.kinds().contains(&StoreFile::CleanShutdown);
@@ -368,7 +396,8 @@ pub(crate) fn check_copies(world: &World, images: &[Image], random: &mut Rng) ->
         world.count_event(damage.event(), 1);
 
         world.scheduler.reseed(random.draw());
-        check_copy(world, &copy, image, kind).map_err(|violation| {
+        let misleading_index = image.looks_like_lost_end(name, damage, earlier).then(|| copy.join(name));
+        check_copy(world, &copy, image, kind, misleading_index.as_deref()).map_err(|violation| {
             let has_closed = image.kinds().contains(&StoreFile::CleanShutdown);
             let case = format!("{}, {damage:?}, clean shutdown {has_closed}", name.display());
             violation.invariant.violated(format!("{case}: {}", violation.detail))
@@ -413,7 +442,15 @@ pub(crate) fn check_routes(world: &World, images: &[Image], random: &mut Rng) ->
 }
 
 /// No call may give a wrong answer. One may fail only if no other file can replace the damaged one.
-fn check_copy(world: &World, copy: &Path, image: &Image, kind: StoreFile) -> Checked {
+///
+/// The open may also refuse a loss that only `misleading_index` shows. It must succeed once that file is deleted.
+fn check_copy(
+    world: &World,
+    copy: &Path,
+    image: &Image,
+    kind: StoreFile,
+    misleading_index: Option<&Path>,
+) -> Checked {
     let is_replaceable = match kind.facts().after_damage {
         AfterDamage::LosesRecords | AfterDamage::LosesEvidence => false,
         _ => !matches!(kind, StoreFile::Settings | StoreFile::ProducerIds | StoreFile::TopicChanges),
@@ -422,6 +459,12 @@ fn check_copy(world: &World, copy: &Path, image: &Image, kind: StoreFile) -> Che
     let store = match world.options().open(copy) {
         Ok(store) => store,
         Err(error) => {
+            if let Some(index) = misleading_index
+                && error.to_string().contains(&format!("are missing, according to {}", index.display()))
+            {
+                world.disk.storage.remove_file(index).expect("a disk without faults");
+                return check_copy(world, copy, image, kind, None);
+            }
             return Invariant::Availability.require(!is_replaceable, || format!("open failed: {error}"));
         }
     };
