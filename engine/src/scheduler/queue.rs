@@ -343,6 +343,7 @@ impl<J: Job> JobQueue<J> {
                 entry.failures = None;
                 next
             }
+            // `failed_ms` is read after the run, so the backoff follows a clock that was set back during it.
             RunOutcome::Failed { failure, failed_ms } => {
                 entry.fail(failure, failed_ms);
                 // `schedule` postpones this retry to the end of the backoff.
