@@ -252,23 +252,22 @@ impl Image {
     fn looks_like_lost_end(&self, name: &Path, damage: Damage, earlier: &[Image]) -> bool {
         let Damage::Older { image } = damage else { return false };
         let index = &earlier[image].files[name];
-        let relative_offset = match (kind_of(name), &index[..]) {
-            // An entry of the offset index ends with a position, and one of the time index with its offset.
-            (StoreFile::OffsetIndex, [rest @ .., _, _, _, _]) | (StoreFile::TimeIndex, rest) => {
-                rest.last_chunk()
+        let Some(segment) = self.files.get(&name.with_extension("log")) else { return false };
+        let Some((before_last_field, last_field)) = index.split_last_chunk() else { return false };
+
+        let relative_offset = match kind_of(name) {
+            // An entry of the offset index is a relative offset and a position.
+            StoreFile::OffsetIndex => before_last_field.last_chunk(),
+            // An entry of the time index is a timestamp and a relative offset. If it has the segment's largest
+            // timestamp, it names a batch that is still there.
+            StoreFile::TimeIndex => {
+                let timestamp = before_last_field.last_chunk().copied().map(i64::from_be_bytes);
+                let largest = frames(segment).map(|batch| batch.max_timestamp()).max();
+                (timestamp != largest).then_some(last_field)
             }
             _ => None,
         };
         let Some(relative_offset) = relative_offset else { return false };
-        let Some(segment) = self.files.get(&name.with_extension("log")) else { return false };
-
-        // A time index entry with the segment's largest timestamp names a batch that is still there.
-        if let (StoreFile::TimeIndex, [rest @ .., _, _, _, _]) = (kind_of(name), &index[..]) {
-            let timestamp = rest.last_chunk().copied().map(i64::from_be_bytes);
-            if timestamp == frames(segment).map(|batch| batch.max_timestamp()).max() {
-                return false;
-            }
-        }
 
         let base_offset = base_of(name).expect("an index is named after its base offset");
         let indexed = Offset(base_offset.0 + i64::from(i32::from_be_bytes(*relative_offset)));
