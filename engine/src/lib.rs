@@ -160,6 +160,8 @@ mod scheduler;
 
 mod state_record;
 
+mod producer_hash;
+
 mod read_committed;
 
 pub mod producer_state;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use super::placement::narrow;
 use super::producers::DataPartitions;
 use crate::log_dir::EPOCH_FOR_EACH_TRANSACTION;
-use crate::producer_state::ProducerHash;
+use crate::producer_hash::ProducerHash;
 use crate::transaction_log::{Key, TransactionState, TransactionView, Value, ValueFields, plain_producers};
 use crate::types::{Offset, ProducerId, TopicPartition};
 

@@ -15,7 +15,7 @@ use std::ops::Deref;
 
 use super::epochs::NegativeEpoch;
 use super::log::{Failure, Log};
-use super::validate::follower::{FollowerAppend, StoredBatch};
+use super::validate::follower::{FollowerAppend, StoredBatch, scanned_frames};
 use super::validate::leader::LeaderAppend;
 use super::validate::{AppendOrigin, AppendRejection, InvalidBatch};
 use super::writer::{Bypass, Writer};
@@ -514,27 +514,24 @@ impl Log {
             return Ok(None);
         };
 
-        // Analyse all batches before any is written, so that a rejection leaves the log unchanged.
         batch_facts.clear();
-        let mut analysis = producers.begin_analysis(ProducerAppendOrigin::Replication);
-        for batch in &*epoch_batches {
-            let StoredBatch { position, size, base_offset, last_offset, max_timestamp, leader_epoch } =
-                *batch;
-            batch_facts.push(BatchFacts { size: size as u32, base_offset, last_offset, max_timestamp });
-            // Only message formats 0 and 1 lack a leader epoch, and they have no producer to check either.
-            if let Some(epoch) = leader_epoch {
-                self.check_epoch(epoch)?;
-                let frame = BatchFrame::new(&bytes[position..position + size])
-                    .map_err(|fault| AppendRejection::Frame { position, fault })?;
-                producers.read_idle(frame.producer_id())?;
-                producers.analyze_batch(&mut analysis, &frame, NO_GUARD, DEFAULT_TRANSACTION_VERSION)?;
-            }
-        }
+        batch_facts.extend(epoch_batches.iter().map(StoredBatch::facts));
+        let max_timestamp = batch_facts.iter().map(|batch| batch.max_timestamp).max().unwrap_or(NO_TIMESTAMP);
+        // Only a batch whose epoch differs from the previous batch's can start an epoch.
+        epoch_batches.dedup_by_key(|batch| batch.leader_epoch);
 
-        let max_timestamp =
-            epoch_batches.iter().map(|batch| batch.max_timestamp).max().unwrap_or(NO_TIMESTAMP);
+        // Check all batches before any is written, so that a rejection leaves the log unchanged.
+        for epoch in epoch_batches.iter().filter_map(|batch| batch.leader_epoch) {
+            self.check_epoch(epoch)?;
+        }
+        let frames = scanned_frames(bytes);
+        if producers.has_unread() {
+            frames.clone().try_for_each(|frame| producers.read_idle(frame.producer_id()))?;
+        }
+        producers.check_replicated(frames.clone())?;
+
         self.write(writer, bytes, Bypass::IfLarge, now_ms, |producers, log_end| {
-            producers.apply_analysis(analysis, log_end)
+            producers.apply_replicated(frames, log_end)
         })?;
         Ok(Some(AppendInfo {
             first_offset: first.base_offset,
@@ -723,18 +720,8 @@ impl Log {
             let coalesces = writer.coalesces;
             self.append_to(writer.active(), batch, &[facts], Bypass::Never, coalesces)
                 .map_err(|fault| self.append_fault(fault))?;
-            // The batches are already validated, so the lenient checks for replicated batches suffice.
-            let mut analysis = writer.producers.begin_analysis(ProducerAppendOrigin::Replication);
-            if let Ok(frame) = BatchFrame::new(batch) {
-                writer.producers.analyze_batch(
-                    &mut analysis,
-                    &frame,
-                    NO_GUARD,
-                    DEFAULT_TRANSACTION_VERSION,
-                )?;
-            }
             self.publish_append(writer, last_offset.next(), |producers, log_end| {
-                producers.apply_analysis(analysis, log_end)
+                producers.apply_replicated(scanned_frames(batch), log_end)
             })?;
             rest = after;
             at += 1;

@@ -14,11 +14,11 @@
 use std::collections::HashMap;
 
 use super::entry::{CachedBatch, StateEntry};
-use super::hash::ProducerHash;
 use super::rules::{BatchContent, Data, KnownState, Marker, ProducerAppendOrigin};
 use super::transactions::CompletedTransaction;
 use super::{BatchMetadata, ProducerRejection, ProducerStateManager, VerificationGuard, rules};
 use crate::batch::{BatchFrame, decrement_sequence};
+use crate::producer_hash::ProducerHash;
 use crate::types::{Offset, ProducerId};
 
 /// The original append of a retried batch. The leader returns it to the producer and appends nothing.
@@ -174,39 +174,14 @@ impl ProducerStateManager {
         let mut completed = Vec::new();
         for (producer_id, content) in analysis.first_batch.into_iter().chain(analysis.later_batches) {
             let slot = self.producers.insert(producer_id);
-            let entry = self.producers.at_mut(slot);
             debug_assert!(
-                analysis.origin == ProducerAppendOrigin::Replication
-                    || KnownState::of(entry).after(&content).producer_epoch >= entry.producer_epoch(),
+                analysis.origin == ProducerAppendOrigin::Replication || {
+                    let known = KnownState::of(self.producers.at(slot));
+                    known.after(&content).producer_epoch >= known.producer_epoch
+                },
                 "a leader has appended a fenced batch of {producer_id:?}"
             );
-
-            match content {
-                BatchContent::Data(data) => {
-                    entry.append(&data);
-                    if data.is_transactional {
-                        if entry.current_txn_first_offset().is_none() {
-                            entry.set_current_txn_first_offset(Some(data.base_offset));
-                            self.transactions.begin(producer_id, data.base_offset);
-                        }
-                        let is_marker = false;
-                        self.verifications.on_transactional_batch(
-                            producer_id,
-                            data.producer_epoch,
-                            is_marker,
-                        );
-                    }
-                }
-                BatchContent::Marker(marker) => {
-                    completed.extend(self.apply_marker(producer_id, slot, &marker))
-                }
-                BatchContent::EmptyControl { producer_epoch, timestamp } => {
-                    if producer_epoch >= entry.producer_epoch() {
-                        entry.set_producer_epoch(producer_epoch);
-                        entry.last_timestamp = timestamp;
-                    }
-                }
-            }
+            self.apply_batch(producer_id, slot, &content, &mut completed);
         }
 
         self.producers.evict_if_due();
@@ -214,17 +189,43 @@ impl ProducerStateManager {
         completed
     }
 
-    /// Applies a marker to a producer, and returns the transaction that it ends. `slot` is the producer's place in the
-    /// table of producers.
+    /// Applies a batch to a producer, and adds any transaction that it ends to `completed`. `slot` is the producer's
+    /// place in the table of producers.
     #[inline(always)]
-    pub(super) fn apply_marker(
+    pub(super) fn apply_batch(
         &mut self,
         producer_id: ProducerId,
         slot: u32,
-        marker: &Marker,
-    ) -> Option<CompletedTransaction> {
-        let first_offset = self.record_marker(producer_id, slot, marker)?;
-        Some(self.transactions.end(producer_id, first_offset, marker.offset, marker.is_aborted))
+        content: &BatchContent,
+        completed: &mut Vec<CompletedTransaction>,
+    ) {
+        let entry = self.producers.at_mut(slot);
+        match *content {
+            BatchContent::Data(data) => {
+                entry.append(&data);
+                if data.is_transactional {
+                    if entry.current_txn_first_offset().is_none() {
+                        entry.set_current_txn_first_offset(Some(data.base_offset));
+                        self.transactions.begin(producer_id, data.base_offset);
+                    }
+                    let is_marker = false;
+                    self.verifications.on_transactional_batch(producer_id, data.producer_epoch, is_marker);
+                }
+            }
+            BatchContent::Marker(marker) => {
+                if let Some(first_offset) = self.record_marker(producer_id, slot, &marker) {
+                    let ended =
+                        self.transactions.end(producer_id, first_offset, marker.offset, marker.is_aborted);
+                    completed.push(ended);
+                }
+            }
+            BatchContent::EmptyControl { producer_epoch, timestamp } => {
+                if producer_epoch >= entry.producer_epoch() {
+                    entry.set_producer_epoch(producer_epoch);
+                    entry.last_timestamp = timestamp;
+                }
+            }
+        }
     }
 
     /// Applies a marker to the producer's entry only. Returns the first offset of its open transaction, which the
@@ -336,6 +337,7 @@ impl KnownState {
 
 impl StateEntry {
     /// Caches a data batch, and takes over its epoch and timestamp.
+    #[inline(always)]
     fn append(&mut self, data: &Data) {
         self.set_producer_epoch(data.producer_epoch);
         self.last_timestamp = data.timestamp;

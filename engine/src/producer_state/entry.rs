@@ -112,12 +112,13 @@ impl StateEntry {
     }
 
     /// Caches a batch, evicting the oldest if the cache is full.
+    #[inline(always)]
     pub(super) fn push(&mut self, batch: CachedBatch) {
         let batches = usize::from(self.batches);
         if batches > 0 {
             let older = self.older.get_or_insert_with(|| Box::new([NO_BATCH; BATCHES_RETAINED - 1]));
             if batches == BATCHES_RETAINED {
-                older.rotate_left(1);
+                older.copy_within(1.., 0);
                 older[BATCHES_RETAINED - 2] = self.newest;
             } else {
                 older[batches - 1] = self.newest;

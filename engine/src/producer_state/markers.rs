@@ -7,12 +7,12 @@
 
 use std::collections::HashSet;
 
-use super::hash::ProducerHash;
 use super::rules::{self, KnownState, Marker};
 use super::transactions::CompletedTransaction;
 use super::{ProducerRejection, ProducerStateManager};
 use crate::batch::TransactionMarker;
 use crate::machine::prefetch::prefetch;
+use crate::producer_hash::ProducerHash;
 use crate::types::{Offset, ProducerId};
 
 /// Stands in for the slot number of a producer that has no slot in the [table](super::table), because it is idle or
@@ -112,7 +112,10 @@ impl ProducerStateManager {
             slots.extend(chunk.iter().map(|request| {
                 let (marker, _) = marker_and_version(request);
                 let Some(slot) = self.producers.number(marker.producer_id) else { return NO_SLOT };
-                prefetch(self.producers.at(slot));
+                // An entry may span two cache lines.
+                let entry = self.producers.at(slot);
+                prefetch(entry);
+                prefetch(&entry.coordinator_epoch);
                 slot
             }));
 

@@ -21,10 +21,10 @@
 //! that the log reads on demand.
 //!
 //! To read the source, start with `manager`, the state of one partition, and `entry`, that of one producer. `append`
-//! applies batches to the state under the checks of `rules`, and `markers` does so for many markers at once.
-//! `transactions` yields the last stable offset, and `verification` has the checks of KIP-890. `snapshot` is Kafka's
-//! file format, and `reload` plans a rebuild from it. `table`, `idle`, `page` and `blocks` keep millions of producers
-//! in little memory.
+//! applies batches to the state under the checks of `rules`. `markers` does so for many markers at once, and
+//! `replicated` for a follower's batches. `transactions` yields the last stable offset, and `verification` has the
+//! checks of KIP-890. `snapshot` is Kafka's file format, and `reload` plans a rebuild from it. `table`, `idle`, `page`
+//! and `blocks` keep millions of producers in little memory.
 //!
 //! One difference from Kafka: the last stable offset recorded for an aborted transaction is always the one at
 //! its marker, even if the same append contains a later transaction of that producer. Kafka omits the later
@@ -34,13 +34,13 @@ pub(crate) mod append;
 mod blocks;
 mod compat;
 pub(crate) mod entry;
-mod hash;
 mod idle;
 mod manager;
 mod markers;
 mod page;
 mod rejection;
 pub(crate) mod reload;
+mod replicated;
 pub(crate) mod rules;
 mod snapshot;
 mod table;
@@ -52,7 +52,6 @@ pub use crate::read_committed::{
 };
 pub(crate) use blocks::{Bounds, PageSource, ProducerPages, StoredLeaves};
 pub use entry::{BATCHES_RETAINED, ProducerStateEntry};
-pub(crate) use hash::ProducerHash;
 pub(crate) use idle::IdleProducers;
 pub use manager::ProducerStateManager;
 pub(crate) use markers::{MarkerGroup, NotTaken};

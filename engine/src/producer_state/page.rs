@@ -157,11 +157,40 @@ pub(super) struct Page {
     /// return references and so need the entries to be stored. A log never calls them on its own state, so its pages
     /// stay small.
     decoded: OnceLock<Box<[(ProducerId, StateEntry)]>>,
+    /// Built once a search has decoded rows in vain. New ids that arrive in ascending order never cause that.
+    filter: OnceLock<Box<IdFilter>>,
+}
+
+/// A bit for each remainder of a producer id, which is set if a row's id has that remainder. It rules out about nine in
+/// ten of the ids that a page lacks, without decoding a row.
+#[derive(Debug, Default)]
+struct IdFilter([u64; 16]);
+
+impl IdFilter {
+    /// The index of an id's word, and its bit there.
+    fn place(producer_id: ProducerId) -> (usize, u64) {
+        // A prime, so that ids at a regular distance do not share their bits.
+        let bit = producer_id.0.rem_euclid(1021) as usize;
+        (bit / 64, 1 << (bit % 64))
+    }
+
+    fn of(ids: impl Iterator<Item = ProducerId>) -> Self {
+        let mut filter = Self::default();
+        for (word, bit) in ids.map(Self::place) {
+            filter.0[word] |= bit;
+        }
+        filter
+    }
+
+    fn may_have(&self, producer_id: ProducerId) -> bool {
+        let (word, bit) = Self::place(producer_id);
+        self.0[word] & bit != 0
+    }
 }
 
 impl Clone for Page {
     fn clone(&self) -> Self {
-        Self { rows: Arc::clone(&self.rows), decoded: OnceLock::new(), ..*self }
+        Self { rows: Arc::clone(&self.rows), decoded: OnceLock::new(), filter: OnceLock::new(), ..*self }
     }
 }
 
@@ -207,6 +236,7 @@ impl Page {
             live: u128::MAX >> (ROWS_MAX - rows.len()),
             rows: bytes.into(),
             decoded: OnceLock::new(),
+            filter: OnceLock::new(),
         }
     }
 
@@ -221,6 +251,7 @@ impl Page {
             live: header.get_u128(),
             rows: bytes.split_off(..header.get_u32() as usize)?.into(),
             decoded: OnceLock::new(),
+            filter: OnceLock::new(),
         })
     }
 
@@ -271,8 +302,16 @@ impl Page {
         if producer_id > self.last_id {
             return None;
         }
+        if self.filter.get().is_some_and(|filter| !filter.may_have(producer_id)) {
+            return None;
+        }
+
         let next = self.numbered_rows().find(|(_, row)| row.producer_id >= producer_id);
-        next.filter(|(number, row)| row.producer_id == producer_id && self.is_live(*number))
+        let found = next.filter(|(number, row)| row.producer_id == producer_id && self.is_live(*number));
+        if found.is_none() {
+            self.filter.get_or_init(|| Box::new(IdFilter::of(self.rows().map(|row| row.producer_id))));
+        }
+        found
     }
 
     fn is_live(&self, number: usize) -> bool {
@@ -283,9 +322,12 @@ impl Page {
     fn numbered_rows(&self) -> impl Iterator<Item = (usize, IdleRow<'_>)> {
         let mut bytes = &self.rows[..];
         let mut row = IdleRow::ZERO;
-        (0..ROWS_MAX).map_while(move |number| {
-            row = row.read_next(&mut bytes)?;
-            Some((number, row))
-        })
+        (0..ROWS_MAX).map_while(
+            #[inline(always)]
+            move |number| {
+                row = row.read_next(&mut bytes)?;
+                Some((number, row))
+            },
+        )
     }
 }

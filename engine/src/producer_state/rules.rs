@@ -108,6 +108,7 @@ impl KnownState {
 }
 
 impl Data {
+    #[inline]
     pub(super) fn of(frame: &BatchFrame<'_>) -> Self {
         Self {
             producer_epoch: frame.producer_epoch(),
@@ -123,11 +124,12 @@ impl Data {
 
 impl BatchContent {
     /// Reads the header and, for a control batch, decodes the first record.
+    #[inline(always)]
     pub(super) fn of(frame: &BatchFrame<'_>) -> Result<Self, ProducerRejection> {
-        if !frame.is_control() {
-            return Ok(Self::Data(Data::of(frame)));
-        }
+        if frame.is_control() { Self::of_control(frame) } else { Ok(Self::Data(Data::of(frame))) }
+    }
 
+    fn of_control(frame: &BatchFrame<'_>) -> Result<Self, ProducerRejection> {
         // The caller has verified the CRC or read the batch from its own log.
         let batch = frame.without_crc_check();
         let mut decompressor = Decompressor::new();

@@ -9,16 +9,19 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 
 use super::entry::StateEntry;
-use super::hash::ProducerHash;
 use super::idle::IdleProducers;
 use super::page::{Page, ROWS_MAX};
 use super::{ProducerEntry, ProducerStateEntry};
+use crate::producer_hash::ProducerHash;
 use crate::types::ProducerId;
 
 /// The default number of producers above which some start to become idle.
 pub(super) const ACTIVE_PRODUCERS_MIN: usize = 1024;
 /// The limit on the extra slots for idle producers that become active again, as a multiple of `active_min`.
 const RETURNING_FACTOR: usize = 100;
+/// Each returning producer adds `active_min` divided by this in extra slots, which is 16 by default. An eviction in
+/// vain costs as much as many appends, so eviction already stops if a small share of the arrivals are returns.
+const RETURN_SLOTS_DIVISOR: usize = 64;
 /// The number of a snapshot's entries that are converted at a time, which bounds the memory of a load.
 const LOAD_ENTRIES: usize = 32 * ROWS_MAX;
 
@@ -37,9 +40,9 @@ pub(super) struct ProducerTable {
     pub(super) idle: IdleProducers,
     /// The number of producers above which some start to become idle.
     pub(super) active_min: usize,
-    /// The number of active producers allowed beyond `active_min`. It grows by one when an idle producer becomes
-    /// active, and shrinks by one for a new producer. So a large working set stays active, while ids that are used once
-    /// become idle.
+    /// The number of active producers allowed beyond `active_min`. It grows when an idle producer becomes active,
+    /// and shrinks by one for a new producer. So a large working set stays active, while ids that are used once become
+    /// idle.
     extra_slots: usize,
     /// The number of insertions since the last check for eviction.
     inserted: usize,
@@ -255,8 +258,9 @@ impl ProducerTable {
     #[inline(never)]
     fn activate(&mut self, producer_id: ProducerId) -> u32 {
         let returning = self.idle.remove(producer_id);
+        let slots_per_return = self.active_min.div_ceil(RETURN_SLOTS_DIVISOR);
         self.extra_slots = match returning {
-            Some(_) => (self.extra_slots + 1).min(RETURNING_FACTOR * self.active_min),
+            Some(_) => (self.extra_slots + slots_per_return).min(RETURNING_FACTOR * self.active_min),
             None => self.extra_slots.saturating_sub(1),
         };
 
@@ -292,6 +296,28 @@ impl ProducerTable {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The number of producers that are idle after each of `ids` has made an append.
+    fn idle_after(ids: impl Iterator<Item = i64>) -> usize {
+        let mut table = ProducerTable::new(ACTIVE_PRODUCERS_MIN);
+        for id in ids {
+            table.insert(ProducerId(id));
+            table.evict_if_due();
+        }
+        table.idle.len()
+    }
+
+    #[test]
+    #[cfg_attr(miri, ignore = "is too slow there")]
+    fn producers_that_keep_writing_stay_active_and_ids_that_are_used_once_become_idle() {
+        // The squares scatter the ids, so that each appears twice on average, at random distances.
+        let scattered = (0..40_000_i64).map(|n| (n * n % 1_000_003 * n % 1_000_003) % 20_000);
+        let idle = idle_after(scattered);
+        assert!(idle < 500, "{idle} of 20,000 producers that keep writing are idle");
+
+        let idle = idle_after(0..20_000);
+        assert!(idle > 18_500, "only {idle} of 20,000 ids that are used once are idle");
+    }
 
     #[test]
     fn slots_are_reused_and_released() {

@@ -5,6 +5,7 @@
 //! transaction is *unreplicated* until the high watermark passes its marker.
 
 use std::collections::VecDeque;
+use std::hint::select_unpredictable;
 
 use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
@@ -146,9 +147,8 @@ impl TransactionTracker {
         queue.drain(..count);
 
         // Slow path, for the remaining transactions.
-        for ended in &mut transactions[count..] {
-            self.open.end(ended.first_offset);
-            ended.last_stable_offset = self.open.first_offset().unwrap_or(ended.last_offset.next());
+        for group in transactions[count..].chunks_mut(SEARCHES_MAX) {
+            self.open.end_group(group);
         }
 
         if !self.ended.is_empty() {
@@ -241,14 +241,18 @@ impl TransactionTracker {
 /// a queue; ending one in the middle leaves a gap.
 #[derive(Clone, Debug, Default)]
 struct OpenQueue {
-    /// The first offset and producer of each transaction. `None` marks a gap, which is never at the front.
-    queue: VecDeque<(Offset, Option<ProducerId>)>,
+    /// The first offset and producer of each transaction. [`GAP`] marks a gap, which is never at the front.
+    queue: VecDeque<(Offset, ProducerId)>,
     /// The number of gaps in `queue`.
     gaps: usize,
 }
 
+/// Stands in for the producer of an ended transaction. An `Option` would make the queue half as large again.
+const GAP: ProducerId = ProducerId(i64::MIN);
 /// The queue is not compacted until it has more gaps than this. Simulation tests may use 0 instead.
 const GAPS_MIN: Threshold<usize> = Threshold::new(32, &[0]);
+/// The most transactions that are searched for together.
+const SEARCHES_MAX: usize = 32;
 
 impl OpenQueue {
     fn begin(&mut self, producer_id: ProducerId, first_offset: Offset) {
@@ -258,7 +262,7 @@ impl OpenQueue {
             }
             _ => self.queue.len(),
         };
-        self.queue.insert(index, (first_offset, Some(producer_id)));
+        self.queue.insert(index, (first_offset, producer_id));
     }
 
     #[inline(always)]
@@ -270,41 +274,109 @@ impl OpenQueue {
         }
     }
 
-    /// Turns a transaction into a gap. Removes the gaps at the front, and all gaps once they make up half of the queue.
     #[inline(never)]
     fn end_out_of_order(&mut self, first_offset: Offset) {
         let index = match self.queue.front() {
             Some((first, _)) if *first == first_offset => 0,
             _ => self.queue.partition_point(|(first, _)| *first < first_offset),
         };
+        self.end_at(index, first_offset);
+        self.compact_if_due();
+    }
+
+    /// Ends up to [`SEARCHES_MAX`] transactions in turn, and fills in their last stable offsets.
+    fn end_group(&mut self, transactions: &mut [CompletedTransaction]) {
+        // A binary search in a long queue waits for memory at each step. So all searches take each step together, and
+        // their cache misses overlap. Each result is among the `len` elements from its index.
+        let mut indexes = [0; SEARCHES_MAX];
+        let mut len = self.queue.len();
+        while len > 1 {
+            let half = len / 2;
+            for (index, ended) in indexes.iter_mut().zip(&*transactions) {
+                let (middle, _) = self.queue[*index + half];
+                *index = select_unpredictable(middle <= ended.first_offset, *index + half, *index);
+            }
+            len -= half;
+        }
+
+        // The indexes count from the front as it was during the search.
+        let searched_len = self.queue.len();
+        for (index, ended) in indexes.into_iter().zip(transactions) {
+            let removed = searched_len - self.queue.len();
+            self.end_at(index.saturating_sub(removed), ended.first_offset);
+            ended.last_stable_offset = self.first_offset().unwrap_or(ended.last_offset.next());
+        }
+        self.compact_if_due();
+    }
+
+    /// Turns the element at `index` into a gap, if it is the transaction with this first offset. Removes the gaps at
+    /// the front.
+    #[inline(always)]
+    fn end_at(&mut self, index: usize, first_offset: Offset) {
         if let Some((first, producer)) = self.queue.get_mut(index)
             && *first == first_offset
-            && producer.is_some()
+            && *producer != GAP
         {
-            *producer = None;
+            *producer = GAP;
             self.gaps += 1;
         }
 
-        while self.queue.front().is_some_and(|(_, producer)| producer.is_none()) {
+        while self.queue.front().is_some_and(|(_, producer)| *producer == GAP) {
             self.queue.pop_front();
             self.gaps -= 1;
         }
+    }
+
+    /// Removes all gaps once they make up half of the queue.
+    fn compact_if_due(&mut self) {
         if self.gaps > GAPS_MIN.get().max(self.queue.len() / 2) {
-            self.queue.retain(|(_, producer)| producer.is_some());
+            self.queue.retain(|(_, producer)| *producer != GAP);
             self.gaps = 0;
         }
     }
 
     fn first_offset(&self) -> Option<Offset> {
         let (first, producer) = self.queue.front()?;
-        debug_assert!(
-            producer.is_some(),
-            "the ended transaction at {first} holds back the last stable offset"
-        );
+        debug_assert!(*producer != GAP, "the ended transaction at {first} holds back the last stable offset");
         Some(*first)
     }
 
     fn iter(&self) -> impl Iterator<Item = (Offset, ProducerId)> {
-        self.queue.iter().filter_map(|(first, producer)| Some((*first, (*producer)?)))
+        self.queue.iter().copied().filter(|(_, producer)| *producer != GAP)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn transactions_that_end_out_of_order_get_the_last_stable_offsets_of_a_sorted_set() {
+        const OPEN: i64 = if cfg!(miri) { 101 } else { 1009 };
+        for (stride, group_len) in [(1, 7), (2, 1), (OPEN - 1, 33), (37, 64), (37, 2000)] {
+            let mut tracker = TransactionTracker::default();
+            let mut open = BTreeSet::from_iter((0..OPEN).map(|number| Offset(3 * number)));
+            open.iter().for_each(|first| tracker.begin(ProducerId(first.0), *first));
+
+            // `OPEN` is prime, so every stride reaches each transaction once.
+            let ended = |step: i64| CompletedTransaction {
+                producer_id: ProducerId(3 * (step * stride % OPEN)),
+                first_offset: Offset(3 * (step * stride % OPEN)),
+                last_offset: Offset(10_000 + step),
+                is_aborted: true,
+                last_stable_offset: Offset(-1),
+            };
+            for group in Vec::from_iter((0..OPEN).map(ended)).chunks_mut(group_len) {
+                tracker.end_all(group);
+                for ended in &*group {
+                    open.remove(&ended.first_offset);
+                    let expected = open.first().copied().unwrap_or(ended.last_offset.next());
+                    assert_eq!(ended.last_stable_offset, expected, "stride {stride}, groups of {group_len}");
+                }
+                assert!(tracker.open().map(|(first, _)| first).eq(open.iter().copied()));
+            }
+        }
     }
 }

@@ -1,13 +1,15 @@
 //! Appends: the size limit, and a follower's offset rules.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use redrive::log::validate::AppendRejection;
 use redrive::log::{AppendError, ReadUpTo};
+use redrive::producer_state::ProducerRejection;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
-    NOW, bases, batches_from, bounds, every_batch, follow, follow_at, lead_at, places, range, segments_of,
-    timed,
+    NOW, bases, batches_from, bounds, every_batch, follow, follow_at, lead_at, memory, places, produced,
+    range, segments_of, timed, transactional,
 };
 use redrive_tests::logs::{BatchSpec, CONTROL, DELETE_HORIZON, LOG_APPEND_TIME, TRANSACTIONAL};
 
@@ -144,5 +146,53 @@ fn a_follower_preserves_attribute_bits_through_truncation_and_recovery() {
 
         drop(log);
         assert_eq!(batches_from(&dir.open_unclean(&every_batch()).0, 0), expected);
+    }
+}
+
+#[test]
+fn a_follower_rejects_a_plain_batch_only_inside_a_transaction_of_its_producer() {
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    enum Kind {
+        Plain,
+        Transactional,
+        Marker,
+    }
+    let choices =
+        [Kind::Plain, Kind::Transactional, Kind::Marker].map(|kind| [(1, kind), (2, kind)]).concat();
+
+    // Every sequence of four batches from two producers. The first is appended alone, and the others together.
+    for number in 0..choices.len().pow(4) {
+        let sequence = [0, 1, 2, 3].map(|place| choices[number / choices.len().pow(place) % choices.len()]);
+        let mut open = BTreeSet::new();
+        let mut rejected_at = None;
+        let mut batches = Vec::new();
+        for (offset, (producer_id, kind)) in (0..).zip(sequence) {
+            let data = produced(offset, 1, producer_id, 0, 0);
+            batches.push(match kind {
+                Kind::Plain => data,
+                Kind::Transactional => transactional(data),
+                Kind::Marker => BatchSpec::marker(offset, producer_id, 0, true, 0),
+            });
+            match kind {
+                Kind::Plain if open.contains(&producer_id) => _ = rejected_at.get_or_insert(offset),
+                Kind::Plain => {}
+                Kind::Transactional => _ = open.insert(producer_id),
+                Kind::Marker => _ = open.remove(&producer_id),
+            }
+        }
+
+        let log = memory().0.open(&every_batch());
+        follow(&log, &batches[..1]);
+        match follow_at(&log, &batches[1..], 0) {
+            Ok(_) => {
+                assert_eq!(rejected_at, None, "{sequence:?}");
+                let ongoing = log.ongoing_transactions().into_iter().map(|ongoing| ongoing.producer_id.0);
+                assert_eq!(BTreeSet::from_iter(ongoing), open, "{sequence:?}");
+            }
+            Err(AppendError::Producer(ProducerRejection::NotTransactional { offset, .. })) => {
+                assert_eq!((Some(offset.0), log.log_end_offset()), (rejected_at, Offset(1)), "{sequence:?}");
+            }
+            Err(other) => panic!("{sequence:?}: {other}"),
+        }
     }
 }

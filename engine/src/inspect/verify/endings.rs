@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::batch::{BatchFrame, ControlRecord, Decompressor, EndTransactionMarker, Limits};
+use crate::producer_hash::ProducerHash;
 use crate::producer_state::AbortedTransaction;
-use crate::producer_state::ProducerHash;
 use crate::producer_state::transactions::CompletedTransaction;
 use crate::types::{Offset, ProducerId};
 

@@ -3,9 +3,14 @@
 
 use super::AppendRejection;
 use crate::batch::cursor::{BatchCursor, Frame};
-use crate::batch::{BatchFrame, FrameError, LOG_OVERHEAD};
+use crate::batch::{BatchFrame, FrameError, FramePrefix, LOG_OVERHEAD};
 use crate::log::LogConfig;
+use crate::machine::prefetch::prefetch_ahead;
+use crate::segment::writer::BatchFacts;
 use crate::types::Offset;
+
+/// The prefetch distance in bytes. Each header gives the position of the next, so the CPU cannot read ahead by itself.
+const AHEAD_BYTES: usize = 2048;
 
 /// The context in which a follower append is validated.
 #[derive(Clone, Copy, Debug)]
@@ -36,6 +41,13 @@ pub struct StoredBatch {
 }
 
 impl StoredBatch {
+    #[inline]
+    pub(in crate::log) fn facts(&self) -> BatchFacts {
+        let Self { size, base_offset, last_offset, max_timestamp, .. } = *self;
+        // A length field is an i32.
+        BatchFacts { size: size as u32, base_offset, last_offset, max_timestamp }
+    }
+
     #[inline]
     pub(in crate::log) fn of(frame: &Frame<'_>, position: usize) -> Self {
         Self {
@@ -92,6 +104,7 @@ impl FollowerAppend<'_> {
         let mut out_of_order = None;
         let mut cursor = BatchCursor::unchecked_fields(bytes);
         while let Some((position, found)) = next_batch(&mut cursor)? {
+            prefetch_ahead(bytes, position + AHEAD_BYTES);
             if let Frame::Batch(frame) = &found
                 && frame.partition_leader_epoch() > self.leader_epoch
             {
@@ -132,6 +145,20 @@ impl FollowerAppend<'_> {
         check_append_size(scan.valid_bytes, bytes_max)?;
         Ok(scan)
     }
+}
+
+/// The batches among bytes that are already validated, without the messages of formats 0 and 1, which have no producer.
+pub(in crate::log) fn scanned_frames(mut bytes: &[u8]) -> impl Iterator<Item = BatchFrame<'_>> + Clone {
+    std::iter::from_fn(move || {
+        loop {
+            prefetch_ahead(bytes, AHEAD_BYTES);
+            let FramePrefix { size, magic } = FramePrefix::parse(bytes, bytes.len() as u64).ok()?;
+            let batch = bytes.split_off(..size as usize)?;
+            if magic == 2 {
+                return Some(BatchFrame::already_parsed(batch));
+            }
+        }
+    })
 }
 
 /// Checks that an append fits in one segment, because an append is never split.

@@ -14,7 +14,7 @@ use super::update::{RecordBuffers, Update};
 use crate::error::Error;
 use crate::log::LogListing;
 use crate::machine::sync::Mutex;
-use crate::producer_state::ProducerHash;
+use crate::producer_hash::ProducerHash;
 use crate::scan::{LoadContext, MapBuilder, PartitionContext, ScannedChunk};
 
 /// The map of a partition of `__consumer_offsets` while it loads.

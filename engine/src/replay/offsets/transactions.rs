@@ -28,7 +28,7 @@ use std::collections::hash_map::{Entry, HashMap};
 use std::ops::Range;
 
 use super::update::{Effect, RecordBuffers, Update};
-use crate::producer_state::ProducerHash;
+use crate::producer_hash::ProducerHash;
 use crate::types::{Offset, ProducerId};
 
 /// The number and size of the buffers that a thread keeps for reuse.
