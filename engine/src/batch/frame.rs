@@ -3,7 +3,7 @@
 //! These are the first three stages of decoding: [`FramePrefix`], [`BatchFrame`] and [`Batch`].
 
 use super::{Compression, layout};
-use crate::machine::cpu::{BLOCK, Cpu};
+use crate::machine::cpu::{BLOCK, Cpu, is_like};
 use crate::types::{Offset, ProducerId};
 
 /// Bytes of the base offset and the length field, which every message format starts with. The length counts the bytes
@@ -20,9 +20,9 @@ const LENGTH_MIN: i32 = 14;
 /// Smallest legal length field of magic 1, which adds a timestamp.
 const MAGIC_1_LENGTH_MIN: i32 = LENGTH_MIN + 8;
 
-/// The header pattern that [`BatchFrame::plain`] accepts, as `(expected, mask)`. A header matches if each bit that is
+/// The header pattern that [`BatchFrame::usual`] accepts, as `(expected, mask)`. A header matches if each bit that is
 /// set in the mask has its expected value. So a masked sign bit means that the field must not be negative.
-const PLAIN_HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
+const USUAL_HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
     let mut expected = [0; BLOCK];
     let mut mask = [0; BLOCK];
 
@@ -37,6 +37,12 @@ const PLAIN_HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
 
     mask[layout::MAGIC_AT] = 0xff;
     expected[layout::MAGIC_AT] = 2;
+    (expected, mask)
+};
+
+/// The header pattern that [`BatchFrame::plain`] accepts.
+const PLAIN_HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
+    let (expected, mut mask) = USUAL_HEADER;
     // The codec bits are 0: the batch is not compressed.
     mask[layout::FLAGS_AT] = layout::CODEC as u8;
     (expected, mask)
@@ -205,17 +211,29 @@ impl<'a> BatchFrame<'a> {
     /// timestamps. After `None`, the batch may still be valid, and `new` must decide.
     #[inline(always)]
     pub(crate) fn plain(bytes: &'a [u8], cpu: impl Cpu) -> Option<Self> {
-        // A block is 64 bytes, which `cpu` compares at once. It holds the header, so the header's getters work on it.
+        let (expected, mask) = &PLAIN_HEADER;
+        if cpu.is_like(bytes.first_chunk()?, expected, mask) { Self::of_matched_header(bytes) } else { None }
+    }
+
+    /// Like [`plain`](Self::plain), but the batch may be compressed.
+    #[inline(always)]
+    pub(crate) fn usual(bytes: &'a [u8]) -> Option<Self> {
+        let (expected, mask) = &USUAL_HEADER;
+        if is_like(bytes.first_chunk()?, expected, mask) { Self::of_matched_header(bytes) } else { None }
+    }
+
+    /// Makes the checks that a header pattern cannot express.
+    #[inline(always)]
+    fn of_matched_header(bytes: &'a [u8]) -> Option<Self> {
+        // A block holds the header, so the header's getters work on it.
         let head: &[u8; BLOCK] = bytes.first_chunk()?;
         let header = BatchFrame { bytes: head };
         let size = LOG_OVERHEAD + u32::from_be_bytes(*head[layout::LENGTH.start..].first_chunk()?) as usize;
-        let (expected, mask) = &PLAIN_HEADER;
-        let is_plain = cpu.is_like(head, expected, mask)
-            && size >= HEADER_LEN
+        let is_valid = size >= HEADER_LEN
             && header.producer_id().0 >= -1
             && header.producer_epoch() >= -1
             && header.base_sequence() >= -1;
-        if is_plain { bytes.get(..size).map(Self::already_parsed) } else { None }
+        if is_valid { bytes.get(..size).map(Self::already_parsed) } else { None }
     }
 
     /// Wraps the [`bytes`](Self::bytes) of a frame that was parsed before.

@@ -133,7 +133,8 @@ impl Log {
     /// ```
     ///
     /// Cost: that of [`read`](Self::read). `ReadCommitted` also searches the transaction indexes of this segment and
-    /// later ones, until an entry shows that all fetched transactions were decided.
+    /// later ones, until an entry shows that all fetched transactions were decided. During a long transaction, that
+    /// search skips the unrelated aborts in blocks.
     ///
     /// # Errors
     /// Like [`read`](Self::read); [`Error::Index`] for a transaction index that cannot be read.
@@ -177,6 +178,12 @@ impl LogView {
         let Some((segment, later)) = segments.get(first..).and_then(|rest| rest.split_first()) else {
             return Ok(Vec::new());
         };
+
+        // A consumer that has caught up usually finds no abort after its offset, and then needs no upper bound.
+        if later.is_empty() && segment.last_aborted()?.is_none_or(|last| last.last_offset < start) {
+            return Ok(Vec::new());
+        }
+
         // `end` is an upper bound for the offsets in the fetched range. A bound that is too high only lists more
         // transactions, but one that is too low would expose aborted records.
         let end = match (segment.offset_after(position, bytes)?, later.first()) {
@@ -196,18 +203,8 @@ impl LogView {
     ) -> Result<Vec<AbortedTransaction>, Error> {
         let mut found = Vec::new();
         for segment in self.view.with_aborts_from(start) {
-            for mut aborted in segment.aborted_transactions_from(start)? {
-                // Each entry has the last stable offset as of its marker. A follower replica may have stored a value
-                // beyond the marker, based on transactions that began later. That could end this search too early, so
-                // cap the value.
-                aborted.last_stable_offset = aborted.last_stable_offset.min(aborted.last_offset.next());
-                if aborted.first_offset < end {
-                    found.push(aborted);
-                }
-                // Every transaction that began below `end` was decided before this marker.
-                if aborted.last_stable_offset >= end {
-                    return Ok(found);
-                }
+            if segment.collect_aborted(start, end, &mut found)?.is_break() {
+                break;
             }
         }
         Ok(found)

@@ -106,9 +106,12 @@ impl Log {
     /// Reads from one segment, starting at the first batch that ends at or after `start`. Returns at most `bytes_max`
     /// bytes, or the whole first batch if it is larger and `at_least_one` is set.
     ///
-    /// Cost: an index lookup and a header scan up to the next index entry, twice if the limit has moved, and a check of
-    /// the length and offsets of each batch. The bytes end before a corrupt header. CRCs are left to the consumer.
-    /// It copies nothing, never waits for an append, and makes system calls only on the first read of a segment.
+    /// The first read of a batch that this process has not written checks its length and offsets, and ends before a
+    /// corrupt header. Later reads trust the headers after their first. CRCs are left to the consumer.
+    ///
+    /// Cost, apart from that check: an index lookup and a header scan up to the next index entry, twice if the limit
+    /// has moved, and neither for a reader that has caught up. It does not grow with the size of the result. A read
+    /// copies nothing, never waits for an append, and makes system calls only on the first read of a segment.
     ///
     /// # Errors
     /// [`Error::OffsetOutOfRange`] below the log start or above the log end; [`Error::Io`] and [`Error::Corrupt`] if
@@ -186,7 +189,7 @@ impl LogView {
         up_to: ReadUpTo,
         at_least_one: bool,
     ) -> Result<LogRead, Error> {
-        let nothing = LogRead {
+        let nothing = || LogRead {
             bytes: Region::from(Vec::new()),
             offset: start,
             position: None,
@@ -198,10 +201,10 @@ impl LogView {
         let segments = &self.view.segments;
         let Some(first) = segments.partition_point(|segment| segment.base_offset() <= start).checked_sub(1)
         else {
-            return Ok(nothing);
+            return Ok(nothing());
         };
         if start < self.offsets.log_start_offset || start >= limit {
-            return Ok(nothing);
+            return Ok(nothing());
         }
 
         // `last` is the segment that holds the limit. The segments before it can be read to their ends.
@@ -214,10 +217,16 @@ impl LogView {
             if let Some(found) = found.filter(|found| found.position < position_max) {
                 let SegmentRead { bytes, offset, position, is_first_batch_incomplete } = found;
                 let position = Some((segment.base_offset(), position));
-                return Ok(LogRead { bytes, offset, position, is_first_batch_incomplete, ..nothing });
+                return Ok(LogRead {
+                    bytes,
+                    offset,
+                    position,
+                    is_first_batch_incomplete,
+                    offsets: self.offsets,
+                });
             }
         }
-        Ok(nothing)
+        Ok(nothing())
     }
 
     pub(super) fn limit(&self, up_to: ReadUpTo) -> Offset {

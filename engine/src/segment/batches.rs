@@ -4,6 +4,7 @@
 use std::ops::ControlFlow;
 
 use super::SegmentFileState;
+use super::index::live::LiveOffsetIndex;
 use super::segment::Segment;
 use crate::batch::HEADER_LEN;
 use crate::batch::cursor::{BatchCursor, FrameAt};
@@ -17,7 +18,7 @@ const PREFETCHED_HEADERS: usize = 24;
 /// batches, the bytes that follow are prefetched instead.
 const SMALL_BATCH_BYTES: u64 = 4096;
 /// Prefetch distance for small batches.
-const PREFETCH_BYTES: usize = 1536;
+const PREFETCH_BYTES: usize = 3072;
 
 /// The whole batches that a visitor has parsed itself, with a fast path, and that the iteration therefore skips.
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +69,7 @@ impl Segment {
         let mut walk = self.walk_from(&bytes, start)?;
         walk.skip_to(from)?;
 
-        let mut prefetch_after = self.header_prefetcher(&bytes, walk.position())?;
+        let mut prefetch_after = header_prefetcher(Some(self.offset_index_end()?), &bytes, walk.position());
         while let Some(found) = walk.next()? {
             prefetch_after(&found);
             let ControlFlow::Continue(consumed) = see(&found, walk.rest())? else { break };
@@ -92,7 +93,7 @@ impl Segment {
         let start = self.index_entry(from)?;
         let bytes = self.bytes()?;
         let mut cursor = BatchCursor::new(&bytes, self.checked_start(&bytes, start));
-        let mut prefetch_after = self.header_prefetcher(&bytes, cursor.position())?;
+        let mut prefetch_after = header_prefetcher(Some(self.offset_index_end()?), &bytes, cursor.position());
         let mut has_started = false;
         while let Some(found) =
             cursor.next_before_torn_tail().map_err(|fault| self.frame_fault(cursor.position(), fault))?
@@ -106,38 +107,19 @@ impl Segment {
         Ok(())
     }
 
-    /// Returns a function that prefetches later headers. Call that function with each batch, starting at `position`.
-    ///
-    /// Each header gives the position of the next, so a plain loop stalls for 100 ns or more per large batch. The
-    /// offset index knows positions far ahead, and those headers are prefetched.
-    fn header_prefetcher(&self, bytes: &[u8], position: u64) -> Result<impl FnMut(&FrameAt<'_>), Error> {
-        let index = self.offset_index_end()?;
-        let mut entries_ahead = (index.first_after(position)..).map_while(|number| index.get(number));
-        let mut prefetch_header = move || {
-            let at = entries_ahead.next().and_then(|entry| usize::try_from(entry.position).ok());
-            if let Some([first, .., last]) = at.and_then(|at| bytes.get(at..at + HEADER_LEN)) {
-                // A header may span two cache lines.
-                prefetch(first);
-                prefetch(last);
-            }
-        };
-
-        (0..PREFETCHED_HEADERS).for_each(|_| prefetch_header());
-        Ok(move |found: &FrameAt<'_>| {
-            if found.size > SMALL_BATCH_BYTES {
-                prefetch_header();
-            } else {
-                prefetch_ahead(bytes, found.position as usize + PREFETCH_BYTES);
-            }
-        })
-    }
-
     /// An upper bound for the offsets in `size` bytes at `position`, if the offset index has one. The index entry is
     /// checked against its batch, because a wrong entry could be too low.
     ///
     /// # Errors
     /// [`Error::Io`]
     pub(crate) fn offset_after(&self, position: u64, size: u64) -> Result<Option<Offset>, Error> {
+        // At the end of the segment, as for a consumer that has caught up, there is no later entry to search for.
+        let end = self.offset_index_end()?;
+        let last = end.len().checked_sub(1).and_then(|last| end.get(last));
+        if last.is_none_or(|last| i64::from(last.position) < (position + size).cast_signed()) {
+            return Ok(None);
+        }
+
         let index = self.offset_index()?;
         let Some(offset) = index.upper_bound(position, size) else { return Ok(None) };
         let entry = index.lookup(offset);
@@ -151,5 +133,36 @@ impl Segment {
     /// The state suffix of the segment's file names.
     pub fn state(&self) -> SegmentFileState {
         self.location().state
+    }
+}
+
+/// Returns a function that prefetches later headers. Call that function with each batch, starting at `position`.
+///
+/// Each header gives the position of the next, so a plain loop stalls for 100 ns or more per large batch. The offset
+/// index knows positions far ahead, and those headers are prefetched.
+pub(super) fn header_prefetcher(
+    index: Option<&LiveOffsetIndex>,
+    bytes: &[u8],
+    position: u64,
+) -> impl FnMut(&FrameAt<'_>) {
+    let first = index.map_or(0, |index| index.first_after(position));
+    let mut entries_ahead = (first..).map_while(move |number| index?.get(number));
+    let mut prefetch_header = move || {
+        let at = entries_ahead.next().and_then(|entry| usize::try_from(entry.position).ok());
+        if let Some([first, .., last]) = at.and_then(|at| bytes.get(at..at + HEADER_LEN)) {
+            // A header may span two cache lines.
+            prefetch(first);
+            prefetch(last);
+        }
+    };
+
+    (0..PREFETCHED_HEADERS).for_each(|_| prefetch_header());
+    #[inline(always)]
+    move |found: &FrameAt<'_>| {
+        if found.size > SMALL_BATCH_BYTES {
+            prefetch_header();
+        } else {
+            prefetch_ahead(bytes, found.position as usize + PREFETCH_BYTES);
+        }
     }
 }

@@ -21,14 +21,18 @@
 //! [`SegmentReader`] scans a file that another process may own. To write segments, use a [`Log`](crate::log::Log).
 
 // Reading order: `segment` is the state that readers share, and `writer` appends to it. `walk`, `search`, `batches` and
-// `time` read it. `index`, `index_ends` and `files` keep its indexes. `check`, `recover`, `resume` and `truncate`
-// repair or shorten it. `reader`, `listing`, `end` and `torn_tail` work on files that another process may own.
+// `time` read it, and `checked_headers` and `append_ends` spare a fetch most of that work. `index`, `index_ends` and
+// `files` keep its indexes. `check`, `recover`, `resume` and `truncate` repair or shorten it. `reader`, `listing`,
+// `end` and `torn_tail` work on files that another process may own.
 
+mod abort_summaries;
 mod aborted;
+mod append_ends;
 mod append_only;
 mod batches;
 mod buffer;
 mod check;
+mod checked_headers;
 mod compat;
 pub(crate) mod config;
 mod end;

@@ -1,21 +1,30 @@
 //! Finds the batch that holds an offset in an open segment, and reads from there.
 //!
 //! Each search looks up the nearest entry of the offset index, and then [walks](super::walk) over the batch headers
-//! from that entry.
+//! from that entry. A search for the offset after a [recent append](super::append_ends) needs neither step.
 
 use std::sync::atomic::Ordering;
 
+use super::batches::header_prefetcher;
+use super::checked_headers::CheckedRange;
 use super::end::SegmentEnd;
+use super::index::OffsetIndexEntry;
 use super::segment::{BatchPosition, Segment, SegmentRead};
+use super::walk::SegmentWalk;
 use crate::batch::cursor::{BatchCursor, FrameAt};
 use crate::batch::{FrameError, OffsetOrder};
 use crate::error::Error;
 use crate::io::Region;
-use crate::machine::prefetch::prefetch_ahead;
 use crate::types::Offset;
 
-/// Prefetch distance for the headers of a read.
-const AHEAD_BYTES: usize = 2048;
+/// The place from which a reader walks to the batch that holds an offset.
+#[derive(Clone, Copy, Debug)]
+enum SearchStart {
+    /// The end of the append that precedes the offset.
+    AppendEnd { position: u64, next_offset: Offset },
+    /// The nearest entry of the offset index, which may be wrong.
+    Entry(OffsetIndexEntry),
+}
 
 impl Segment {
     /// Finds the first batch that ends at or after `target`. Cost: an index lookup and a header scan up to the next
@@ -44,13 +53,43 @@ impl Segment {
     /// Like [`find`](Self::find), for a reader that checks each further batch itself. Returns the segment's bytes, the
     /// position of the batch (or the end, if there is none), and the offsets that the remaining batches may have.
     pub(crate) fn seek(&self, target: Offset) -> Result<(Region, usize, OffsetOrder), Error> {
-        let start = self.index_entry(target)?;
-        let bytes = self.visible_bytes(start)?;
-        let mut walk = self.walk_from(&bytes, start)?;
+        let (start, bytes) = self.search_start(target)?;
+        let mut walk = self.start_walk(&bytes, start)?;
         walk.skip_to(target)?;
         let position = walk.position() as usize;
         let order = walk.order();
         Ok((bytes, position, order))
+    }
+
+    /// Where a reader's search for `target` starts, and the bytes that the reader may see.
+    fn search_start(&self, target: Offset) -> Result<(SearchStart, Region), Error> {
+        // The batches may still wait in memory. `visible_bytes` decides whether to write them.
+        if let Some(position) = self.append_end(target).filter(|position| *position < self.written_size()) {
+            let entry = OffsetIndexEntry { offset: target, position: position as i32 };
+            return Ok((
+                SearchStart::AppendEnd { position, next_offset: target },
+                self.visible_bytes(entry)?,
+            ));
+        }
+        let entry = self.index_entry(target)?;
+        Ok((SearchStart::Entry(entry), self.visible_bytes(entry)?))
+    }
+
+    fn start_walk<'a>(&'a self, bytes: &'a [u8], start: SearchStart) -> Result<SegmentWalk<'a>, Error> {
+        match start {
+            SearchStart::AppendEnd { position, next_offset } => {
+                let mut walk = self.walk_at(bytes, 0);
+                walk.jump_to(position, next_offset);
+                Ok(walk)
+            }
+            SearchStart::Entry(entry) => self.walk_from(bytes, entry),
+        }
+    }
+
+    /// The position after the batches that end below `offset`, if a recent append has ended there.
+    fn append_end(&self, offset: Offset) -> Option<u64> {
+        let relative = u64::try_from(offset.0.checked_sub(self.base_offset().0)?).ok()?;
+        self.append_ends.position_of(relative)
     }
 
     /// The position after the batches that end below `limit`. `limit` must not exceed the log end offset, so appends
@@ -64,6 +103,10 @@ impl Segment {
         let cached = self.read_limit.load(Ordering::Relaxed);
         if cached >> 32 == relative {
             return Ok(cached & u64::from(u32::MAX));
+        }
+        // Callers read up to the result, so it must be in the file. The search below first writes what waits in memory.
+        if let Some(position) = self.append_end(limit).filter(|position| *position <= self.written_size()) {
+            return Ok(position);
         }
 
         let start = self.index_entry(limit)?;
@@ -109,7 +152,8 @@ impl Segment {
     /// It ends at `position_max` at the latest, and is empty if `position_max` is `None`. It also ends before a corrupt
     /// header, which the next read reports.
     ///
-    /// Cost: a check of every header. Nothing is copied, and only the segment's first read makes system calls.
+    /// Cost: a search, and a check of each header that this process has neither written nor checked before. Nothing is
+    /// copied, and only the segment's first read makes system calls.
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch.
@@ -120,43 +164,75 @@ impl Segment {
         position_max: Option<u64>,
         at_least_one: bool,
     ) -> Result<Option<SegmentRead>, Error> {
-        let entry = self.index_entry(start)?;
-        let bytes = self.visible_bytes(entry)?;
-        let mut walk = self.walk_from(&bytes, entry)?;
+        let (search_start, bytes) = self.search_start(start)?;
+        let mut walk = self.start_walk(&bytes, search_start)?;
         let Some(first) = walk.skip_to(start)? else { return Ok(None) };
 
         let mut size_limit = u64::from(bytes_max);
         if at_least_one {
             size_limit = size_limit.max(first.size);
         }
-        let empty = SegmentRead {
-            bytes: Region::from(Vec::new()),
-            offset: first.frame.base_offset(),
-            position: first.position,
-            is_first_batch_incomplete: false,
+        let result = |bytes, is_first_batch_incomplete| {
+            let offset = first.frame.base_offset();
+            Some(SegmentRead { bytes, offset, position: first.position, is_first_batch_incomplete })
         };
         let position_limit = match position_max {
             Some(position) if size_limit > 0 => position,
-            _ => return Ok(Some(empty)),
+            _ => return Ok(result(Region::from(Vec::new()), false)),
         };
 
-        // Check the header of each batch in the result, and end the result before the first corrupt one.
+        // The search has checked the first header. End the result before the first corrupt header after it.
         let mut end = position_limit.min(bytes.len() as u64).min(first.position + size_limit);
-        while walk.position() < end {
-            let position = walk.position();
-            prefetch_ahead(walk.rest(), AHEAD_BYTES);
-            let batch = walk.next();
-            if batch.is_err() {
-                end = position;
-            }
+        let unchecked_end = end.min(self.checked_headers.written_from);
+        if first.position + first.size < unchecked_end {
+            end = self.find_corrupt_header(&bytes, walk, unchecked_end).unwrap_or(end);
         }
 
         let range = first.position as usize..end.max(first.position) as usize;
-        Ok(Some(SegmentRead {
-            bytes: bytes.slice(range),
-            is_first_batch_incomplete: size_limit < first.size,
-            ..empty
-        }))
+        Ok(result(bytes.slice(range), size_limit < first.size))
+    }
+
+    /// The position of the first corrupt header from that of `walk` up to `end`. Skips the headers that were checked
+    /// before, and remembers those that it checks.
+    fn find_corrupt_header(&self, bytes: &[u8], mut walk: SegmentWalk<'_>, end: u64) -> Option<u64> {
+        while walk.position() < end {
+            let known = self.checked_headers.range_from(walk.position());
+
+            // Include the first header of the known range, which has not been checked against the batch before it.
+            let unknown_end = known.as_ref().map_or(end, |known| end.min(known.bytes.start + 1));
+            if walk.position() < unknown_end
+                && let Some(corrupt) = self.check_headers(bytes, &mut walk, unknown_end)
+            {
+                return Some(corrupt);
+            }
+
+            if let Some(known) = known.filter(|known| known.bytes.contains(&walk.position())) {
+                walk.jump_to(known.bytes.end, known.next_offset);
+            }
+        }
+        None
+    }
+
+    /// Advances `walk` over the batches that start before `end`, and remembers them. Stops at a corrupt header, and
+    /// returns its position.
+    fn check_headers(&self, bytes: &[u8], walk: &mut SegmentWalk<'_>, end: u64) -> Option<u64> {
+        let start = walk.position();
+        // Loading the index only to prefetch with it would take longer than the walk.
+        let mut prefetch_after = header_prefetcher(self.offset_index.get(), bytes, start);
+
+        let checked_end = loop {
+            walk.skip_usual(end, &mut prefetch_after);
+            let position = walk.position();
+            if position >= end || !matches!(walk.next(), Ok(Some(_))) {
+                break position;
+            }
+        };
+
+        if checked_end > start {
+            let next_offset = walk.order().next;
+            self.checked_headers.insert(CheckedRange { bytes: start..checked_end, next_offset });
+        }
+        (checked_end < end).then_some(checked_end)
     }
 
     /// The offset after the last batch, or the base offset. Cost: a scan of the batches after the last index entry.

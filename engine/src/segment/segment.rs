@@ -6,12 +6,15 @@
 //!
 //! Other files of this directory add methods to [`Segment`] for searching, iterating, recovering and truncating.
 
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::aborted::AbortedTransactions;
+use super::append_ends::AppendEnds;
 use super::buffer::WriteBuffer;
+use super::checked_headers::CheckedHeaders;
 use super::config::SegmentConfig;
 use super::files::{IndexFiles, SegmentLocation, UnsyncedFile};
 use super::index::live::{LiveOffsetIndex, LiveTimeIndex};
@@ -47,6 +50,8 @@ pub struct Segment {
     /// The last result of `position_of_limit`: the relative offset in the upper 32 bits, and its byte position in the
     /// lower 32.
     pub(super) read_limit: AtomicU64,
+    pub(super) append_ends: AppendEnds,
+    pub(super) checked_headers: CheckedHeaders,
     /// The number of searches that have needed entries of the offset index that were not loaded.
     pub(super) file_searches: AtomicU32,
     /// The highest offset that a batch may have: the last offset appended, or the offset before the next segment.
@@ -188,6 +193,8 @@ impl Segment {
             max_timestamp: AtomicI64::new(UNKNOWN_TIMESTAMP),
             max_timestamp_offset: AtomicI64::new(0),
             read_limit: AtomicU64::new(0),
+            append_ends: AppendEnds::default(),
+            checked_headers: CheckedHeaders::new(size),
             file_searches: AtomicU32::new(0),
             offset_max: AtomicI64::new(i64::MAX),
             offset_index: OnceLock::new(),
@@ -333,7 +340,7 @@ impl Segment {
     /// Loads the aborted transactions into memory, so that more can be appended.
     pub(super) fn keep_transactions_in_memory(&self) -> Result<(), Error> {
         let entries = self.transactions()?;
-        if !matches!(*entries, AbortedTransactions::Written(_)) {
+        if !entries.is_in_memory() {
             self.set_transactions(entries.iter_from(0));
         }
         Ok(())
@@ -376,6 +383,17 @@ impl Segment {
         Ok(transactions.iter_from(first))
     }
 
+    /// Adds to `found` the aborted transactions with a marker at or above `start`, and a first offset below `end`.
+    /// Breaks if an entry shows that no later segment has such a transaction.
+    pub(crate) fn collect_aborted(
+        &self,
+        start: Offset,
+        end: Offset,
+        found: &mut Vec<AbortedTransaction>,
+    ) -> Result<ControlFlow<()>, Error> {
+        Ok(self.transactions()?.collect(start, end, found))
+    }
+
     /// The aborted transactions after the first `count`.
     pub(crate) fn aborted_after(
         &self,
@@ -384,7 +402,7 @@ impl Segment {
         Ok(self.transactions()?.iter_from(count))
     }
 
-    pub(super) fn last_aborted(&self) -> Result<Option<AbortedTransaction>, Error> {
+    pub(crate) fn last_aborted(&self) -> Result<Option<AbortedTransaction>, Error> {
         let transactions = self.transactions()?;
         Ok(transactions.len().checked_sub(1).and_then(|last| transactions.get(last)))
     }
@@ -396,9 +414,7 @@ impl Segment {
 
     /// Adds aborted transactions to those in memory. The `.txnindex` file is not changed.
     pub(super) fn push_transactions(&self, new: &[AbortedTransaction]) -> Result<(), Error> {
-        if let AbortedTransactions::Written(entries) = &*self.transactions()? {
-            new.iter().for_each(|entry| entries.push(*entry));
-        }
+        self.transactions()?.extend(new);
         Ok(())
     }
 

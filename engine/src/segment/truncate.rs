@@ -126,7 +126,8 @@ impl SegmentWriter {
         assert!(size <= segment.size(), "a truncation to byte {size} extends the segment");
         log.reserve(self.config.segment_bytes_max.into());
 
-        let prefix = Segment::new(Arc::clone(&segment.storage), segment.location(), log, size);
+        let mut prefix = Segment::new(Arc::clone(&segment.storage), segment.location(), log, size);
+        prefix.checked_headers = segment.checked_headers.truncated(size);
         let offset_max = segment.offset_max.load(Ordering::Acquire);
         prefix.set_offset_max(Offset(offset_max.min(offset.0.saturating_sub(1))));
         prefix.set_indexes(

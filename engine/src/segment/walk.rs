@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering;
 use super::index::OffsetIndexEntry;
 use super::index::live::LiveOffsetIndex;
 use super::segment::Segment;
-use crate::batch::cursor::{BatchCursor, FrameAt};
-use crate::batch::{OffsetError, OffsetOrder, check_before_next_batch};
+use crate::batch::cursor::{BatchCursor, Frame, FrameAt};
+use crate::batch::{BatchFrame, OffsetError, OffsetOrder, check_before_next_batch};
 use crate::error::Error;
 use crate::machine::prefetch::prefetch_ahead;
 use crate::types::Offset;
@@ -62,6 +62,35 @@ impl<'a> SegmentWalk<'a> {
         Ok(Some(found))
     }
 
+    /// The fast path of [`next`](Self::next): advances over the batches that start before `end`, and passes each to
+    /// `see`. It stops early at a batch that is unusual or invalid, about which `next` must decide.
+    #[inline(always)]
+    pub(super) fn skip_usual(&mut self, end: u64, mut see: impl FnMut(&FrameAt<'a>)) {
+        // The loop works on copies, which stay in registers.
+        let mut position = self.position();
+        let mut rest = self.rest();
+        let mut order = self.order;
+        while position < end
+            && let Some(frame) = BatchFrame::usual(rest)
+            && order.check(frame.base_offset(), frame.last_offset(), &rest[frame.size()..]).is_ok()
+        {
+            let size = frame.size() as u64;
+            see(&FrameAt { position, size, frame: Frame::Batch(frame) });
+            position += size;
+            rest = &rest[frame.size()..];
+            // This cannot overflow, because a usual batch starts below 2^62.
+            order.next = Offset(frame.last_offset().0 + 1);
+        }
+        self.jump_to(position, order.next);
+    }
+
+    /// Continues at a later batch, without any check. The batches before it must end below `next_offset`.
+    pub(super) fn jump_to(&mut self, position: u64, next_offset: Offset) {
+        let distance = position.saturating_sub(self.position()).min(self.rest().len() as u64);
+        self.cursor.skip(distance as usize);
+        self.order.next = next_offset;
+    }
+
     /// Advances over `bytes` of whole batches. If the caller has checked that their offsets increase up to
     /// `end_offset`, only the last batch is checked, against the batch after it.
     pub(super) fn skip_run(&mut self, bytes: usize, end_offset: Option<Offset>) -> Result<(), Error> {
@@ -89,7 +118,10 @@ impl<'a> SegmentWalk<'a> {
     pub(super) fn skip_to(&mut self, target: Offset) -> Result<Option<FrameAt<'a>>, Error> {
         let mut previous = None;
         let found = loop {
-            prefetch_ahead(self.rest(), SEARCH_AHEAD_BYTES);
+            // At the log end, a prefetch would search the page tables in vain, which takes longer than the whole walk.
+            if self.rest().len() > SEARCH_AHEAD_BYTES {
+                prefetch_ahead(self.rest(), SEARCH_AHEAD_BYTES);
+            }
             // Read the next batch with a copy of the walk, and advance only if that batch ends before the target.
             let mut ahead = self.clone();
             match ahead.next()? {

@@ -354,6 +354,11 @@ impl SegmentWriter {
             self.roll_reference = facts.first().map(|first| first.max_timestamp);
         }
         self.index(position, facts)?;
+        if let Some(last) = facts.last() {
+            // `check` has made sure that this offset is not below the base offset.
+            let relative_end = last.last_offset.0.abs_diff(self.base_offset().0) + 1;
+            self.segment.append_ends.push(relative_end, self.size());
+        }
         Ok(position)
     }
 

@@ -6,6 +6,7 @@
 mod log_dir;
 
 mod append;
+mod checked_headers;
 mod concurrent_readers;
 mod config;
 mod descriptor_limit;

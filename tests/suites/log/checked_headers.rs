@@ -1,0 +1,109 @@
+//! A read checks each batch header once, and none that the process has written.
+
+use std::fs::OpenOptions;
+use std::os::unix::fs::FileExt;
+
+use redrive::Error;
+use redrive::log::{Log, ReadUpTo};
+use redrive::types::Offset;
+use redrive_tests::harness::log::{Fixture, NOW, every_batch, follow, log_name, memory, on_disk, range};
+use redrive_tests::logs::Rng;
+
+use crate::support::AT_LEAST_ONE;
+
+const BATCHES: i64 = 60;
+
+/// The size of each batch that [`append`] writes.
+fn batch_bytes() -> i64 {
+    range(0, 0).encode().len() as i64
+}
+
+fn append(log: &Log, offsets: std::ops::Range<i64>) {
+    for offset in offsets {
+        follow(log, &[range(offset, offset)]);
+    }
+}
+
+fn write_closed_log(dir: &Fixture) {
+    let log = dir.open(&every_batch());
+    append(&log, 0..BATCHES);
+    log.close().expect("a closed log");
+}
+
+/// The number of batches that a read of up to `count` returns.
+fn read(log: &Log, from: i64, count: i64) -> Result<i64, Error> {
+    let read = log.read(Offset(from), (count * batch_bytes()) as u32, ReadUpTo::LogEnd, AT_LEAST_ONE)?;
+    Ok(read.bytes.len() as i64 / batch_bytes())
+}
+
+/// Sets a batch's base offset to 0, as another program or the disk could, whether or not the log is open.
+fn damage_in_place(dir: &Fixture, offset: i64) {
+    let file = OpenOptions::new().write(true).open(dir.path(log_name(0))).expect("a segment");
+    file.write_all_at(&[0; 8], (offset * batch_bytes()) as u64).expect("a write");
+}
+
+#[test]
+fn every_read_ends_before_a_damaged_header_whatever_was_read_before() {
+    for seed in 0..100 {
+        let mut rng = Rng::new(seed);
+        let (dir, _) = memory();
+        write_closed_log(&dir);
+        // An open reads the last batches itself.
+        let damaged = 2 + rng.below(BATCHES as u64 - 6) as i64;
+        dir.edit(log_name(0), |bytes| bytes[(damaged * batch_bytes()) as usize..][..8].fill(0));
+        let log = dir.open(&every_batch());
+        append(&log, BATCHES..BATCHES + 5);
+
+        for _ in 0..60 {
+            let from = rng.below(BATCHES as u64 + 5) as i64;
+            let count = *rng.pick(&[1, 2, 3, 5, 9, 100]);
+            let found = read(&log, from, count);
+
+            let context = format!("seed {seed}: {count} from {from}, with damage at {damaged}");
+            if from == damaged {
+                assert!(matches!(found, Err(Error::Corrupt(_))), "{context}: {found:?}");
+            } else {
+                let end = if from < damaged { damaged } else { BATCHES + 5 };
+                assert_eq!(found.expect(&context), count.min(end - from), "{context}");
+            }
+        }
+    }
+}
+
+#[test]
+fn damage_after_the_first_read_is_noticed_only_by_the_next_process() {
+    let dir = on_disk();
+    write_closed_log(&dir);
+    let log = dir.open(&every_batch());
+    assert_eq!(read(&log, 0, 30).expect("a read"), 30);
+
+    damage_in_place(&dir, 20);
+    damage_in_place(&dir, 40);
+    assert_eq!(read(&log, 5, 100).expect("a read"), 35, "only the header at 40 is new to this log");
+
+    log.close().expect("a closed log");
+    assert_eq!(read(&dir.open(&every_batch()), 5, 100).expect("a read"), 15);
+}
+
+#[test]
+fn the_headers_that_the_process_has_written_are_not_checked_even_after_a_truncation() {
+    let dir = on_disk();
+    write_closed_log(&dir);
+    let log = dir.open(&every_batch());
+    append(&log, BATCHES..BATCHES + 20);
+    log.truncate_to(Offset(BATCHES + 15), NOW).expect("a truncation");
+
+    damage_in_place(&dir, BATCHES + 5);
+    assert_eq!(read(&log, 0, 100).expect("a read"), BATCHES + 15);
+}
+
+#[test]
+fn a_truncation_does_not_make_unread_headers_count_as_checked() {
+    let dir = on_disk();
+    write_closed_log(&dir);
+    damage_in_place(&dir, 20);
+    let log = dir.open(&every_batch());
+
+    log.truncate_to(Offset(50), NOW).expect("a truncation");
+    assert_eq!(read(&log, 0, 100).expect("a read"), 20);
+}
