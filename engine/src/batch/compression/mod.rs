@@ -241,7 +241,16 @@ impl Decompressor {
         Ok(self.decompressed())
     }
 
+    /// The bytes that it keeps allocated between calls.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        #[cfg(feature = "zstd")]
+        return self.buffer.capacity() + self.zstd.memory_bytes();
+        #[cfg(not(feature = "zstd"))]
+        self.buffer.capacity()
+    }
+
     /// Returns the last output.
+    #[inline]
     pub(crate) fn decompressed(&self) -> &[u8] {
         &self.buffer[..self.len]
     }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use zstd::zstd_safe::DCtx;
+use zstd::zstd_safe::{DCtx, find_frame_compressed_size};
 
 use super::{Compression, CompressionError, Limits, read_bounded};
 use crate::machine::memory_bound::refuse_if_bounded;
@@ -17,6 +17,8 @@ const LEVEL_MAX: i32 = 22;
 const WINDOW_LOG_MAX: u32 = 27;
 /// The largest context that is kept for the next batch. It has space for the 2 MiB window of the default level.
 const KEPT_BYTES_MAX: usize = 3 << 20;
+/// The space for the output that a frame gets at least, when it is decoded in one call.
+const ONE_CALL_BYTES_MIN: usize = 64 << 10;
 
 /// The start of the library's message for `ZSTD_error_memory_allocation`.
 const ALLOCATION_ERROR: &str = "Allocation error";
@@ -54,17 +56,49 @@ impl ZstdContext {
         self.decode(stored, out, limits).map_err(detect_out_of_memory)
     }
 
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.0.as_ref().map_or(0, DCtx::sizeof)
+    }
+
     fn decode(&mut self, stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionError> {
         // After an error the context may be in the middle of a frame, so it is put back only on success.
         let mut context = self.0.take().or_else(DCtx::try_create).ok_or_else(|| damaged(ALLOCATION_ERROR))?;
-        let mut decoder = zstd::stream::read::Decoder::with_context(stored, &mut context);
-        decoder.window_log_max(WINDOW_LOG_MAX).map_err(damaged)?;
-        read_bounded(Compression::Zstd, &mut decoder, out, limits)?;
-        drop(decoder);
+        if !decode_in_one_call(&mut context, stored, out, limits) {
+            out.clear();
+            let mut decoder = zstd::stream::read::Decoder::with_context(stored, &mut context);
+            decoder.window_log_max(WINDOW_LOG_MAX).map_err(damaged)?;
+            read_bounded(Compression::Zstd, &mut decoder, out, limits)?;
+        }
         // Keep the context for the next batch, unless a large window has made it grow.
         self.0 = (context.sizeof() <= KEPT_BYTES_MAX).then_some(context);
         Ok(())
     }
+}
+
+/// The fast path: decodes a single frame straight into the empty `out`, without the stream's window and its copy.
+/// After false, the stream must decide, which also grows `out` for the next batch.
+fn decode_in_one_call(context: &mut DCtx<'_>, stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> bool {
+    // Only the stream holds a frame to its window, as a consumer does. A frame whose input and output both fit in its
+    // window cannot break that rule.
+    let Some(window_bytes) = window_bytes_min(stored) else { return false };
+    if stored.len() > window_bytes || find_frame_compressed_size(stored) != Ok(stored.len()) {
+        return false;
+    }
+
+    if out.try_reserve(ONE_CALL_BYTES_MIN.min(limits.decompressed_bytes_max)).is_err() {
+        return false;
+    }
+    let decoded = context.decompress(out, stored);
+    decoded.is_ok_and(|len| len <= window_bytes.min(limits.decompressed_bytes_max))
+}
+
+/// A lower bound for the window of the first frame (RFC 8878, section 3.1.1.1). `None` if the window may be too large
+/// to accept, or if the frame has none because it states its size. The stream decodes the latter in one call itself.
+fn window_bytes_min(stored: &[u8]) -> Option<usize> {
+    const SINGLE_SEGMENT: u8 = 0x20;
+    let &[0x28, 0xb5, 0x2f, 0xfd, flags, window, ..] = stored else { return None };
+    let window_log = 10 + u32::from(window >> 3);
+    (flags & SINGLE_SEGMENT == 0 && window_log < WINDOW_LOG_MAX).then(|| 1 << window_log)
 }
 
 pub(super) fn compress(
@@ -75,4 +109,54 @@ pub(super) fn compress(
     zstd::stream::copy_encode(records, out, level.map_or(LEVEL, |level| level.clamp(LEVEL_MIN, LEVEL_MAX)))
         .map_err(damaged)
         .map_err(detect_out_of_memory)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    /// A frame without a stated size, as Kafka's producer writes it, whose header claims a window of 2^`window_log`.
+    fn frame(records: &[u8], window_log: u8) -> Vec<u8> {
+        let mut encoder = zstd::stream::Encoder::new(Vec::new(), LEVEL).unwrap();
+        encoder.write_all(records).unwrap();
+        encoder.flush().unwrap();
+        let mut frame = encoder.finish().unwrap();
+        frame[5] = (window_log - 10) << 3;
+        frame
+    }
+
+    #[test]
+    #[cfg_attr(miri, ignore = "calls C code")]
+    fn one_call_decodes_only_frames_that_fit_their_window_the_buffer_and_the_limit() {
+        let records = |len: usize| Vec::from_iter((0..len).map(|at| (at % 251) as u8));
+        let small = frame(&records(3000), 21);
+        let cases = [
+            ("a usual frame", small.clone(), 3000, true),
+            ("output over the limit", small.clone(), 2999, false),
+            ("output over the window", frame(&records(3000), 11), 3000, false),
+            ("a window over the maximum", frame(&records(3000), 28), 3000, false),
+            ("output over the buffer", frame(&records(100_000), 21), 100_000, false),
+            ("two frames", small.repeat(2), 6000, false),
+            ("a truncated frame", small[..small.len() - 1].to_vec(), 3000, false),
+        ];
+        for (what, stored, limit, is_decoded) in cases {
+            let limits = Limits::default().with_decompressed_bytes_max(limit);
+            let mut out = Vec::new();
+            assert_eq!(
+                decode_in_one_call(&mut DCtx::create(), &stored, &mut out, &limits),
+                is_decoded,
+                "{what}"
+            );
+            assert!(!is_decoded || out == records(3000), "{what}");
+        }
+
+        // The stream takes over with the same context.
+        let mut out = Vec::new();
+        ZstdContext::default()
+            .decompress(&frame(&records(100_000), 21), &mut out, &Limits::default())
+            .unwrap();
+        assert_eq!(out, records(100_000));
+    }
 }
