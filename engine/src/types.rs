@@ -16,6 +16,7 @@ pub struct Offset(pub i64);
 
 impl Offset {
     /// The offset after this one, saturating at 2^63 − 1.
+    #[inline]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }

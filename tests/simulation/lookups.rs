@@ -9,7 +9,7 @@ use redrive::batch::{BatchFrame, Limits};
 use redrive::log::{Log, LogView};
 use redrive::transaction_log::TransactionState::{CompleteAbort, CompleteCommit};
 use redrive::transaction_log::Value;
-use redrive::{FetchLimits, Isolation, Offset, ReadUpTo, Store, StoreError, Topic};
+use redrive::{Fetch, FetchLimits, Isolation, Offset, ReadUpTo, Store, StoreError, Topic};
 use redrive_tests::logs::Rng;
 
 use crate::model::TOPICS;
@@ -159,7 +159,27 @@ fn check_fetch(log: &Log, view: &LogView, batches: &[BatchFrame<'_>], random: &m
     // Only a single batch may exceed the size limit. A fetch may end early, with its segment, but not before one batch.
     let count = if fetched.bytes.len() > limits.bytes_max as usize { 1 } else { found.len().max(1) };
     let expected = readable.take(count).map(BatchFrame::base_offset).collect();
-    require_equal(found, expected, || format!("a fetch of {name} from {from} to {limit} with {limits:?}"))
+    let call = || format!("a fetch of {name} from {from} to {limit} with {limits:?}");
+    require_equal(found, expected, call)?;
+    check_fetched_records(view, &fetched, call)
+}
+
+/// The records of a fetch are those of a read from the log start, which looks up its aborted transactions differently.
+fn check_fetched_records(view: &LogView, fetched: &Fetch, call: impl Fn() -> String) -> Checked {
+    let mut records = fetched.records();
+    let mut found = Vec::new();
+    while let Some(record) = records.next().expect(HEALTHY) {
+        found.push((record.offset, record.value.map(<[u8]>::to_vec)));
+    }
+
+    let mut all = view.clone().into_records(Offset(0), fetched.isolation);
+    let mut expected = Vec::new();
+    while let Some(record) = all.next().expect(HEALTHY) {
+        if (fetched.fetch_offset..records.next_offset()).contains(&record.offset) {
+            expected.push((record.offset, record.value.map(<[u8]>::to_vec)));
+        }
+    }
+    require_equal(found, expected, || format!("the records of {}", call()))
 }
 
 fn within(random: &mut Rng, range: Range<i64>) -> i64 {

@@ -86,7 +86,7 @@ pub struct Record<'a> {
     pub value: Option<&'a [u8]>,
     /// Bytes of the record with its length field, decompressed.
     pub size: usize,
-    headers: Headers<'a>,
+    pub(super) headers: Headers<'a>,
 }
 
 impl<'a> Record<'a> {
@@ -108,8 +108,8 @@ pub struct Header<'a> {
 /// Iterator over the headers of a record. They were checked when the record was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Headers<'a> {
-    bytes: &'a [u8],
-    left: i32,
+    pub(super) bytes: &'a [u8],
+    pub(super) left: i32,
 }
 
 impl<'a> Iterator for Headers<'a> {
@@ -225,20 +225,6 @@ impl<'a> Records<'a> {
         let mut records = Self::new(frame, bytes);
         records.state.index = index;
         records
-    }
-
-    /// The offset of the next record, or `None` if there is no next record or its start is malformed.
-    #[inline(always)]
-    pub(crate) fn peek_offset(&self) -> Option<Offset> {
-        if self.state.index >= self.state.count {
-            return None;
-        }
-        // Skip the record's length, attributes and timestamp delta. The offset delta follows.
-        let mut bytes = self.bytes;
-        read_varint(&mut bytes)?;
-        bytes = bytes.get(1..)?;
-        read_varlong(&mut bytes)?;
-        Some(self.state.offset(read_varint(&mut bytes)?))
     }
 
     /// The key of the next record, without checking what follows it.

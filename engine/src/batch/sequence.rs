@@ -2,6 +2,7 @@
 
 /// Adds `increment` to a sequence number, wrapping to 0 after 2^31 − 1 (Kafka's DefaultRecordBatch.incrementSequence).
 /// The result is never negative.
+#[inline]
 pub const fn increment_sequence(sequence: i32, increment: i32) -> i32 {
     // Clearing the sign bit gives the remainder modulo 2^31.
     sequence.wrapping_add(increment) & i32::MAX

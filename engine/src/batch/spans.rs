@@ -21,8 +21,10 @@
 //! the next record early. A record of any other form is parsed by [`Records`], and the loop then continues.
 
 use super::frame::BatchFrame;
-use super::records::Records;
+use super::increment_sequence;
+use super::records::{Headers, Record, Records};
 use super::varint::{read_varint, read_varlong};
+use crate::types::Offset;
 
 /// The bytes read at the start of a record. They cover the fields before the key at their longest on the fast path:
 /// length (3), attributes (1), timestamp delta (5), offset delta (3) and key length (3).
@@ -46,17 +48,42 @@ pub(crate) struct RecordSpan {
     pub(crate) has_value: bool,
     pub(crate) value_at: usize,
     pub(crate) value_len: usize,
+    header_count: i32,
+    /// The size of the headers, which end with the record.
+    headers_len: u32,
 }
 
 impl RecordSpan {
+    /// The record, from its batch and the bytes that it was found in. Once this is inlined, the fields that the caller
+    /// does not use cost next to nothing.
+    #[inline(always)]
+    pub(crate) fn record<'r>(&self, frame: &BatchFrame<'_>, bytes: &'r [u8]) -> Record<'r> {
+        let base_sequence = frame.base_sequence();
+        let headers = &bytes[self.end - self.headers_len as usize..self.end];
+        Record {
+            offset: Offset(frame.base_offset().0.wrapping_add(self.offset_delta.into())),
+            timestamp: self.timestamp(frame, bytes),
+            sequence: if base_sequence >= 0 {
+                increment_sequence(base_sequence, self.offset_delta)
+            } else {
+                -1
+            },
+            key: self.has_key.then(|| &bytes[self.key_at..self.key_at + self.key_len]),
+            value: self.has_value.then(|| &bytes[self.value_at..self.value_at + self.value_len]),
+            size: self.end - self.start,
+            headers: Headers { bytes: headers, left: self.header_count },
+        }
+    }
+
     /// The record's timestamp, from its batch and the bytes that it was found in.
     #[inline(always)]
     pub(crate) fn timestamp(&self, frame: &BatchFrame<'_>, bytes: &[u8]) -> i64 {
         if frame.is_log_append_time() {
             return frame.max_timestamp();
         }
-        // The delta follows the length and the attributes.
-        let mut fields = &bytes[self.start..];
+        // The delta follows the length and the attributes. Nothing here can panic, so the compiler may drop it all if
+        // the result is unused.
+        let mut fields = bytes.get(self.start..).unwrap_or_default();
         read_varint(&mut fields);
         let delta = fields.get(1..).and_then(|mut fields| read_varlong(&mut fields));
         debug_assert!(delta.is_some(), "a record with a span is well-formed");
@@ -136,6 +163,8 @@ pub(crate) fn common_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
         has_value: value_zigzag != NULL,
         value_at: key_end + value_at,
         value_len: value_zigzag / 2,
+        header_count: 0,
+        headers_len: 0,
     })
 }
 
@@ -193,5 +222,8 @@ fn any_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
         has_value: record.value.is_some(),
         value_at: position(record.value),
         value_len: record.value.map_or(0, <[u8]>::len),
+        header_count: record.headers.left,
+        // A record's length field has 31 bits.
+        headers_len: record.headers.bytes.len() as u32,
     })
 }

@@ -73,7 +73,7 @@ impl LogView {
 }
 
 impl LogRecords {
-    /// Sets the options.
+    /// Sets the options. Up to 64 records are decoded ahead, and a later call does not affect those.
     pub fn options(mut self, options: ConsumeOptions) -> Self {
         self.reader = self.reader.map(|reader| reader.options(options.clone()));
         self.options = options;
@@ -137,7 +137,6 @@ impl LogRecords {
     ) -> Result<usize, Error> {
         loop {
             if let Some(reader) = &mut self.reader {
-                sink.set_segment(reader.bytes());
                 let taken = reader.take_run(count_max, bytes_max, sink);
                 let count = taken.map_err(|fault| corrupt(&self.log, self.segment, fault))?;
                 if count > 0 {

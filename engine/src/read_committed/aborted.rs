@@ -3,25 +3,47 @@
 //! A fetch lists each aborted transaction only by its producer and first offset. From that offset to the producer's
 //! ABORT marker, all of the producer's transactional batches are aborted.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
+use std::sync::LazyLock;
 
 use crate::batch::BatchFrame;
+use crate::producer_hash::ProducerHash;
 use crate::types::{Offset, ProducerId};
 
+/// The keys that all filters hash with. Drawing new ones would take a noticeable part of a small fetch.
+static HASH: LazyLock<ProducerHash> = LazyLock::new(ProducerHash::default);
+
 /// The aborted transactions that a reader has not finished. The filter must see the batches in log order.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct AbortFilter {
     /// The transactions that the reader has not reached yet, in descending order of first offset.
     ahead: Vec<(Offset, ProducerId)>,
     /// The producers whose aborted transaction has begun, and whose marker is still to come.
-    open: BTreeSet<ProducerId>,
+    open: HashSet<ProducerId, ProducerHash>,
+}
+
+impl Default for AbortFilter {
+    fn default() -> Self {
+        Self { ahead: Vec::new(), open: HashSet::with_hasher(*HASH) }
+    }
 }
 
 impl AbortFilter {
-    pub(super) fn new(aborted: impl IntoIterator<Item = (ProducerId, Offset)>) -> Self {
-        let mut ahead: Vec<_> = aborted.into_iter().map(|(producer, first)| (first, producer)).collect();
-        ahead.sort_unstable_by(|one, other| other.cmp(one));
-        Self { ahead, open: BTreeSet::new() }
+    /// A filter for batches of which the first ends at or after `reached`.
+    pub(super) fn new(aborted: impl IntoIterator<Item = (ProducerId, Offset)>, reached: Offset) -> Self {
+        // Among many producers, most transactions have begun before the first batch. Only the others need sorting.
+        let mut filter = Self::default();
+        let mut begun = Vec::new();
+        for (producer_id, first_offset) in aborted {
+            if first_offset <= reached {
+                begun.push(producer_id);
+            } else {
+                filter.ahead.push((first_offset, producer_id));
+            }
+        }
+        filter.open.extend(begun);
+        filter.ahead.sort_unstable_by_key(|(first_offset, _)| std::cmp::Reverse(*first_offset));
+        filter
     }
 
     /// Whether a batch or marker belongs to an aborted transaction. The call also advances the filter to this batch.

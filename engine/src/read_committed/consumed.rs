@@ -92,6 +92,7 @@ pub struct ConsumedRecord<'r> {
 impl<'r> Deref for ConsumedRecord<'r> {
     type Target = Record<'r>;
 
+    #[inline]
     fn deref(&self) -> &Record<'r> {
         &self.record
     }

@@ -2,15 +2,18 @@
 //! transactions.
 //!
 //! As in Kafka, a fetch returns whole batches up to the last stable offset, with a list of the aborted transactions
-//! among them. `reader` walks those batches and checks their CRCs, and `aborted` tells it which to skip. `consumed` has
-//! the options, records and errors. `large_batches` remembers a large batch between two pages of a read. The public
-//! paths are in [`producer_state`](crate::producer_state).
+//! among them. `reader` walks those batches and checks their CRCs, and `aborted` tells it which to skip. `records`
+//! returns its records one at a time. `consumed` has the options, records and errors. `large_batches` remembers a large
+//! batch between two pages of a read, and `spare` a decompressor between two fetches. The public paths are in
+//! [`producer_state`](crate::producer_state).
 
 mod aborted;
 mod consumed;
 pub(crate) mod large_batches;
 mod reader;
+mod records;
+mod spare;
 
 pub use consumed::{ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation};
-pub use reader::CommittedRecords;
 pub(crate) use reader::RecordSink;
+pub use records::CommittedRecords;

@@ -1,16 +1,15 @@
 //! Consumer-side filtering of fetched batches (Kafka's CompletedFetch). The broker sends whole batches, and the
 //! consumer skips aborted ones and markers.
 //!
-//! There are two ways to read. [`CommittedRecords::next`] is the *simple loop*, which returns one record at a time.
-//! [`CommittedRecords::take_run`] is the *fast path*, which passes many adjacent records to a [`RecordSink`]. It calls
-//! three functions in turn:
+//! Every read goes through [`RunReader::take_run`], which passes a *run* of adjacent records to a [`RecordSink`]. It
+//! calls three functions in turn:
 //!
 //! 1. `take_from_batch` passes on the records of the current batch, which may be compressed or only partly wanted.
 //! 2. `take_whole_batches` passes on the uncompressed batches that follow. It is the fastest.
-//! 3. `next_batch`, which the simple loop uses too, skips the batch at which step 2 stopped, or makes it current.
+//! 3. `next_batch` skips the batch at which step 2 stopped, makes it current, or reports what is wrong with it.
 //!
-//! The fast path is compiled once for each supported instruction set, and shares its CRC and record decoders with the
-//! replay. It leaves any batch or record that it does not accept to the simple loop's functions, which report errors.
+//! This code is compiled once for each supported instruction set, and shares its CRC and record decoders with the
+//! replay.
 //!
 //! A reader of a log's segment gets the aborted transactions for one range of offsets at a time. It *pauses* at the end
 //! of each range, until its caller *resumes* it with the aborted transactions of the next range.
@@ -23,13 +22,14 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use super::aborted::AbortFilter;
-use super::consumed::{ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation};
+use super::consumed::{ConsumeError, ConsumeErrorKind, ConsumeOptions};
 use super::large_batches::{CheckedBatch, LARGE_BATCH_BYTES, LargeBatches};
+use super::spare::SpareDecompressor;
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::batch::marker::MARKER_LEN;
 use crate::batch::{
-    BatchFrame, Compression, ControlRecord, Decompressor, FrameError, HEADER_LEN, OffsetOrder, RecordSpan,
-    Records, all_spans, common_span, has_valid_crc, record_span,
+    BatchFrame, Compression, ControlRecord, FrameError, HEADER_LEN, OffsetOrder, RecordSpan, Records,
+    all_spans, common_span, has_valid_crc, record_span,
 };
 use crate::io::Region;
 use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops};
@@ -40,16 +40,21 @@ use crate::types::{Offset, ProducerId};
 const BATCH_AHEAD: usize = 2048;
 /// The prefetch distance in bytes in a run of whole batches.
 const RUN_AHEAD: usize = 4 << 10;
-/// The prefetch distance in bytes at each record. It exceeds the size of a store's batch, because the CRC check reads
-/// the whole next batch before its first record.
-const RECORD_AHEAD: usize = 10 << 10;
+/// The bounds of the prefetch distance in bytes at each record. Between them it is the size of the current batch,
+/// because the CRC check reads the whole next batch before its first record.
+const RECORD_AHEAD_MIN: usize = 10 << 10;
+const RECORD_AHEAD_MAX: usize = 128 << 10;
 /// The number of cache lines that are prefetched at each record.
 const RECORD_AHEAD_LINES: usize = 2;
 /// A caller asks for runs of this size only during a long read, so the reader then takes its page faults ahead of time.
 const LONG_RUN_BYTES: usize = 20 << 10;
 
-/// The receiver of the fast path's records.
+/// The receiver of a run's records.
 pub(crate) trait RecordSink {
+    /// Whether the sink leaves decompressed records in the reader instead of copying them. A run then ends with its
+    /// first compressed batch, because the next one would overwrite them.
+    const BORROWS_DECOMPRESSED: bool = false;
+
     /// Sets the segment that contains the batches of the following records.
     fn set_segment(&mut self, bytes: &Region);
 
@@ -60,17 +65,9 @@ pub(crate) trait RecordSink {
     fn take_back(&mut self, count: usize);
 }
 
-/// The records that a consumer receives from one fetch, in offset order. Each is borrowed until the next call.
-///
-/// An aborted transaction is skipped from its first offset to its ABORT marker. Markers are skipped at both isolation
-/// levels. Batches emptied by compaction still advance the position. An incomplete last batch is left for the next
-/// fetch.
-///
-/// Cost: one CRC per batch, and no copy except for decompression. Memory: the largest decompressed batch and the list
-/// of aborted transactions.
+/// A position in the batches of a fetch or of a segment. Every call must get the same bytes.
 #[derive(Debug)]
-pub struct CommittedRecords<B> {
-    bytes: B,
+pub(super) struct RunReader {
     /// The byte position of the next batch.
     at: usize,
     /// The lowest offset that is still to be returned.
@@ -81,10 +78,10 @@ pub struct CommittedRecords<B> {
     /// Set if the bytes are a segment of an open log rather than the response to a fetch.
     segment: Option<InSegment>,
     batch: Option<CurrentBatch>,
-    /// The cached form of `batch`, if the reader has started inside a large batch.
+    /// The cached form of the latest current batch, if the reader has started inside that batch and it is large.
     cached: Option<Arc<CheckedBatch>>,
-    decompressor: Decompressor,
-    options: ConsumeOptions,
+    decompressor: SpareDecompressor,
+    pub(super) options: ConsumeOptions,
 }
 
 /// The extra state for reading a segment of an open log, where an incomplete batch or one out of order is an error.
@@ -113,21 +110,10 @@ struct CurrentBatch {
     indexes: Range<i32>,
 }
 
-impl<B: AsRef<[u8]>> CommittedRecords<B> {
-    /// Wraps the bytes of a fetch from `offset`. `aborted` may be in any order, and is used only for
-    /// [`ReadCommitted`](Isolation::ReadCommitted).
-    pub fn new(
-        bytes: B,
-        offset: Offset,
-        isolation: Isolation,
-        aborted: impl IntoIterator<Item = (ProducerId, Offset)>,
-    ) -> Self {
-        let aborted = match isolation {
-            Isolation::ReadCommitted => AbortFilter::new(aborted),
-            Isolation::ReadUncommitted => AbortFilter::default(),
-        };
+impl RunReader {
+    /// Reads the response to a fetch from `offset`.
+    pub(super) fn new(offset: Offset, aborted: AbortFilter) -> Self {
         Self {
-            bytes,
             at: 0,
             next_offset: offset,
             pause_offset: Offset(i64::MAX),
@@ -135,15 +121,13 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             segment: None,
             batch: None,
             cached: None,
-            decompressor: Decompressor::new(),
+            decompressor: SpareDecompressor::default(),
             options: ConsumeOptions::default(),
         }
     }
 
-    /// Reads `offsets` from the bytes of a segment, starting with the batch at `at`. It is paused until
-    /// [`resume`](Self::resume).
-    pub(crate) fn in_segment(
-        bytes: B,
+    /// Reads `offsets` from a segment, starting with the batch at `at`. It is paused until [`resume`](Self::resume).
+    pub(super) fn in_segment(
         at: usize,
         order: OffsetOrder,
         offsets: Range<Offset>,
@@ -154,158 +138,100 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             at,
             pause_offset: offsets.start,
             segment: Some(InSegment { order, visible_end: offsets.end, large_batches }),
-            ..Self::new(bytes, offsets.start, Isolation::ReadUncommitted, [])
+            ..Self::new(offsets.start, AbortFilter::default())
         }
     }
 
     /// The offset from which a paused reader would continue, or `None` after the last visible batch. Call it between
     /// batches.
-    pub(crate) fn paused_at(&self) -> Option<Offset> {
+    pub(super) fn paused_at(&self, bytes: &[u8]) -> Option<Offset> {
         debug_assert!(self.batch.is_none());
         // If the reader has paused before a batch that follows a gap in the offsets, this is that batch's base offset.
         let next_batch_offset = self.segment.as_ref()?.order.next;
-        let has_more_batches = self.at < self.bytes.as_ref().len();
+        let has_more_batches = self.at < bytes.len();
         has_more_batches.then_some(self.next_offset.max(next_batch_offset))
     }
 
     /// Lets the reader continue through the batches that start below `pause_offset`. `aborted` has their aborted
     /// transactions.
-    pub(crate) fn resume(
+    pub(super) fn resume(
         &mut self,
         pause_offset: Offset,
         aborted: impl IntoIterator<Item = (ProducerId, Offset)>,
     ) {
         self.pause_offset = pause_offset;
-        self.aborted = AbortFilter::new(aborted);
+        let reached = self.segment.as_ref().map_or(Offset(0), |segment| segment.order.next);
+        self.aborted = AbortFilter::new(aborted, reached);
     }
 
-    pub(crate) fn bytes(&self) -> &B {
-        &self.bytes
-    }
-
-    /// Sets the options.
-    pub fn options(mut self, options: ConsumeOptions) -> Self {
-        self.options = options;
-        self
-    }
-
-    /// The next fetch offset: after the last returned record, or after the last batch once the records are exhausted.
-    pub fn next_offset(&self) -> Offset {
+    /// The offset after the last run and the batches that were skipped since.
+    pub(super) fn next_offset(&self) -> Offset {
         self.next_offset
     }
 
-    /// Returns the next record, or `None` after the last complete batch.
-    ///
-    /// # Errors
-    /// [`ConsumeError`] for an unreadable batch. The iterator does not advance past it.
-    #[expect(
-        clippy::should_implement_trait,
-        reason = "the record borrows from this, which Iterator cannot say"
-    )]
-    #[inline]
-    pub fn next(&mut self) -> Result<Option<ConsumedRecord<'_>>, ConsumeError> {
-        if !self.has_next()? {
-            return Ok(None);
-        }
-        self.read_record()
+    /// The bytes after the header of a batch of the last run, decompressed. Those of a compressed batch are in its
+    /// cached form if it has one, and otherwise in the decompressor.
+    #[inline(always)]
+    pub(super) fn records_of<'r>(&'r self, frame: &BatchFrame<'r>) -> &'r [u8] {
+        records_of(frame, self.cached.as_deref(), &self.decompressor)
     }
 
-    /// Skips filtered records, and returns whether another record follows.
+    /// Passes up to `count_max` records to `sink`, and returns their number, which is 0 only if the reader has paused
+    /// or ended. After the first record, it starts no batch beyond the next `bytes_max` bytes, so a caller that stops
+    /// early wastes little work.
     ///
     /// # Errors
-    /// Same as [`next`](Self::next).
-    #[inline]
-    pub fn has_next(&mut self) -> Result<bool, ConsumeError> {
-        loop {
-            let Some(CurrentBatch { bytes, next_byte, indexes }) = self.batch.clone() else {
-                let has_advanced = self.next_batch(|frame| frame.verify().is_ok())?;
-                if has_advanced {
-                    continue;
-                }
-                return Ok(false);
-            };
-            let frame = BatchFrame::already_parsed(&self.bytes.as_ref()[bytes]);
-            if indexes.is_empty() {
-                self.end_block(frame.last_offset())?;
-                continue;
-            }
-
-            let records = records_of(&frame, self.cached.as_deref(), &self.decompressor);
-            match Records::resume(&frame, &records[next_byte..], indexes.start).peek_offset() {
-                // Skip the records before the fetch offset. As in Kafka, this also skips a record whose offset is not
-                // above the previous one's. That is not corruption: a leader accepts such deltas, and the CRC covers
-                // them.
-                Some(offset) if offset < self.next_offset => _ = self.read_record()?,
-                _ => return Ok(true),
-            }
-        }
-    }
-
-    /// Reads the next record of the current batch.
-    #[inline]
-    fn read_record(&mut self) -> Result<Option<ConsumedRecord<'_>>, ConsumeError> {
-        let Some(CurrentBatch { bytes, next_byte, indexes }) = &mut self.batch else { return Ok(None) };
-        let frame = BatchFrame::already_parsed(&self.bytes.as_ref()[bytes.clone()]);
-        let base_offset = frame.base_offset();
-        let fault = |what| ConsumeError { position: bytes.start, offset: base_offset, what };
-        let records = records_of(&frame, self.cached.as_deref(), &self.decompressor);
-        let Some(record) = Records::resume(&frame, &records[*next_byte..], indexes.start).next() else {
-            return Ok(None);
-        };
-        let record = record.map_err(|malformed| fault(malformed.into()))?;
-
-        *next_byte += record.size;
-        indexes.start += 1;
-        self.next_offset = self.next_offset.max(record.offset.next());
-        Ok(Some(ConsumedRecord { record, batch: frame }))
-    }
-
-    /// Passes up to `count_max` records of a segment to `sink`, and returns their number, which is 0 only if the reader
-    /// has paused or ended. After the first record, it starts no batch beyond the next `bytes_max` bytes, so a caller
-    /// that stops early wastes little work.
-    ///
-    /// # Errors
-    /// Same as [`next`](Self::next). The records before the error were passed.
-    pub(crate) fn take_run(
+    /// [`ConsumeError`] for an unreadable batch or record. The records before it were passed, and the next call starts
+    /// with it again.
+    pub(super) fn take_run(
         &mut self,
+        bytes: &[u8],
         count_max: usize,
         bytes_max: usize,
         sink: &mut impl RecordSink,
     ) -> Result<usize, ConsumeError> {
-        debug_assert!(self.segment.is_some() && count_max > 0);
-        CpuKind::detect().run(TakeRun { reader: self, count_max, bytes_max, sink })
+        debug_assert!(count_max > 0);
+        if self.at == bytes.len() && self.batch.is_none() {
+            return Ok(0);
+        }
+        CpuKind::detect().run(TakeRun { reader: self, bytes, count_max, bytes_max, sink })
     }
 }
 
-/// The loop of [`CommittedRecords::take_run`].
-struct TakeRun<'a, B, S> {
-    reader: &'a mut CommittedRecords<B>,
+/// The loop of [`RunReader::take_run`].
+struct TakeRun<'a, S> {
+    reader: &'a mut RunReader,
+    bytes: &'a [u8],
     count_max: usize,
     bytes_max: usize,
     sink: &'a mut S,
 }
 
-impl<B: AsRef<[u8]>, S: RecordSink> Work for TakeRun<'_, B, S> {
+impl<S: RecordSink> Work for TakeRun<'_, S> {
     type Output = Result<usize, ConsumeError>;
     type Loop = loops::ReadCommitted;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> Self::Output {
-        let Self { reader, count_max, bytes_max, sink } = self;
+        let Self { reader, bytes, count_max, bytes_max, sink } = self;
         let until_byte = reader.at + bytes_max;
         if bytes_max >= LONG_RUN_BYTES {
-            fault_ahead(reader.bytes.as_ref(), reader.at);
+            fault_ahead(bytes, reader.at);
         }
 
         let mut count = 0;
         loop {
             // Finish the current batch, if there is one. Then take as many whole batches as possible.
-            count += reader.take_from_batch(count_max - count, sink)?;
+            let is_borrowed = S::BORROWS_DECOMPRESSED && reader.is_in_compressed_batch(bytes);
+            count += reader.take_from_batch(bytes, count_max - count, sink)?;
+            if is_borrowed && count > 0 {
+                return Ok(count);
+            }
             if reader.batch.is_none() {
                 count += cpu.call(
                     loops::ReadCommittedBatches,
                     #[inline(always)]
-                    || reader.take_whole_batches(cpu, count_max - count, until_byte, sink),
+                    || reader.take_whole_batches(cpu, bytes, count_max - count, until_byte, sink),
                 );
             }
 
@@ -323,6 +249,7 @@ impl<B: AsRef<[u8]>, S: RecordSink> Work for TakeRun<'_, B, S> {
 
             // `take_whole_batches` has stopped before the next batch, so open or skip that batch.
             let has_advanced = reader.next_batch(
+                bytes,
                 #[inline(always)]
                 |frame| has_valid_crc(frame.bytes(), cpu),
             )?;
@@ -333,8 +260,14 @@ impl<B: AsRef<[u8]>, S: RecordSink> Work for TakeRun<'_, B, S> {
     }
 }
 
-// The steps of `TakeRun::run`. The simple loop shares those from `end_block` on.
-impl<B: AsRef<[u8]>> CommittedRecords<B> {
+// The steps of `TakeRun::run`.
+impl RunReader {
+    #[inline(always)]
+    fn is_in_compressed_batch(&self, bytes: &[u8]) -> bool {
+        let frame = self.batch.as_ref().map(|batch| BatchFrame::already_parsed(&bytes[batch.bytes.clone()]));
+        frame.is_some_and(|frame| frame.needs_decompression())
+    }
+
     /// Passes whole uncompressed batches to `sink`, and returns the number of records. Stops after the last batch that
     /// starts at or before `until_byte`, and before a batch that is invalid or only partly wanted. Reports no
     /// error, because the caller then continues with [`next_batch`](Self::next_batch).
@@ -342,23 +275,20 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     fn take_whole_batches(
         &mut self,
         cpu: impl Cpu,
+        bytes: &[u8],
         count_max: usize,
         until_byte: usize,
         sink: &mut impl RecordSink,
     ) -> usize {
         // This loop never passes on control records, so it cannot serve a caller that wants them.
-        let Some(segment) = self.segment.as_mut().filter(|_| !self.options.control_records) else { return 0 };
-        let bytes = self.bytes.as_ref();
-        // The highest last offset that this loop accepts. A batch that reaches the pause or the visible end fails the
-        // order check below, and is left to `next_batch`.
-        let last = Offset(self.pause_offset.min(segment.visible_end).0 - 1).min(segment.order.last);
-        // If the first wanted offset is above the end of the previous batch, the reader may be starting inside the next
-        // batch. That batch would be only partly wanted.
-        if self.next_offset > segment.order.next {
+        if self.options.control_records {
             return 0;
         }
+        let Some(mut order) = self.order_of_whole_batches() else { return 0 };
+        let checks_crcs = self.options.check_crcs;
+        // At the log end, a prefetch would search the page tables in vain.
+        let ahead = if bytes.len() - self.at > RUN_AHEAD { RUN_AHEAD } else { 0 };
 
-        let mut order = OffsetOrder { last, ..segment.order };
         let mut at = self.at;
         let mut count = 0;
         // `plain` accepts only an uncompressed batch with a usual header.
@@ -376,9 +306,10 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
 
             // The loop over the records prefetches the other cache lines. Requesting all at once would fill the CPU's
             // queue of memory requests, and stall.
-            prefetch_two_lines(bytes, at + RUN_AHEAD);
+            prefetch_two_lines(bytes, at + ahead);
             // Every second batch may be a marker. For its fixed size, the CRC compiles to a few instructions.
             let has_valid_crc = match <&[u8; MARKER_LEN]>::try_from(frame.bytes()) {
+                _ if !checks_crcs => true,
                 Ok(marker) => has_valid_crc(marker, cpu),
                 Err(_) => has_valid_crc(frame.bytes(), cpu),
             };
@@ -396,7 +327,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                     records,
                     #[inline(always)]
                     |span| {
-                        prefetch_two_lines(records, span.start + BLOCK + RUN_AHEAD);
+                        prefetch_two_lines(records, span.start + BLOCK + ahead);
                         sink.push(&frame, records, span);
                         pushed += 1;
                     },
@@ -419,25 +350,42 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         if at > self.at {
             self.at = at;
             self.next_offset = order.next;
-            segment.order.next = order.next;
+            if let Some(segment) = &mut self.segment {
+                segment.order.next = order.next;
+            }
         }
         count
+    }
+
+    /// The offsets of the batches that `take_whole_batches` may take, if any. A batch that is only partly wanted, or
+    /// reaches the pause or the visible end, fails the check against them, and is left to `next_batch`.
+    #[inline(always)]
+    fn order_of_whole_batches(&self) -> Option<OffsetOrder> {
+        let Some(segment) = &self.segment else {
+            return Some(OffsetOrder { next: self.next_offset, last: Offset(self.pause_offset.0 - 1) });
+        };
+        let last = Offset(self.pause_offset.min(segment.visible_end).0 - 1).min(segment.order.last);
+        // If the first wanted offset is above the end of the previous batch, the reader may be starting inside the next
+        // batch.
+        (self.next_offset <= segment.order.next).then_some(OffsetOrder { last, ..segment.order })
     }
 
     /// Passes up to `count_max` records of the current batch to `sink`, and returns their number.
     #[inline(always)]
     fn take_from_batch(
         &mut self,
+        bytes: &[u8],
         count_max: usize,
         sink: &mut impl RecordSink,
     ) -> Result<usize, ConsumeError> {
         let Some(current) = &mut self.batch else { return Ok(0) };
-        let frame = BatchFrame::already_parsed(&self.bytes.as_ref()[current.bytes.clone()]);
+        let frame = BatchFrame::already_parsed(&bytes[current.bytes.clone()]);
         let records = records_of(&frame, self.cached.as_deref(), &self.decompressor);
 
+        let ahead = frame.size().clamp(RECORD_AHEAD_MIN, RECORD_AHEAD_MAX);
         let last_index = frame.records_count() - 1;
         // The lowest offset delta that is still wanted.
-        let mut wanted_delta = self.next_offset.0 - frame.base_offset().0;
+        let mut wanted_delta = self.next_offset.0.saturating_sub(frame.base_offset().0);
         let mut next_byte = current.next_byte;
         let mut indexes = current.indexes.clone();
         let mut count = 0;
@@ -446,6 +394,9 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             let record_at = next_byte;
             // Consumes the record at `span`, and passes it on if its offset is wanted. Returns false if the batch is
             // malformed, because bytes follow its last record.
+            //
+            // As in Kafka, a record whose offset is not above the previous one's is skipped. That is not corruption: a
+            // leader accepts such deltas, and the CRC covers them.
             let mut take = inlined(
                 #[inline(always)]
                 |span: RecordSpan| {
@@ -453,7 +404,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                         return false;
                     }
                     if i64::from(span.offset_delta) >= wanted_delta {
-                        prefetch_far(records, span.start + RECORD_AHEAD, RECORD_AHEAD_LINES);
+                        prefetch_far(records, span.start + ahead, RECORD_AHEAD_LINES);
                         sink.push(&frame, records, &span);
                         wanted_delta = i64::from(span.offset_delta) + 1;
                         count += 1;
@@ -474,25 +425,24 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             };
         }
 
-        self.next_offset = Offset(frame.base_offset().0.saturating_add(wanted_delta));
+        if count > 0 {
+            self.next_offset = Offset(frame.base_offset().0.saturating_add(wanted_delta));
+        }
         current.next_byte = next_byte;
         current.indexes.start = indexes.start;
-        if indexes.is_empty() {
-            self.end_block(frame.last_offset())?;
+        if !is_valid {
+            return Err(malformed_record(&frame, records, current));
         }
-        if is_valid { Ok(count) } else { Err(self.declined_record()) }
-    }
-
-    /// Returns the error that the simple loop reports for the record that the fast path has declined.
-    #[cold]
-    fn declined_record(&mut self) -> ConsumeError {
-        self.read_record().expect_err("both loops accept the same records")
+        if indexes.is_empty() {
+            self.end_block(bytes, frame.last_offset())?;
+        }
+        Ok(count)
     }
 
     /// Continues once the checked records are used up. A cached batch may have another block. If not, the batch ends.
     #[inline(always)]
-    fn end_block(&mut self, last_offset: Offset) -> Result<(), ConsumeError> {
-        let has_next_block = self.cached.is_some() && self.next_block()?;
+    fn end_block(&mut self, bytes: &[u8], last_offset: Offset) -> Result<(), ConsumeError> {
+        let has_next_block = self.cached.is_some() && self.next_block(bytes)?;
         if !has_next_block {
             // Use the header's last offset, because compaction may have removed the batch's last records.
             self.next_offset = self.next_offset.max(last_offset.next());
@@ -504,17 +454,16 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     /// Moves to the block of the cached batch that has the next record, and checks it. If there is no such block, this
     /// removes the batch from the cache and returns false.
     #[inline(never)]
-    fn next_block(&mut self) -> Result<bool, ConsumeError> {
+    fn next_block(&mut self, bytes: &[u8]) -> Result<bool, ConsumeError> {
         let (Some(current), Some(cached), Some(segment)) = (&mut self.batch, &self.cached, &self.segment)
         else {
             return Ok(false);
         };
-        let frame = BatchFrame::already_parsed(&self.bytes.as_ref()[current.bytes.clone()]);
+        let frame = BatchFrame::already_parsed(&bytes[current.bytes.clone()]);
         let offset = frame.base_offset();
         let wanted_delta = self.next_offset.0 - offset.0;
         let Some(block) = cached.block_from(wanted_delta) else {
             segment.large_batches.remove(&frame);
-            self.cached = None;
             return Ok(false);
         };
 
@@ -531,15 +480,19 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     /// Checks the next batch, and either skips it or makes it the current one. Returns false at the end or at the
     /// pause.
     #[inline(always)]
-    fn next_batch(&mut self, has_valid_crc: impl Fn(&BatchFrame<'_>) -> bool) -> Result<bool, ConsumeError> {
+    fn next_batch(
+        &mut self,
+        bytes: &[u8],
+        has_valid_crc: impl Fn(&BatchFrame<'_>) -> bool,
+    ) -> Result<bool, ConsumeError> {
         let position = self.at;
-        let rest = &self.bytes.as_ref()[position..];
+        let rest = &bytes[position..];
         if rest.is_empty() || self.next_offset >= self.pause_offset {
             return Ok(false);
         }
         prefetch_ahead(rest, BATCH_AHEAD);
         let Ok(frame) = BatchFrame::new(rest) else {
-            self.check_unparsed_rest()?;
+            self.check_unparsed_rest(bytes)?;
             return Ok(false);
         };
         let base_offset = frame.base_offset();
@@ -586,15 +539,13 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         if is_returned {
             if cached.is_none() && frame.compression() != Ok(Compression::None) {
                 // The records stay in the decompressor, where `records_of` finds them.
-                let records = frame.without_crc_check().records(&mut self.decompressor, &self.options.limits);
+                let records =
+                    frame.without_crc_check().records(self.decompressor.get(), &self.options.limits);
                 records.map_err(|unread| fault(unread.into()))?;
             }
-            let mut indexes = 0..frame.records_count();
-            if starts_inside && let Some(cached) = cached.or_else(|| self.offer_to_cache(&frame)) {
-                // Start with no records, so that `next_block` checks the first block that is needed.
-                indexes = 0..0;
-                self.cached = Some(cached);
-            }
+            self.cached = if starts_inside { cached.or_else(|| self.offer_to_cache(&frame)) } else { None };
+            // A cached batch starts with no records, so that `next_block` checks the first block that is needed.
+            let indexes = if self.cached.is_some() { 0..0 } else { 0..frame.records_count() };
             self.batch = Some(CurrentBatch { bytes: position..end, next_byte: 0, indexes });
         } else {
             self.next_offset = self.next_offset.max(last_offset.next());
@@ -633,8 +584,8 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     /// Examines the remaining bytes, which do not start with a whole batch of format 2. The response to a fetch may end
     /// with an incomplete batch, which is no error. For anything else, the error says what is wrong.
     #[cold]
-    fn check_unparsed_rest(&self) -> Result<(), ConsumeError> {
-        let mut cursor = BatchCursor::new(self.bytes.as_ref(), self.at as u64);
+    fn check_unparsed_rest(&self, bytes: &[u8]) -> Result<(), ConsumeError> {
+        let mut cursor = BatchCursor::new(bytes, self.at as u64);
         let found = if self.segment.is_some() { cursor.next() } else { cursor.next_before_torn_tail() };
         let what = match found.map(|found| found.map(|found| found.frame)) {
             Err(fault) => fault.into(),
@@ -661,13 +612,20 @@ fn inlined<F: FnMut(RecordSpan) -> bool>(closure: F) -> F {
     closure
 }
 
-/// The bytes after the header of the current batch, decompressed. Those of a compressed batch are in its cached form if
-/// it has one, and otherwise in the decompressor.
+/// The error for the next record of `current`, which has no span or is followed by stray bytes.
+#[cold]
+fn malformed_record(frame: &BatchFrame<'_>, records: &[u8], current: &CurrentBatch) -> ConsumeError {
+    let record = Records::resume(frame, &records[current.next_byte..], current.indexes.start).next();
+    let malformed = record.and_then(Result::err).expect("the full parser refuses the same records");
+    ConsumeError { position: current.bytes.start, offset: frame.base_offset(), what: malformed.into() }
+}
+
+/// [`RunReader::records_of`], for a caller that has borrowed other fields of the reader.
 #[inline(always)]
 fn records_of<'r>(
     frame: &BatchFrame<'r>,
     cached: Option<&'r CheckedBatch>,
-    decompressor: &'r Decompressor,
+    decompressor: &'r SpareDecompressor,
 ) -> &'r [u8] {
     if !frame.needs_decompression() {
         return &frame.bytes()[HEADER_LEN..];
@@ -678,10 +636,10 @@ fn records_of<'r>(
 /// Whether a control batch aborts its transaction. One whose record was compacted away ends nothing.
 fn is_abort_marker(
     frame: &BatchFrame<'_>,
-    decompressor: &mut Decompressor,
+    decompressor: &mut SpareDecompressor,
     options: &ConsumeOptions,
 ) -> Result<bool, ConsumeErrorKind> {
-    let mut records = frame.without_crc_check().records(decompressor, &options.limits)?;
+    let mut records = frame.without_crc_check().records(decompressor.get(), &options.limits)?;
     let Some(record) = records.next() else { return Ok(false) };
     let record = record?;
     Ok(ControlRecord::parse(&record)?.marker.is_some_and(|marker| !marker.committed))

@@ -8,8 +8,10 @@ use redrive::internals::{BatchFacts, SegmentConfig, SegmentWriter};
 use redrive::io::FileSystem;
 use redrive::segment::SegmentFileKind;
 use redrive::types::Offset;
+use redrive::{FetchLimits, Isolation};
+use redrive_tests::harness::log::{every_batch, lead, on_disk, range};
 use redrive_tests::isolation::ran_in_child;
-use redrive_tests::logs::BatchSpec;
+use redrive_tests::logs::{BatchSpec, Codec};
 
 use crate::ALLOCATOR;
 
@@ -99,4 +101,24 @@ fn reads_allocate_a_fixed_amount() {
     });
     assert!(peak <= 256, "{peak} bytes for reads of a mebibyte each");
     assert!(segment.path(SegmentFileKind::Log).exists());
+}
+
+#[test]
+fn only_the_first_fetch_of_a_thread_creates_a_decompressor() {
+    if ran_in_child() {
+        return;
+    }
+
+    let dir = on_disk();
+    let log = dir.open(&every_batch());
+    let peaks = [0, 1].map(|offset| {
+        lead(&log, &BatchSpec { codec: Codec::Zstd, ..range(0, 0) });
+        log.update_high_watermark(log.log_end_offset()).expect("an offset");
+        let fetched = log.fetch(Offset(offset), &FetchLimits::default(), Isolation::ReadCommitted);
+        let fetched = fetched.expect("a fetch");
+        peak_of(|| assert!(fetched.records().has_next().expect("a readable batch")))
+    });
+
+    // Only the decompressor's buffer counts here, because zstd allocates its context itself.
+    assert!(peaks[0] > 10_000 && peaks[1] < 1000, "{peaks:?}");
 }

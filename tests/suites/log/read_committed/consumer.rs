@@ -1,11 +1,12 @@
 //! A consumer's handling of a fetch response. See `support` for the log notation.
 
 use redrive::Error;
+use redrive::batch::{BatchFrame, Decompressor, Limits};
 use redrive::io::Region;
 use redrive::producer_state::{CommittedRecords, ConsumeErrorKind, ConsumeOptions, Isolation};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::log::{every_batch, log_name, places};
-use redrive_tests::logs::BatchSpec;
+use redrive_tests::logs::{BatchSpec, Codec, LOG_APPEND_TIME, RecordSpec, Rng};
 
 use super::support::{By, COMMITTED, Listed, UNCOMMITTED, all_batches, append, fetch, offsets, replicate};
 
@@ -203,4 +204,88 @@ fn a_wrong_crc_stops_the_consumer_at_that_batch_unless_checks_are_off() {
         assert!(matches!(fault.what, ConsumeErrorKind::Crc(_)), "{fault}");
         assert_eq!(fault.offset.0, damaged, "{fault}");
     }
+}
+
+/// A batch in any form that a record may have. One in 30 is malformed, because it has one record too few or too many.
+fn random_batch(rng: &mut Rng, base_offset: i64) -> BatchSpec {
+    let field = |rng: &mut Rng| {
+        let len = *rng.pick(&[0, 5, 70, 9000]);
+        (!rng.once_in(5)).then(|| vec![rng.below(256) as u8; len])
+    };
+    let mut offset_delta = -1;
+    let mut records = Vec::new();
+    for _ in 0..*rng.pick(&[1, 1, 2, 7, 150]) {
+        offset_delta += 1 + i32::from(rng.once_in(10));
+        let header_count = *rng.pick(&[0, 0, 0, 2]);
+        records.push(RecordSpec {
+            attributes: 0,
+            timestamp_delta: *rng.pick(&[0, -3, 5000, 1 << 40]),
+            offset_delta,
+            key: field(rng).filter(|key| key.len() < 100),
+            value: field(rng),
+            headers: (0..header_count).map(|_| (b"name".to_vec(), field(rng))).collect(),
+        });
+    }
+
+    let miscount = if records.len() > 1 && rng.once_in(30) { *rng.pick(&[-1, 1]) } else { 0 };
+    BatchSpec {
+        base_offset,
+        attributes: if rng.once_in(5) { LOG_APPEND_TIME } else { 0 },
+        codec: if rng.once_in(3) { *rng.pick(&Codec::ALL) } else { Codec::None },
+        base_sequence: *rng.pick(&[-1, 0, i32::MAX - 3]),
+        records_count: Some(records.len() as i32 + miscount),
+        records,
+        ..BatchSpec::default()
+    }
+}
+
+#[test]
+fn decoding_ahead_gives_the_records_positions_and_errors_of_a_loop_over_single_records() {
+    let mut errors = 0;
+    'seeds: for seed in 0..60 {
+        let mut rng = Rng::new(seed);
+        let mut batches = Vec::new();
+        let mut end = 0;
+        for _ in 0..25 {
+            let base_offset = end + i64::from(rng.once_in(8));
+            let batch = random_batch(&mut rng, base_offset);
+            end = batch.last_offset() + 1;
+            batches.push(batch.encode());
+        }
+        let from = Offset(rng.below(20) as i64);
+        let mut records = CommittedRecords::new(batches.concat(), from, COMMITTED, []);
+
+        let mut position = 0;
+        let mut decompressor = Decompressor::new();
+        for bytes in &batches {
+            let batch = BatchFrame::new(bytes).expect("a batch").verify().expect("a right CRC");
+            for expected in batch.records(&mut decompressor, &Limits::default()).expect("records") {
+                match expected {
+                    Ok(expected) if expected.offset < from => {}
+                    Ok(expected) => {
+                        let found = records.next().expect("no error").expect("a record");
+                        assert_eq!(found.record, expected, "seed {seed}");
+                        assert_eq!(found.batch.bytes(), bytes, "seed {seed}");
+                        assert_eq!(records.next_offset(), expected.offset.next(), "seed {seed}");
+                    }
+                    Err(malformed) => {
+                        for _ in 0..2 {
+                            let error = records.next().expect_err("the reader stays at the error");
+                            assert_eq!(
+                                (error.position, error.what),
+                                (position, malformed.into()),
+                                "seed {seed}"
+                            );
+                        }
+                        errors += 1;
+                        continue 'seeds;
+                    }
+                }
+            }
+            position += bytes.len();
+        }
+        assert!(records.next().expect("no error").is_none(), "seed {seed}");
+        assert_eq!(records.next_offset(), Offset(end), "seed {seed}");
+    }
+    assert!((10..50).contains(&errors), "{errors} of 60 seeds have a malformed batch");
 }
