@@ -135,6 +135,18 @@ impl Log {
         Ok(appended)
     }
 
+    /// Whether an append in this leader epoch first writes `leader-epoch-checkpoint`, and so waits for two syncs.
+    pub(crate) fn must_store_epoch(&self, leader_epoch: i32) -> bool {
+        let writer = self.lock();
+        writer.are_epochs_dirty
+            || (writer.epochs.latest_epoch() != Some(leader_epoch) && !writer.defers_epochs)
+    }
+
+    /// Whether an append is synced before it returns.
+    pub(crate) fn syncs_each_append(&self) -> bool {
+        self.core.syncs_each_append()
+    }
+
     /// Like [`append_markers`](Self::append_markers), but the caller must sync in `EachAppend` mode.
     pub(crate) fn write_markers(
         &self,

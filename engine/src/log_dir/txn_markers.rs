@@ -1,14 +1,19 @@
 //! Writes the markers of a WriteTxnMarkers request (KafkaApis.handleWriteTxnMarkersRequest).
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::batch::TransactionMarker;
-use crate::durability::{Durability, JoinedTicket, Ticket};
+use crate::durability::{JoinedTicket, Ticket};
 use crate::error::kafka;
 use crate::log::{AppendError, Log, MarkerRequest, MarkersAppended};
+use crate::pool::map_on_threads;
 use crate::producer_state::ProducerRejection;
 use crate::types::{Offset, TopicPartition};
+
+/// The most partitions that are synced at once. The threads only wait for the disk, so there may be more than cores.
+const SYNC_THREADS: usize = 16;
 
 /// One transaction in a WriteTxnMarkers request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,8 +105,9 @@ pub struct EndedResult {
 /// partition, after the sync if the log syncs each append. A group coordinator uses it to commit or discard pending
 /// offsets.
 ///
-/// All partitions are written before the first is synced. In page-cache mode, a power failure can lose the markers of a
-/// completed transaction. Kafka relies on replication for that case.
+/// All partitions are written before the first is synced. Up to 16 of those syncs overlap, on threads that end with the
+/// call, and so do the two syncs with which a partition stores a new leader epoch. In page-cache mode, a power failure
+/// can lose the markers of a completed transaction. Kafka relies on replication for that case.
 #[must_use = "a rejected marker leaves its transaction open; check each result"]
 pub fn end_transactions(
     transactions: &[EndedTransaction],
@@ -109,70 +115,55 @@ pub fn end_transactions(
     lead: impl Fn(&TopicPartition) -> Result<LedLog, MarkerError>,
     mut written: impl FnMut(&TopicPartition, &WrittenMarker),
 ) -> Vec<EndedResult> {
-    let mut partitions: HashMap<&TopicPartition, Vec<ResultIndex>> = HashMap::new();
-    for (transaction, ended) in transactions.iter().enumerate() {
-        for (number, partition) in ended.partitions.iter().enumerate() {
-            partitions.entry(partition).or_default().push(ResultIndex { transaction, number });
+    let grouped = GroupedMarkers::new(transactions);
+    let mut results = Results::new(transactions, &grouped);
+    let write = |group: &PartitionGroup<'_>, led: &LedLog| {
+        led.log.write_markers(&grouped.requests[group.markers.clone()], led.leader_epoch, now_ms)
+    };
+
+    // A write in a new leader epoch waits for the disk, so those writes overlap. All others are faster on this thread.
+    let mut in_new_epoch = Vec::new();
+    for group in &grouped.groups {
+        match lead(group.partition) {
+            Ok(led) if led.log.must_store_epoch(led.leader_epoch) => in_new_epoch.push((group, led)),
+            Ok(led) => results.record(group, write(group, &led), led.log),
+            Err(error) => results.refuse(group, &error),
         }
     }
+    let appended = map_on_threads(&in_new_epoch, SYNC_THREADS, |(group, led)| write(group, led));
+    for ((group, led), appended) in in_new_epoch.into_iter().zip(appended) {
+        results.record(group, appended, led.log);
+    }
 
-    let mut results = Results::new(transactions);
-    let mut appended = Vec::with_capacity(partitions.len());
-    for (partition, indexes) in partitions {
-        let request = |index: &ResultIndex| {
-            let EndedTransaction { marker, transaction_version, .. } = transactions[index.transaction];
-            MarkerRequest { marker, transaction_version }
-        };
-        let requests: Vec<_> = indexes.iter().map(request).collect();
-        let led = match lead(partition) {
-            Ok(led) => led,
-            Err(error) => {
-                results.refuse(&indexes, error);
-                continue;
+    results.sync();
+
+    for group in &grouped.groups {
+        for &ResultIndex { transaction, number } in &grouped.indexes[group.markers.clone()] {
+            if let Ok(offset) = results.partitions[transaction][number] {
+                written(group.partition, &WrittenMarker { marker: transactions[transaction].marker, offset });
             }
-        };
-        match led.log.write_markers(&requests, led.leader_epoch, now_ms) {
-            Ok(markers) => appended.push(PartitionAppend { partition, indexes, log: led.log, markers }),
-            Err(error) => results.refuse(&indexes, error.into()),
-        }
-    }
-
-    // The writes of all logs start now, so that the syncs below overlap.
-    for PartitionAppend { log, .. } in &appended {
-        if log.durability() == Durability::EachAppend {
-            log.start_writeback();
-        }
-    }
-
-    for PartitionAppend { partition, indexes, log, markers } in appended {
-        let synced = markers.ticket.as_ref().map_or(Ok(()), |ticket| log.sync_each_append(ticket));
-        if let Err(error) = synced {
-            results.refuse(&indexes, error.into());
-            continue;
-        }
-        for (index, result) in indexes.iter().zip(markers.results) {
-            if let Ok(offset) = result {
-                let marker = transactions[index.transaction].marker;
-                written(partition, &WrittenMarker { marker, offset });
-                results.tickets[index.transaction].extend(markers.ticket.clone());
-            }
-            results.set(index, result.map_err(MarkerError::from));
         }
     }
     results.finish()
 }
 
-/// The markers that were appended to one partition, and are not synced yet.
-struct PartitionAppend<'a> {
-    partition: &'a TopicPartition,
-    /// Where the result of each marker belongs.
+/// The markers of a request, sorted by partition. Those of one partition keep their order.
+struct GroupedMarkers<'a> {
+    /// The partitions, in the order in which the request first names them.
+    groups: Vec<PartitionGroup<'a>>,
+    requests: Vec<MarkerRequest>,
+    /// For each of `requests`, where its result belongs.
     indexes: Vec<ResultIndex>,
-    log: Arc<Log>,
-    markers: MarkersAppended,
+}
+
+struct PartitionGroup<'a> {
+    partition: &'a TopicPartition,
+    /// The positions of its markers in [`GroupedMarkers`].
+    markers: Range<usize>,
 }
 
 /// The place of one marker in the request and in the results.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct ResultIndex {
     /// The index of the transaction in the request.
     transaction: usize,
@@ -180,26 +171,111 @@ struct ResultIndex {
     number: usize,
 }
 
-/// The results and tickets of each transaction. They are filled in partition by partition.
-struct Results {
-    partitions: Vec<Vec<Result<Offset, MarkerError>>>,
-    tickets: Vec<Vec<Ticket>>,
+impl<'a> GroupedMarkers<'a> {
+    /// A counting sort, which needs no allocation for each partition.
+    fn new(transactions: &'a [EndedTransaction]) -> Self {
+        // Number the partitions. For now, the range of each only counts its markers.
+        let mut group_numbers = HashMap::new();
+        let mut groups = Vec::new();
+        let mut unsorted = Vec::new();
+        for (transaction, ended) in transactions.iter().enumerate() {
+            for (number, partition) in ended.partitions.iter().enumerate() {
+                let group = *group_numbers.entry(partition).or_insert_with(|| {
+                    groups.push(PartitionGroup { partition, markers: 0..0 });
+                    groups.len() - 1
+                });
+                groups[group].markers.end += 1;
+                unsorted.push((group, ResultIndex { transaction, number }));
+            }
+        }
+
+        // Make each range an empty one at its final start, and grow it marker by marker.
+        let mut start = 0;
+        for group in &mut groups {
+            let count = group.markers.len();
+            group.markers = start..start;
+            start += count;
+        }
+        let mut indexes = vec![ResultIndex::default(); unsorted.len()];
+        for (group, index) in unsorted {
+            let markers = &mut groups[group].markers;
+            indexes[markers.end] = index;
+            markers.end += 1;
+        }
+
+        let request = |index: &ResultIndex| {
+            let EndedTransaction { marker, transaction_version, .. } = transactions[index.transaction];
+            MarkerRequest { marker, transaction_version }
+        };
+        Self { groups, requests: indexes.iter().map(request).collect(), indexes }
+    }
 }
 
-impl Results {
-    fn new(transactions: &[EndedTransaction]) -> Self {
+/// The results and tickets of each transaction. They are filled in partition by partition.
+struct Results<'a> {
+    indexes: &'a [ResultIndex],
+    partitions: Vec<Vec<Result<Offset, MarkerError>>>,
+    tickets: Vec<Vec<Ticket>>,
+    /// The appends to logs that sync each append. Their results are known only after that sync.
+    unsynced: Vec<(&'a PartitionGroup<'a>, MarkersAppended, Arc<Log>)>,
+}
+
+impl<'a> Results<'a> {
+    fn new(transactions: &[EndedTransaction], grouped: &'a GroupedMarkers<'_>) -> Self {
         // A placeholder: every result is overwritten exactly once.
         let unset = |_| Err(MarkerError::UnknownTopicOrPartition);
-        let partitions = transactions.iter().map(|one| one.partitions.iter().map(unset).collect());
-        Self { partitions: partitions.collect(), tickets: transactions.iter().map(|_| Vec::new()).collect() }
+        Self {
+            indexes: &grouped.indexes,
+            partitions: transactions.iter().map(|one| one.partitions.iter().map(unset).collect()).collect(),
+            tickets: transactions.iter().map(|one| Vec::with_capacity(one.partitions.len())).collect(),
+            unsynced: Vec::new(),
+        }
     }
 
-    fn set(&mut self, index: &ResultIndex, result: Result<Offset, MarkerError>) {
-        self.partitions[index.transaction][index.number] = result;
+    /// Takes the outcome of a partition's append.
+    fn record(
+        &mut self,
+        group: &'a PartitionGroup<'a>,
+        appended: Result<MarkersAppended, AppendError>,
+        log: Arc<Log>,
+    ) {
+        match appended {
+            Ok(appended) if log.syncs_each_append() => self.unsynced.push((group, appended, log)),
+            Ok(appended) => self.accept(group, appended),
+            Err(error) => self.refuse(group, &error.into()),
+        }
     }
 
-    fn refuse(&mut self, indexes: &[ResultIndex], error: MarkerError) {
-        indexes.iter().for_each(|index| self.set(index, Err(error.clone())));
+    /// Syncs the logs that sync each append, and completes their results.
+    fn sync(&mut self) {
+        // With the writes of all logs under way, most syncs only have to flush the disk's cache.
+        let unsynced = std::mem::take(&mut self.unsynced);
+        unsynced.iter().for_each(|(_, _, log)| log.start_writeback());
+        let synced = map_on_threads(&unsynced, SYNC_THREADS, |(_, appended, log)| {
+            appended.ticket.as_ref().map_or(Ok(()), |ticket| log.sync_each_append(ticket))
+        });
+
+        for ((group, appended, _), synced) in unsynced.into_iter().zip(synced) {
+            match synced {
+                Ok(()) => self.accept(group, appended),
+                Err(error) => self.refuse(group, &error.into()),
+            }
+        }
+    }
+
+    fn accept(&mut self, group: &PartitionGroup<'_>, appended: MarkersAppended) {
+        for (index, result) in self.indexes[group.markers.clone()].iter().zip(appended.results) {
+            if result.is_ok() {
+                self.tickets[index.transaction].extend(appended.ticket.clone());
+            }
+            self.partitions[index.transaction][index.number] = result.map_err(MarkerError::from);
+        }
+    }
+
+    fn refuse(&mut self, group: &PartitionGroup<'_>, error: &MarkerError) {
+        for index in &self.indexes[group.markers.clone()] {
+            self.partitions[index.transaction][index.number] = Err(error.clone());
+        }
     }
 
     fn finish(self) -> Vec<EndedResult> {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Condvar, Mutex, mpsc};
+use std::time::Duration;
 
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::durability::{Durability, GroupCommit, Syncer};
@@ -12,7 +13,8 @@ use redrive::log_dir::{EndedResult, EndedTransaction, LedLog, LogManager, Marker
 use redrive::producer_state::Isolation;
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, ProducerId, TopicPartition};
-use redrive_tests::harness::log::{NOW, every_batch, request, transactional};
+use redrive_tests::harness::hooked::hooked;
+use redrive_tests::harness::log::{Fixture, NOW, every_batch, request, transactional};
 use redrive_tests::logs::Rng;
 
 use crate::support::{ABORT, COMMIT, from_producer, open_options};
@@ -307,4 +309,48 @@ fn an_acknowledged_transaction_has_ended_on_all_its_partitions_after_a_crash() {
         }
     }
     assert!(crashes > 500 && acknowledged > 1000, "{crashes} crashes, {acknowledged} transactions");
+}
+
+#[test]
+fn the_syncs_of_all_partitions_overlap_for_a_new_leader_epoch_and_for_the_markers() {
+    /// Only a sync that no other joins waits this long.
+    const PATIENCE: Duration = Duration::from_secs(20);
+
+    for file in ["leader-epoch-checkpoint", ".log"] {
+        // Each sync of this kind of file waits until every partition has started one.
+        let started = Arc::new((Mutex::new(None), Condvar::new()));
+        let shared = Arc::clone(&started);
+        let meet = move |call, path: &Path| {
+            let (count, changed) = &*shared;
+            let mut count = count.lock().expect("a lock");
+            if let Some(so_far) = &mut *count
+                && call == "sync_data"
+                && path.to_string_lossy().contains(file)
+            {
+                *so_far += 1;
+                changed.notify_all();
+                let waited = changed.wait_timeout_while(count, PATIENCE, |count| *count < Some(PARTITIONS));
+                assert!(
+                    !waited.expect("a lock").1.timed_out(),
+                    "{file} is synced for one partition at a time"
+                );
+            }
+            Ok(())
+        };
+        let disk = hooked(Arc::new(storage(0)), meet);
+        let open =
+            |number| Arc::new(Fixture::on(Arc::clone(&disk), format!("/d/t-{number}")).open(&config()));
+        let logs = Vec::from_iter((0..PARTITIONS).map(open));
+        logs.iter().for_each(|log| log.set_durability(Durability::EachAppend, None).expect("a mode"));
+
+        *started.0.lock().expect("a lock") = Some(0);
+        let lead = |partition: &TopicPartition| {
+            Ok(LedLog { log: Arc::clone(&logs[partition.partition as usize]), leader_epoch: 1 })
+        };
+        let results = end_transactions(&[ended(7, COMMIT, 0..PARTITIONS)], NOW, lead, |_, _| {});
+
+        assert!(results[0].partitions.iter().all(Result::is_ok), "{results:?}");
+        assert!(logs.iter().all(|log| log.durable_offset() == Offset(1)));
+        assert_eq!(*started.0.lock().expect("a lock"), Some(PARTITIONS), "the syncs of {file}");
+    }
 }
