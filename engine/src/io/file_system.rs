@@ -70,7 +70,8 @@ impl Storage for FileSystem {
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
         let file = open_without_hanging(path, OpenOptions::new().read(true))?;
-        Ok(Box::new(SystemFile::read_only(file)?))
+        let is_writable = false;
+        Ok(Box::new(SystemFile::new(file, is_writable)?))
     }
 
     fn file_id(&self, path: &Path) -> io::Result<Option<FileId>> {
@@ -130,7 +131,8 @@ impl Storage for FileSystem {
 
 /// Wraps a file that is open for reading and writing.
 pub(super) fn into_writable(file: File) -> io::Result<Arc<dyn WritableFile>> {
-    Ok(Arc::new(SystemFile::writable(file)?))
+    let is_writable = true;
+    Ok(Arc::new(SystemFile::new(file, is_writable)?))
 }
 
 /// Opens a file. Unlike a plain `open`, it does not block if the path is a pipe.
@@ -157,22 +159,18 @@ struct SystemFile {
 }
 
 impl SystemFile {
-    fn read_only(file: File) -> io::Result<Self> {
-        let (mapped, metadata) = MappedFile::new(file)?;
+    fn new(file: File, is_writable: bool) -> io::Result<Self> {
+        let (mapped, metadata) = MappedFile::new(file, is_writable)?;
         if !metadata.is_file() {
             return Err(not_regular());
         }
         Ok(Self {
             mapped,
             id: FileId::from(&metadata),
-            is_writable: false,
+            is_writable,
             written: Arc::new(metadata.len().into()),
             process: Process::current(),
         })
-    }
-
-    fn writable(file: File) -> io::Result<Self> {
-        Ok(Self { is_writable: true, ..Self::read_only(file)? })
     }
 
     /// Whether disk space is allocated ahead of appends, which is done only on ext4. XFS allocates ahead by itself, and
@@ -298,8 +296,8 @@ impl WritableFile for SystemFile {
         if !self.mapped.is_only_handle() {
             return Ok(false);
         }
-        match self.mapped.set_len(len, &self.written) {
-            // A live region covers some of the bytes that would be removed.
+        match self.mapped.truncate(len, &self.written) {
+            // A live region or a socket has some of the bytes that would be removed.
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => Ok(false),
             result => result.map(|()| true),
         }

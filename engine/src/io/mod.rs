@@ -10,6 +10,8 @@
 //! that would change it fails, on any handle in the process. To truncate such a file, replace it with a copy of its
 //! prefix ([`Storage::copy_start`]). As with any memory mapping, this cannot cover writers that bypass this module:
 //! if one truncates a mapped file, reading the region raises SIGBUS.
+//!
+//! [`Region::send_to`] passes a region's bytes to a socket without copying them.
 
 mod changes;
 mod compat;
@@ -34,7 +36,7 @@ pub(crate) use identity::FileChanged;
 pub use identity::FileId;
 pub use overlay::Overlay;
 pub use preserving::PreservingFileSystem;
-pub use region::Region;
+pub use region::{FileRange, Region};
 pub(crate) use storage::clone_error;
 pub use storage::{Entry, EntryKind, FileLock, Storage, StorageFile, WritableFile};
 

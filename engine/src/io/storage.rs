@@ -309,19 +309,25 @@ pub trait WritableFile: StorageFile {
     ///
     /// # Errors
     /// `InvalidInput` if the write could change a [`Region`]. While any region of a handle is alive, all bytes between
-    /// the first and the last that this handle has lent out are protected. After any other I/O error, some bytes may be
-    /// in the file, but they do not count as written.
+    /// the first and the last that this handle has lent out are protected. So are all bytes up to the last that was
+    /// [sent](Region::file_range) since the file was opened. After any other I/O error, some bytes may be in the file,
+    /// but they do not count as written.
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()>;
 
     /// Truncates the file, or extends it with a hole.
     ///
     /// # Errors
     /// `InvalidInput` for a length below [`written`](Self::written) once this handle has lent out a region, or for
-    /// one that would truncate another handle's region. Any I/O error is possible too.
+    /// one that would truncate another handle's region or sent bytes. Any I/O error is possible too.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Truncates the file if no reader can notice: this is its only handle, and no live [`Region`] covers the removed
-    /// bytes. Returns whether it did. The default never does, and callers then replace the file with a copy.
+    /// Truncates the file if no reader can notice: this is its only handle, no live [`Region`] covers the removed bytes,
+    /// and no socket would see them change. Returns whether it did. The default never does, and callers then replace the
+    /// file with a copy.
+    ///
+    /// Bytes may be in a socket if they were [sent](Region::file_range), or are older than the file's open handles.
+    /// [`FileSystem`](super::FileSystem) can rule that out only for synced bytes, so sync after a refusal and try again.
+    /// No socket notices a truncation to a multiple of the huge page size.
     ///
     /// # Errors
     /// Any I/O error.

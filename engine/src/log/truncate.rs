@@ -34,8 +34,8 @@ impl Log {
     /// must lower any recovery point that it has stored. With one, a crash during the call leaves a log that
     /// [`open_checked`](crate::log_dir::LogManager::open_checked) accepts, and that may need the truncation again.
     ///
-    /// Bytes that readers already hold stay valid: the last remaining segment is copied if a snapshot, region or loaded
-    /// map holds it, and otherwise truncated in place.
+    /// Bytes that readers already hold stay valid: the last remaining segment is copied if a snapshot, region, loaded
+    /// map or [socket](crate::io::Region::send_to) holds it, and otherwise truncated in place.
     ///
     /// A transaction whose marker is truncated is open again. The exception is a transaction whose records compaction
     /// has already removed: it stays ended, because the leader may no longer have its marker to send again. To find

@@ -9,6 +9,9 @@
 //! A writer may preallocate: it extends the file first, and fills that space later. A lease there would make its appends
 //! fail, so [`MappedFile::preallocated_from`] tells the other handles where that space starts.
 //!
+//! A part can also be [sent](super::sending) from its file. [`source_of`] finds that file by the part's address, so a
+//! part carries nothing for it.
+//!
 //! Read-ahead is a property of a whole mapping, so a file that serves both scans and lookups has a mapping for each.
 //!
 //! No mapping can be protected from writers that bypass this crate, such as another process. Readers therefore treat
@@ -27,13 +30,17 @@ use arc_swap::ArcSwapOption;
 use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::libc;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::fork::Process;
 use super::residency::page_bytes;
+use super::sending::SentBytes;
 
 /// Open or mapped files, by device and inode number.
 static INODES: Mutex<BTreeMap<(u64, u64), Weak<SharedInode>>> = Mutex::new(BTreeMap::new());
+
+/// The mappings of writable handles, by their first address. Nothing is locked under this lock.
+static SOURCES: RwLock<BTreeMap<usize, MappingSource>> = RwLock::new(BTreeMap::new());
 
 /// The address space that all mappings take.
 static MAPPED_BYTES: AtomicU64 = AtomicU64::new(0);
@@ -72,13 +79,29 @@ pub(crate) enum Pattern {
 pub(crate) struct MappedFile {
     // Dropped first: once the file is closed and unmapped, its inode number can be reused.
     lease: Arc<RangeLease>,
-    file: File,
+    descriptor: Arc<Descriptor>,
     /// The current mapping for scans.
     map: ArcSwapOption<Mapping>,
     /// The current mapping for lookups.
     lookup_map: ArcSwapOption<Mapping>,
     /// The file's expected final length, at which a mapping stops doubling.
     expected_len: OnceLock<u64>,
+}
+
+/// The open file of a handle. Only a sender shares it, so a part that outlives its handle holds no descriptor.
+#[derive(Debug)]
+pub(crate) struct Descriptor {
+    pub(crate) file: File,
+    /// `None` for a read-only handle. Its file may belong to another program, which would truncate it unchecked.
+    sent: Option<Arc<SentBytes>>,
+    process: Process,
+}
+
+/// The file behind a mapping.
+struct MappingSource {
+    /// The length of the mapping, which starts at the file's first byte.
+    len: usize,
+    descriptor: Weak<Descriptor>,
 }
 
 /// Bytes borrowed from a [`MappedFile`]. They may outlive it.
@@ -93,6 +116,8 @@ struct Mapping {
     lease: Arc<RangeLease>,
     raw: MmapRaw,
     pattern: Pattern,
+    /// The process that has added it to [`SOURCES`], if any.
+    listed_by: Option<Process>,
 }
 
 /// The smallest range that covers everything one handle has lent out. It changes only while [`SharedInode::leases`] is
@@ -123,6 +148,8 @@ struct SharedInode {
     preallocated_from: Mutex<Weak<AtomicU64>>,
     /// The mappings of all handles, including outgrown ones. No other lock is taken while this one is held.
     mappings: Mutex<Vec<Weak<Mapping>>>,
+    /// Lives as long as a writable handle. Without one, another process may write and send the file.
+    sent: Mutex<Weak<SentBytes>>,
     process: Process,
 }
 
@@ -143,13 +170,14 @@ impl InodeWatch {
 
 impl MappedFile {
     /// Wraps an open file, and also returns its metadata.
-    pub(crate) fn new(file: File) -> io::Result<(Self, Metadata)> {
+    pub(crate) fn new(file: File, is_writable: bool) -> io::Result<(Self, Metadata)> {
         let metadata = file.metadata()?;
         let inode = SharedInode::get((metadata.dev(), metadata.ino()));
+        let sent = is_writable.then(|| inode.sent_bytes(metadata.len()));
         let lease = Arc::new(RangeLease { inode, start: u64::MAX.into(), end: 0.into(), parts: 0.into() });
         let mapped = Self {
             lease,
-            file,
+            descriptor: Arc::new(Descriptor { file, sent, process: Process::current() }),
             map: ArcSwapOption::empty(),
             lookup_map: ArcSwapOption::empty(),
             expected_len: OnceLock::new(),
@@ -159,7 +187,7 @@ impl MappedFile {
 
     /// The descriptor, for operations that change neither content nor length.
     pub(crate) fn file(&self) -> &File {
-        &self.file
+        &self.descriptor.file
     }
 
     pub(crate) fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
@@ -172,7 +200,10 @@ impl MappedFile {
         let known_len = inode.known_len.load(Ordering::Relaxed);
         // No lease extends past `known_len`, so an append needs no check, and does not block readers.
         let _leases = if position < known_len { Some(inode.lock_unleased(position..end)?) } else { None };
-        self.file.write_all_at(bytes, position)?;
+        if self.has_offered_from(position) {
+            return Err(borrowed_bytes());
+        }
+        self.file().write_all_at(bytes, position)?;
         inode.known_len.store(known_len.max(end), Ordering::Release);
         Ok(())
     }
@@ -180,26 +211,56 @@ impl MappedFile {
     /// Sets the length. `written` is the caller's count of written bytes, which is lowered to `len` if it is higher.
     /// Any bytes from `written` to `len` count as preallocated.
     pub(crate) fn set_len(&self, len: u64, written: &Arc<AtomicU64>) -> io::Result<()> {
+        self.set_len_unless(len, written, || self.has_offered_from(len))
+    }
+
+    /// Like [`set_len`](Self::set_len), but asks the kernel whether a socket has the bytes. So it also protects bytes
+    /// that were sent before the file was opened, and it accepts bytes that have left their sockets.
+    pub(crate) fn truncate(&self, len: u64, written: &Arc<AtomicU64>) -> io::Result<()> {
+        let unmap = |range| self.lease.inode.drop_pages(range);
+        let is_blocked = |sent: &SentBytes| sent.blocks_truncation(self.file(), len, unmap);
+        self.set_len_unless(len, written, || self.descriptor.sent.as_deref().is_some_and(is_blocked))
+    }
+
+    fn has_offered_from(&self, position: u64) -> bool {
+        self.descriptor.sent.as_ref().is_some_and(|sent| sent.has_offered_from(position))
+    }
+
+    fn set_len_unless(
+        &self,
+        len: u64,
+        written: &Arc<AtomicU64>,
+        may_be_in_socket: impl FnOnce() -> bool,
+    ) -> io::Result<()> {
         let inode = &self.lease.inode;
         let _writer = inode.writer.lock();
         let _leases = inode.lock_unleased(len..u64::MAX)?;
+        // Sending takes a lease, so from here on no socket can get any of the removed bytes.
+        if may_be_in_socket() {
+            return Err(borrowed_bytes());
+        }
+
         inode.known_len.fetch_min(len, Ordering::Release);
         let written_before = written.fetch_min(len, Ordering::Release);
         let is_preallocated = written_before < len;
         self.set_preallocated(is_preallocated.then_some(written));
-        self.file.set_len(len)
+        self.file().set_len(len)?;
+        if let Some(sent) = &self.descriptor.sent {
+            sent.truncate(len);
+        }
+        Ok(())
     }
 
     /// Frees the blocks past the end of the file, by truncating it to its own length. Keeps the modification time.
     pub(crate) fn free_past_end(&self) -> io::Result<()> {
         let _writer = self.lease.inode.writer.lock();
-        let metadata = self.file.metadata()?;
+        let metadata = self.file().metadata()?;
         // The metadata counts blocks of 512 bytes, whatever the file system's block size is.
         let allocated_bytes = metadata.blocks() * 512;
         let needed_bytes = metadata.len().next_multiple_of(metadata.blksize().max(1));
         if allocated_bytes > needed_bytes {
-            self.file.set_len(metadata.len())?;
-            self.file.set_modified(metadata.modified()?)?;
+            self.file().set_len(metadata.len())?;
+            self.file().set_modified(metadata.modified()?)?;
         }
         Ok(())
     }
@@ -290,7 +351,7 @@ impl MappedFile {
             return Err(io::ErrorKind::OutOfMemory.into());
         }
         check_mapping_count()?;
-        let raw = MmapOptions::new().len(len as usize).map_raw_read_only(&self.file)?;
+        let raw = MmapOptions::new().len(len as usize).map_raw_read_only(self.file())?;
 
         MAPPED_BYTES.fetch_add(len, Ordering::Relaxed);
         MAPPINGS.fetch_add(1, Ordering::Relaxed);
@@ -299,7 +360,13 @@ impl MappedFile {
             let _ = raw.advise(Advice::Random);
         }
 
-        let mapping = Arc::new(Mapping { lease: Arc::clone(&self.lease), raw, pattern });
+        let listed_by = self.descriptor.sent.is_some().then_some(self.descriptor.process);
+        if listed_by.is_some() {
+            let source = MappingSource { len: raw.len(), descriptor: Arc::downgrade(&self.descriptor) };
+            SOURCES.write().insert(raw.as_ptr().addr(), source);
+        }
+
+        let mapping = Arc::new(Mapping { lease: Arc::clone(&self.lease), raw, pattern, listed_by });
         push_weak(&mut self.lease.inode.mappings.lock(), &mapping);
         // This may replace a larger mapping from another thread. The next reader then maps the file again.
         current.store(Some(Arc::clone(&mapping)));
@@ -313,7 +380,7 @@ impl MappedFile {
         if range.end > inode.known_len.load(Ordering::Acquire) {
             // `writer` must be locked before `leases`, so release `leases` while waiting for it.
             let _writer = MutexGuard::unlocked(&mut leases, || inode.writer.lock());
-            if range.end > self.file.metadata()?.len() {
+            if range.end > self.file().metadata()?.len() {
                 return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the file has been truncated"));
             }
             inode.known_len.fetch_max(range.end, Ordering::Release);
@@ -333,19 +400,29 @@ impl Mapping {
         self.raw.len() as u64
     }
 
-    /// Removes its pages from the page tables. The next read maps them again.
-    fn drop_pages(&self) {
-        // SAFETY: a shared mapping of a file keeps its contents, so no borrowed byte changes.
-        let _ = unsafe { self.raw.unchecked_advise(UncheckedAdvice::DontNeed) };
+    /// Removes the pages of a range of the file from the page tables. The next read maps them again.
+    fn drop_pages(&self, range: Range<u64>) {
+        let start = range.start as usize;
+        let len = range.end.min(self.len()).saturating_sub(range.start) as usize;
+        if len > 0 {
+            // SAFETY: the range is inside the mapping. A shared mapping of a file keeps its contents, so no borrowed
+            // byte changes.
+            let _ = unsafe { self.raw.unchecked_advise_range(UncheckedAdvice::DontNeed, start, len) };
+        }
     }
 }
 
 impl Drop for Mapping {
     fn drop(&mut self) {
+        // This precedes the unmapping, after which other memory can get the address. In a forked child, `SOURCES` may
+        // be locked forever by a thread that exists only in the parent.
+        if self.listed_by.is_some_and(|process| !process.is_forked()) {
+            SOURCES.write().remove(&self.raw.as_ptr().addr());
+        }
         // Drop the pages first. `munmap` would do it under a lock that every other `mmap` and `munmap` of the process
         // waits for.
         if self.len() >= DROP_PAGES_FROM {
-            self.drop_pages();
+            self.drop_pages(0..self.len());
         }
         MAPPED_BYTES.fetch_sub(self.len(), Ordering::Relaxed);
         MAPPINGS.fetch_sub(1, Ordering::Relaxed);
@@ -404,10 +481,25 @@ impl SharedInode {
             leases: Mutex::default(),
             preallocated_from: Mutex::default(),
             mappings: Mutex::default(),
+            sent: Mutex::default(),
             process: Process::current(),
         });
         inodes.insert(key, Arc::downgrade(&inode));
         inode
+    }
+
+    /// Returns the record of sent bytes for a new writable handle. `len` is the file's length.
+    fn sent_bytes(&self, len: u64) -> Arc<SentBytes> {
+        let mut shared = self.sent.lock();
+        let sent = shared.upgrade().unwrap_or_else(|| Arc::new(SentBytes::new(len)));
+        *shared = Arc::downgrade(&sent);
+        sent
+    }
+
+    /// Removes a range of the file from the page tables of all its mappings.
+    fn drop_pages(&self, range: Range<u64>) {
+        let mappings = self.mappings.lock().clone();
+        mappings.iter().filter_map(Weak::upgrade).for_each(|mapping| mapping.drop_pages(range.clone()));
     }
 
     /// Locks the list of leases, and fails if a lease overlaps `range`. No lease can grow until the guard is dropped.
@@ -473,6 +565,28 @@ fn check_mapping_count() -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::OutOfMemory, reason))
 }
 
+/// Returns the open file and the range from which `bytes` are mapped, and notes that they may be sent. Returns `None`
+/// unless they are in a part of a writable handle that is still open, and whose file can be sent.
+///
+/// Only a [`MappedPart`] lends out the memory of a mapping, so the bytes are leased for as long as they are borrowed.
+pub(crate) fn source_of(bytes: &[u8]) -> Option<(Arc<Descriptor>, Range<u64>)> {
+    let address = bytes.as_ptr().addr();
+    let sources = SOURCES.read();
+    let (first_address, source) = sources.range(..=address).next_back()?;
+    let start = address - first_address;
+    let end = start + bytes.len();
+    if bytes.is_empty() || end > source.len {
+        return None;
+    }
+    let descriptor = source.descriptor.upgrade()?;
+    drop(sources);
+
+    // A forked child keeps the entries of the mappings that it has dropped, and its parent would not know of its sends.
+    let may_send =
+        !descriptor.process.is_forked() && descriptor.sent.as_ref()?.try_add(&descriptor.file, end as u64);
+    may_send.then_some((descriptor, start as u64..end as u64))
+}
+
 /// Returns the address space in bytes that this process uses for [`MappedFile`]s.
 pub(crate) fn mapped_bytes() -> u64 {
     MAPPED_BYTES.load(Ordering::Relaxed)
@@ -488,8 +602,7 @@ pub fn evict_file(file: &File) -> io::Result<()> {
     let watch = InodeWatch::new((metadata.dev(), metadata.ino()));
     // The kernel does not evict a page while it is in a page table.
     if let Some(inode) = watch.0.upgrade() {
-        let mappings = inode.mappings.lock().clone();
-        mappings.iter().filter_map(Weak::upgrade).for_each(|mapping| mapping.drop_pages());
+        inode.drop_pages(0..u64::MAX);
     }
     Ok(posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
 }

@@ -4,7 +4,8 @@
 //! here is specific to Kafka. `interpose.rs` is not part of the crate: the simulation includes it.
 //!
 //! The files are independent. `cpu`, `crc`, `prefetch` and `counted` serve the hot loops, `lines` and `pages`
-//! allocate their tables, and `mapping`, `uring` and `residency` read files. The `*_probe` files are for tests.
+//! allocate their tables, `mapping`, `uring` and `residency` read files, and `sending` passes them to sockets. The
+//! `*_probe` files are for tests.
 
 #[cfg(target_arch = "x86_64")]
 mod clmul;
@@ -24,6 +25,7 @@ pub(crate) mod memory_bound;
 pub(crate) mod pages;
 pub(crate) mod prefetch;
 pub(crate) mod residency;
+pub(crate) mod sending;
 pub(crate) mod signals;
 pub(crate) mod sync;
 pub(crate) mod text;

@@ -93,6 +93,25 @@ pub fn exact_residency(file: &File) -> io::Result<Cache> {
     }
 }
 
+/// Whether the page that holds `position` is certainly not cached. Under a seccomp filter, asking loads the page.
+pub(super) fn is_page_absent(file: &File, position: u64) -> io::Result<bool> {
+    let page_start = position - position % page_bytes()? as u64;
+    let page = MmapOptions::new().offset(page_start).len(1).map_raw_read_only(file)?;
+    // A read that may not wait is no proof here, because it also fails for a cached page that would start read-ahead.
+    if has_seccomp_filter() { is_absent_by_fault(&page) } else { Ok(count_cached(&page, 0..1)? == 0) }
+}
+
+/// Whether touching the first page of a mapping reads it from the disk.
+fn is_absent_by_fault(page: &MmapRaw) -> io::Result<bool> {
+    page.advise(Advice::Random)?;
+    let mut probe = FaultProbe::new()?;
+    // Waiting for a cached page that is locked also counts as a major fault, but it reads no block.
+    let blocks_before = getrusage(UsageWho::RUSAGE_THREAD)?.block_reads();
+    let fault = probe.touch(page.as_ptr())?;
+    let has_read = getrusage(UsageWho::RUSAGE_THREAD)?.block_reads() > blocks_before;
+    Ok(has_read && matches!(fault, Some(PageFault::Major)))
+}
+
 /// The number of pages that were sampled, and how many of them are cached.
 struct SampleCounts {
     cached: usize,
@@ -148,12 +167,7 @@ fn is_warm_by_faults(file: &File, len: u64, samples: u64) -> io::Result<bool> {
     let page_bytes = page_bytes()?;
     let pages = sampled(len.div_ceil(page_bytes as u64), samples.min(FAULTS_MIN + len / BYTES_PER_FAULT));
 
-    // The thread's counts include faults on the program's own code, which may not be cached. So run that code once on a
-    // byte of the stack, before any count matters.
     let mut probe = FaultProbe::new()?;
-    let stack_byte = 0_u8;
-    probe.touch(&raw const stack_byte)?;
-
     let mut has_minor_fault = false;
     // In this order, a cold file gets only its last page loaded, which does not disturb the readahead of a scan.
     for &page in pages.iter().rev() {
@@ -188,7 +202,12 @@ struct FaultProbe {
 impl FaultProbe {
     fn new() -> io::Result<Self> {
         let (reader, writer) = io::pipe()?;
-        Ok(Self { reader, writer })
+        let mut probe = Self { reader, writer };
+        // The thread's counts include faults on the program's own code, which may not be cached. So run that code once
+        // on a byte of the stack, before any count matters.
+        let stack_byte = 0_u8;
+        probe.touch(&raw const stack_byte)?;
+        Ok(probe)
     }
 
     /// Returns the fault that touching `byte` has caused, if any. It is never inlined, so that the first call loads the
@@ -401,6 +420,22 @@ mod tests {
             !is_warm_by_faults(&file.1, BYTES as u64, 64).expect("an answer"),
             "only both ends are cached"
         );
+    }
+
+    #[test]
+    #[ignore = "needs a page cache that can be dropped; run by .ci/run external"]
+    fn a_page_is_absent_only_until_it_is_read() {
+        let file = SampledFile::new("absent");
+        file.cool();
+        let map_page =
+            || MmapOptions::new().offset(1 << 20).len(1).map_raw_read_only(&file.1).expect("a page");
+
+        assert!(is_page_absent(&file.1, 5).expect("an answer"));
+        file.read(0, 1);
+        assert!(!is_page_absent(&file.1, 5).expect("an answer"));
+
+        assert!(is_absent_by_fault(&map_page()).expect("an answer"));
+        assert!(!is_absent_by_fault(&map_page()).expect("an answer"), "the first fault has read it");
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Truncates the active segment while readers may still use it.
 //!
-//! A reader that has mapped the file would crash if the file shrank. So the file is truncated in place only if no
-//! reader holds it. Otherwise the retained bytes are copied to a new file, and the readers keep the old one.
+//! A reader that has mapped the file would crash if the file shrank. A socket that still has
+//! [sent bytes](crate::machine::sending) would deliver wrong ones. So the file is truncated in place only if neither
+//! holds it. Otherwise the retained bytes are copied to a new file, and they keep the old one.
 //!
 //! In both cases the writer continues with a new `Segment`, which takes over the index files. The readers keep the old
 //! `Segment`.
@@ -196,19 +197,28 @@ pub(super) fn truncate_log_file(
 }
 
 impl Segment {
-    /// Durably truncates the `.log` file unless a reader holds it, and returns whether it did.
+    /// Durably truncates the `.log` file unless a reader or a socket holds it, and returns whether it did.
     pub(super) fn truncate_in_place(&self, len: u64) -> Result<bool, Error> {
+        let try_truncate = || self.log.try_truncate(len).map_err(|e| self.io("truncate", e));
+        let mut is_truncated = try_truncate()?;
+        if !is_truncated {
+            // The storage cannot tell an unsynced page from one that a socket holds.
+            self.sync_written()?;
+            is_truncated = try_truncate()?;
+        }
+
         let mut waits_left = len / BYTES_PER_WAIT;
-        while !self.log.try_truncate(len).map_err(|e| self.io("truncate", e))? {
-            if waits_left == 0 {
-                return Ok(false);
-            }
+        while !is_truncated && waits_left > 0 {
             waits_left -= 1;
             std::thread::sleep(Duration::from_millis(1));
+            is_truncated = try_truncate()?;
         }
-        self.buffer.changes.add();
-        self.sync()?;
-        Ok(true)
+
+        if is_truncated {
+            self.buffer.changes.add();
+            self.sync()?;
+        }
+        Ok(is_truncated)
     }
 
     fn file_size(&self) -> Result<u64, Error> {

@@ -33,6 +33,7 @@ mod recovery_checkpoint;
 mod recovery_cost;
 mod retention;
 mod roll;
+mod slow_clients;
 mod support;
 mod torn_tail;
 mod truncation;

@@ -52,8 +52,8 @@ pub struct FetchPartition<'a> {
 pub struct FetchedPartition {
     /// The high watermark, last stable offset and log start offset for the response.
     pub offsets: LogOffsets,
-    /// The batches as stored, of which the last may be incomplete. `bytes::Bytes::from_owner` takes them without a
-    /// copy.
+    /// The batches as stored, of which the last may be incomplete. [`Region::send_to`] passes them to a socket without a
+    /// copy, and so does `bytes::Bytes::from_owner` to an encoder.
     pub records: Region,
     /// The transactions whose records the client must skip, by ascending first offset. `None` for `read_uncommitted`.
     pub aborted_transactions: Option<Vec<AbortedTransaction>>,
