@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::{fmt, io};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use crate::machine::mapping::{Descriptor, source_of};
 use crate::machine::sending::send_file;
@@ -29,6 +29,19 @@ impl Region {
     /// If the range is out of bounds.
     pub fn slice(&self, range: impl RangeBounds<usize>) -> Self {
         Self(self.0.slice(range))
+    }
+
+    /// Like [`slice`](Self::slice), but reuses this region's reference instead of counting a new one.
+    #[inline]
+    pub(crate) fn into_slice(mut self, range: Range<usize>) -> Self {
+        if range.is_empty() {
+            // An empty region keeps nothing alive.
+            return Self::from(Vec::new());
+        }
+        assert!(range.end <= self.len(), "{range:?} is out of bounds");
+        self.0.truncate(range.end);
+        self.0.advance(range.start);
+        self
     }
 
     /// Sends bytes of this region to a socket, starting at index `from`, and returns how many it took. It makes one

@@ -15,17 +15,18 @@ use std::ops::Deref;
 
 use super::epochs::NegativeEpoch;
 use super::log::{Failure, Log};
-use super::validate::follower::{FollowerAppend, StoredBatch, scanned_frames};
+use super::validate::follower::{FollowerAppend, scanned_frames};
 use super::validate::leader::LeaderAppend;
 use super::validate::{AppendOrigin, AppendRejection, InvalidBatch};
 use super::writer::{Bypass, Writer};
+use crate::batch::cursor::Frame;
 use crate::batch::{BatchFrame, BuildError};
 use crate::durability::{NotDurable, Ticket, WhyNotDurable};
 use crate::error::{Error, kafka};
 use crate::producer_state::append::DuplicateBatch;
 use crate::producer_state::rules::ProducerAppendOrigin;
 use crate::producer_state::transactions::CompletedTransaction;
-use crate::producer_state::{ProducerRejection, ProducerStateManager, VerificationGuard};
+use crate::producer_state::{BatchKinds, ProducerRejection, ProducerStateManager, VerificationGuard};
 use crate::segment::index::live::IndexRefusal;
 use crate::segment::writer::{BatchFacts, Incoming, SegmentAppendError};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -502,23 +503,26 @@ impl Log {
         let log_end_offset = self.log_end_offset();
         let Writer { config, epoch_batches, batch_facts, producers, .. } = &mut *writer;
         let bytes_max = bytes_max.unwrap_or(config.segment_bytes);
-        // The scan fills `epoch_batches` with one entry for each batch that is to be appended.
-        let scan = FollowerAppend { config, log_end_offset, leader_epoch }.scan_up_to(
-            bytes_max,
-            bytes,
-            epoch_batches,
-        )?;
-        let bytes = &bytes[..scan.valid_bytes];
-        let (Some(first), Some(last)) = (epoch_batches.first().copied(), epoch_batches.last().copied())
-        else {
-            return Ok(None);
-        };
 
+        // One pass checks the batches, and collects all that the later steps need from their headers.
         batch_facts.clear();
-        batch_facts.extend(epoch_batches.iter().map(StoredBatch::facts));
-        let max_timestamp = batch_facts.iter().map(|batch| batch.max_timestamp).max().unwrap_or(NO_TIMESTAMP);
-        // Only a batch whose epoch differs from the previous batch's can start an epoch.
-        epoch_batches.dedup_by_key(|batch| batch.leader_epoch);
+        epoch_batches.clear();
+        let mut kinds = BatchKinds::default();
+        let mut max_timestamp = NO_TIMESTAMP;
+        let follower = FollowerAppend { config, log_end_offset, leader_epoch };
+        let scan = follower.scan_up_to(bytes_max, bytes, |batch, frame| {
+            batch_facts.push(batch.facts());
+            max_timestamp = max_timestamp.max(batch.max_timestamp);
+            // Only a batch whose epoch differs from the previous batch's can start an epoch.
+            if epoch_batches.last().is_none_or(|previous| previous.leader_epoch != batch.leader_epoch) {
+                epoch_batches.push(*batch);
+            }
+            if let Frame::Batch(frame) = frame {
+                kinds.add(frame);
+            }
+        })?;
+        let bytes = &bytes[..scan.valid_bytes];
+        let (Some(&first), Some(&last)) = (batch_facts.first(), batch_facts.last()) else { return Ok(None) };
 
         // Check all batches before any is written, so that a rejection leaves the log unchanged.
         for epoch in epoch_batches.iter().filter_map(|batch| batch.leader_epoch) {
@@ -528,7 +532,7 @@ impl Log {
         if producers.has_unread() {
             frames.clone().try_for_each(|frame| producers.read_idle(frame.producer_id()))?;
         }
-        producers.check_replicated(frames.clone())?;
+        producers.check_replicated(kinds, frames.clone())?;
 
         self.write(writer, bytes, Bypass::IfLarge, now_ms, |producers, log_end| {
             producers.apply_replicated(frames, log_end)

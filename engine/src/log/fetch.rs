@@ -51,6 +51,7 @@ impl Deref for Fetch {
 
 impl Fetch {
     /// The records that a consumer would receive.
+    #[inline]
     pub fn records(&self) -> CommittedRecords<Region> {
         let aborted =
             self.aborted_transactions.iter().map(|aborted| (aborted.producer_id, aborted.first_offset));

@@ -56,6 +56,7 @@ pub(crate) use idle::IdleProducers;
 pub use manager::ProducerStateManager;
 pub(crate) use markers::{MarkerGroup, NotTaken};
 pub use rejection::{ProducerRejection, SequenceRule};
+pub(crate) use replicated::BatchKinds;
 pub(crate) use snapshot::encode_in_pieces;
 pub use snapshot::{BatchMetadata, ProducerEntry, ProducerSnapshot, SnapshotError};
 pub use transactions::{AbortedTransaction, LATE_TRANSACTION_BUFFER_MS, OngoingTransaction};

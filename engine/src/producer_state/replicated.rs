@@ -12,14 +12,41 @@ use super::{ProducerRejection, ProducerStateManager};
 use crate::batch::BatchFrame;
 use crate::types::{Offset, ProducerId};
 
+/// The kinds of batch in one append, among those that have a producer id.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BatchKinds {
+    has_transactional: bool,
+    /// Whether a data batch is not transactional.
+    has_idempotent: bool,
+    has_unreadable_marker: bool,
+}
+
+impl BatchKinds {
+    #[inline(always)]
+    pub(crate) fn add(&mut self, frame: &BatchFrame<'_>) {
+        if !frame.producer_id().is_some() {
+            return;
+        }
+        if frame.is_control() {
+            self.has_unreadable_marker |= BatchContent::of(frame).is_err();
+        } else if frame.is_transactional() {
+            self.has_transactional = true;
+        } else {
+            self.has_idempotent = true;
+        }
+    }
+}
+
 impl ProducerStateManager {
     /// Accepts the same batches as [`analyze_batch`](Self::analyze_batch) does for replicated ones, and changes nothing.
+    /// `kinds` must describe `frames`.
     pub(crate) fn check_replicated<'b>(
         &self,
+        kinds: BatchKinds,
         frames: impl Iterator<Item = BatchFrame<'b>> + Clone,
     ) -> Result<(), ProducerRejection> {
         let frames = frames.filter(|frame| frame.producer_id().is_some());
-        if self.are_surely_valid(frames.clone()) {
+        if self.are_surely_valid(kinds, frames.clone()) {
             return Ok(());
         }
 
@@ -34,22 +61,12 @@ impl ProducerStateManager {
     }
 
     /// Whether all markers are readable, and no producer mixes transactions with other batches. No client does that.
-    fn are_surely_valid<'b>(&self, frames: impl Iterator<Item = BatchFrame<'b>> + Clone) -> bool {
-        let mut has_transactional = false;
-        let mut has_idempotent = false;
-        for frame in frames.clone() {
-            if frame.is_control() {
-                if BatchContent::of(&frame).is_err() {
-                    return false;
-                }
-            } else if frame.is_transactional() {
-                has_transactional = true;
-            } else {
-                has_idempotent = true;
-            }
+    fn are_surely_valid<'b>(&self, kinds: BatchKinds, frames: impl Iterator<Item = BatchFrame<'b>>) -> bool {
+        if kinds.has_unreadable_marker {
+            return false;
         }
-        let has_open = self.transactions.open().next().is_some();
-        if !has_idempotent || !(has_transactional || has_open) {
+        let has_transactions = kinds.has_transactional || self.transactions.open().next().is_some();
+        if !kinds.has_idempotent || !has_transactions {
             return true;
         }
 

@@ -23,6 +23,7 @@ pub(super) struct AbortFilter {
 }
 
 impl Default for AbortFilter {
+    #[inline]
     fn default() -> Self {
         Self { ahead: Vec::new(), open: HashSet::with_hasher(*HASH) }
     }

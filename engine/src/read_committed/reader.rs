@@ -112,6 +112,7 @@ struct CurrentBatch {
 
 impl RunReader {
     /// Reads the response to a fetch from `offset`.
+    #[inline]
     pub(super) fn new(offset: Offset, aborted: AbortFilter) -> Self {
         Self {
             at: 0,

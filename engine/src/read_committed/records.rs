@@ -59,6 +59,7 @@ struct DecodedRecord {
 impl<B: AsRef<[u8]>> CommittedRecords<B> {
     /// Wraps the bytes of a fetch from `offset`. `aborted` may be in any order, and is used only for
     /// [`ReadCommitted`](Isolation::ReadCommitted).
+    #[inline]
     pub fn new(
         bytes: B,
         offset: Offset,
@@ -76,6 +77,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         Self::with_reader(bytes, RunReader::new(offset, aborted))
     }
 
+    #[inline]
     fn with_reader(bytes: B, reader: RunReader) -> Self {
         Self { bytes, next_offset: reader.next_offset(), reader, run: DecodedRun::default() }
     }

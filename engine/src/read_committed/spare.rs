@@ -30,6 +30,7 @@ impl SpareDecompressor {
 }
 
 impl Drop for SpareDecompressor {
+    #[inline]
     fn drop(&mut self) {
         // An unused decompressor must not replace one that another reader has left.
         let is_worth_keeping = |used: &Decompressor| (1..=KEPT_BYTES_MAX).contains(&used.memory_bytes());

@@ -123,6 +123,10 @@ impl AbortedTransactions {
         }
     }
 
+    pub(super) fn last(&self) -> Option<AbortedTransaction> {
+        self.get(self.len().checked_sub(1)?)
+    }
+
     /// The number of the first entry whose marker is at or above `offset`.
     pub(super) fn first_from(&self, offset: Offset) -> usize {
         let is_before = |number| self.get(number).is_some_and(|entry| entry.last_offset < offset);

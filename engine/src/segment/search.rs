@@ -172,24 +172,25 @@ impl Segment {
         if at_least_one {
             size_limit = size_limit.max(first.size);
         }
+        let FrameAt { position, size, frame } = first;
+        let offset = frame.base_offset();
         let result = |bytes, is_first_batch_incomplete| {
-            let offset = first.frame.base_offset();
-            Some(SegmentRead { bytes, offset, position: first.position, is_first_batch_incomplete })
+            Some(SegmentRead { bytes, offset, position, is_first_batch_incomplete })
         };
         let position_limit = match position_max {
-            Some(position) if size_limit > 0 => position,
+            Some(limit) if size_limit > 0 => limit,
             _ => return Ok(result(Region::from(Vec::new()), false)),
         };
 
         // The search has checked the first header. End the result before the first corrupt header after it.
-        let mut end = position_limit.min(bytes.len() as u64).min(first.position + size_limit);
+        let mut end = position_limit.min(bytes.len() as u64).min(position + size_limit);
         let unchecked_end = end.min(self.checked_headers.written_from);
-        if first.position + first.size < unchecked_end {
+        if position + size < unchecked_end {
             end = self.find_corrupt_header(&bytes, walk, unchecked_end).unwrap_or(end);
         }
 
-        let range = first.position as usize..end.max(first.position) as usize;
-        Ok(result(bytes.slice(range), size_limit < first.size))
+        let range = position as usize..end.max(position) as usize;
+        Ok(result(bytes.into_slice(range), size_limit < size))
     }
 
     /// The position of the first corrupt header from that of `walk` up to `end`. Skips the headers that were checked

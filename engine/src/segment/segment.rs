@@ -403,8 +403,11 @@ impl Segment {
     }
 
     pub(crate) fn last_aborted(&self) -> Result<Option<AbortedTransaction>, Error> {
-        let transactions = self.transactions()?;
-        Ok(transactions.len().checked_sub(1).and_then(|last| transactions.get(last)))
+        // Every `read_committed` fetch asks this, so borrow the entries without raising their reference count.
+        match &*self.transactions.load() {
+            Some(transactions) => Ok(transactions.last()),
+            None => Ok(self.transactions()?.last()),
+        }
     }
 
     /// How many aborted transactions there are.

@@ -450,8 +450,16 @@ impl SegmentWriter {
             return Err(SegmentAppendError::TooLarge(position + given));
         }
 
-        // Follow the steps of the `index` method, but change only copies of the counters.
+        // A small append usually gets no index entry, and then need not look at the indexes.
         let base_offset = self.base_offset();
+        if let [batch] = facts
+            && self.bytes_since_entry <= self.config.index_interval_bytes.into()
+        {
+            check_relative_offset(batch.base_offset, base_offset)?;
+            return Ok(check_relative_offset(batch.last_offset, base_offset)?);
+        }
+
+        // Follow the steps of the `index` method, but change only copies of the counters.
         let offset_index = self.offset_index()?;
         let time_index = self.time_index()?;
         let mut offset_entries = offset_index.len();

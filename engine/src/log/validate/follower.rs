@@ -89,22 +89,33 @@ impl FollowerAppend<'_> {
         bytes: &[u8],
         batches: &mut Vec<StoredBatch>,
     ) -> Result<FollowerScan, AppendRejection> {
-        self.scan_up_to(self.config.segment_bytes, bytes, batches)
+        batches.clear();
+        self.scan_up_to(self.config.segment_bytes, bytes, |batch, _| batches.push(*batch))
     }
 
-    /// Like `scan`, but the append may have up to `bytes_max` bytes.
+    /// Like `scan`, but the append may have up to `bytes_max` bytes, and each batch goes to `accept`. After an error,
+    /// the caller must discard what it has got.
+    #[inline(always)]
     pub(crate) fn scan_up_to(
         &self,
         bytes_max: u32,
         bytes: &[u8],
-        batches: &mut Vec<StoredBatch>,
+        mut accept: impl FnMut(&StoredBatch, &Frame<'_>),
     ) -> Result<FollowerScan, AppendRejection> {
-        batches.clear();
         let mut scan = FollowerScan::default();
         let mut out_of_order = None;
-        let mut cursor = BatchCursor::unchecked_fields(bytes);
-        while let Some((position, found)) = next_batch(&mut cursor)? {
+        let mut first_offset = None;
+        // The last offset of the previous batch. It starts below any offset.
+        let mut previous = Offset(-1);
+        loop {
+            let position = scan.valid_bytes;
             prefetch_ahead(bytes, position + AHEAD_BYTES);
+            let usual = BatchFrame::usual(&bytes[position..]);
+            let found = match usual {
+                Some(frame) => Some(Frame::Batch(frame)),
+                None => unusual_batch(bytes, position)?,
+            };
+            let Some(found) = found else { break };
             if let Frame::Batch(frame) = &found
                 && frame.partition_leader_epoch() > self.leader_epoch
             {
@@ -112,21 +123,21 @@ impl FollowerAppend<'_> {
                 break;
             }
             found.verify().map_err(|mismatch| AppendRejection::Crc { position, mismatch })?;
-            if let Frame::Batch(frame) = found {
+            if let (None, Frame::Batch(frame)) = (usual, found) {
                 // A log must hold nothing that its own reader refuses.
                 BatchFrame::new(frame.bytes()).map_err(|fault| AppendRejection::Frame { position, fault })?;
             }
 
             let stored = StoredBatch::of(&found, position);
-            let before_any_offset = Offset(-1);
-            let previous = batches.last().map_or(before_any_offset, |batch| batch.last_offset);
             // Only remember this error, because an invalid header or CRC in a later batch takes precedence.
             if stored.base_offset <= previous && out_of_order.is_none() {
                 let StoredBatch { base_offset, last_offset, .. } = stored;
                 out_of_order =
                     Some(AppendRejection::OffsetsOutOfOrder { previous, base_offset, last_offset });
             }
-            batches.push(stored);
+            accept(&stored, &found);
+            first_offset.get_or_insert(stored.base_offset);
+            previous = stored.last_offset;
             scan.valid_bytes += stored.size;
         }
 
@@ -134,17 +145,25 @@ impl FollowerAppend<'_> {
             return Err(rejection);
         }
 
-        let (Some(first), Some(last)) = (batches.first(), batches.last()) else { return Ok(scan) };
-        if first.base_offset < self.log_end_offset {
+        let Some(first_offset) = first_offset else { return Ok(scan) };
+        if first_offset < self.log_end_offset {
             return Err(AppendRejection::UnexpectedAppendOffset {
-                first_offset: first.base_offset,
-                last_offset: last.last_offset,
+                first_offset,
+                last_offset: previous,
                 log_end_offset: self.log_end_offset,
             });
         }
         check_append_size(scan.valid_bytes, bytes_max)?;
         Ok(scan)
     }
+}
+
+/// The complete batch at `position`, of any format and with any header fields.
+#[inline(never)]
+fn unusual_batch(bytes: &[u8], position: usize) -> Result<Option<Frame<'_>>, AppendRejection> {
+    let mut cursor = BatchCursor::unchecked_fields(bytes);
+    cursor.skip(position);
+    Ok(next_batch(&mut cursor)?.map(|(_, frame)| frame))
 }
 
 /// The batches among bytes that are already validated, without the messages of formats 0 and 1, which have no producer.
