@@ -84,7 +84,7 @@ async fn serve_request(
         // If the client disconnects, stop handling its request.
         Ok([]) | Err(_) = stream.fill_buf(), if !is_produce => return Err(ErrorKind::UnexpectedEof.into()),
     };
-    within(transfer_timeout, "sending a response", transfer::send(context, stream, &response.frame)).await
+    within(transfer_timeout, "sending a response", transfer::send(context, stream.get_mut(), &response)).await
 }
 
 async fn within<T>(

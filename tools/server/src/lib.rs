@@ -17,6 +17,7 @@ mod listener;
 mod metrics;
 mod program;
 mod replication;
+mod response;
 mod server;
 mod transfer;
 

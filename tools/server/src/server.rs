@@ -144,7 +144,7 @@ mod boxed {
         Box::pin(async {
             let peer = server.address.ip();
             let no_reservation = None;
-            Ok(api::respond(&server.context, peer, request, no_reservation).await?.frame)
+            Ok(api::respond(&server.context, peer, request, no_reservation).await?.into_frame())
         })
     }
 

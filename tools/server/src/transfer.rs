@@ -5,16 +5,20 @@
 //! all the memory that it needs from the budget for whole requests, and releases the parts. A stalled transfer fails as
 //! soon as another request or response waits for its memory.
 
+use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use redrive::io::Region;
+use socket2::SockRef;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until};
 
 use crate::api::{Context, decoded_bytes_max};
 use crate::budget::{Budget, Reservation, SHARE_DIVISOR, SMALL_FRAME_BYTES};
+use crate::response::{Response, run_by_size};
 
 /// While others wait for the memory that it holds, a transfer must move `STEP_BYTES` in each `STEP_TIME`.
 const STEP_BYTES: usize = 64 << 10;
@@ -84,18 +88,76 @@ async fn read(
 
 pub(crate) async fn send(
     context: &Context,
-    stream: &mut BufReader<TcpStream>,
-    mut frame: &[u8],
+    socket: &mut TcpStream,
+    response: &Response<'_>,
 ) -> io::Result<()> {
-    if frame.len() <= SMALL_FRAME_BYTES {
-        return stream.write_all(frame).await;
+    if response.records.is_empty() && response.encoded.len() <= SMALL_FRAME_BYTES {
+        return socket.write_all(&response.encoded).await;
     }
+
+    // Without the cork, the few bytes before and after each partition's records would get packets of their own.
+    let is_corked = !response.records.is_empty();
+    if is_corked {
+        SockRef::from(&*socket).set_tcp_cork(true)?;
+    }
+    let mut unsent = UnsentParts::new(response.parts());
     let mut deadline = TransferDeadline::new(&context.responses);
-    while !frame.is_empty() {
-        let written = deadline.step(stream.write(frame)).await?;
-        frame = &frame[written..];
+    while unsent.bytes > 0 {
+        deadline.step(unsent.send_some(socket)).await?;
+    }
+    if is_corked {
+        SockRef::from(&*socket).set_tcp_cork(false)?;
     }
     Ok(())
+}
+
+/// The rest of a frame that is being sent.
+struct UnsentParts {
+    parts: VecDeque<Region>,
+    /// The bytes of the first part that are already sent.
+    sent_of_first: usize,
+    /// The bytes that are still to be sent.
+    bytes: usize,
+}
+
+impl UnsentParts {
+    fn new(parts: Vec<Region>) -> Self {
+        let bytes = parts.iter().map(|part| part.len()).sum();
+        Self { parts: parts.into(), sent_of_first: 0, bytes }
+    }
+
+    /// Waits until the socket has taken some bytes, and returns their number.
+    async fn send_some(&mut self, socket: &TcpStream) -> io::Result<usize> {
+        let bytes_before = self.bytes;
+        while self.bytes == bytes_before {
+            socket.writable().await?;
+            let sent =
+                socket.try_io(Interest::WRITABLE, || run_by_size(self.bytes, || self.send_all(socket)));
+            match sent {
+                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
+                other => other?,
+            }
+        }
+        Ok(bytes_before - self.bytes)
+    }
+
+    /// Sends the parts, and fails with `WouldBlock` once the socket is full. No segment's descriptor is held between
+    /// calls, so a slow client takes none from the store.
+    fn send_all(&mut self, socket: &TcpStream) -> io::Result<()> {
+        while let Some(part) = self.parts.front() {
+            let sent = part.send_to(socket, self.sent_of_first)?;
+            if sent == 0 {
+                return Err(ErrorKind::WriteZero.into());
+            }
+            self.bytes -= sent;
+            self.sent_of_first += sent;
+            if self.sent_of_first == part.len() {
+                self.parts.pop_front();
+                self.sent_of_first = 0;
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Fails a transfer that is too slow, but only while another frame waits for memory from `budget`.

@@ -11,7 +11,6 @@ use std::time::Instant;
 use bytes::{Buf, Bytes};
 use kafka_protocol::messages::{ApiKey, FetchRequest, OffsetFetchRequest, ProduceRequest, RequestHeader};
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion};
-use tokio::task::block_in_place;
 
 use super::context::Context;
 use super::{
@@ -20,6 +19,7 @@ use super::{
 };
 use crate::budget::Reservation;
 use crate::groups::Client;
+use crate::response::{Response, run_by_size};
 
 /// The most fields that a request may have. It is enough to fetch from 4,000 partitions at once.
 const FIELDS_MAX: usize = 1 << 15;
@@ -28,16 +28,6 @@ const HEADER_FIELDS_MAX: usize = 64;
 const BYTES_PER_FIELD_MAX: usize = 200;
 /// The size of the API key, the version and the correlation id, with which every request starts.
 const FIXED_HEADER_BYTES: usize = 8;
-/// A larger response is encoded in `block_in_place`. Encoding copies the records, which may read a mapped segment from
-/// disk, and that must not delay other connections.
-const INLINE_RESPONSE_BYTES: usize = 256 << 10;
-
-#[derive(Default)]
-pub(crate) struct Response<'a> {
-    /// Empty if the client expects no response.
-    pub(crate) frame: Bytes,
-    _reservation: Reservation<'a>,
-}
 
 /// The most memory that a request takes besides its frame: its fields, in up to 6.25 MiB, and a copy of its records.
 pub(crate) fn decoded_bytes_max(frame_bytes: usize) -> usize {
@@ -241,7 +231,15 @@ impl<'a> Call<'a> {
             // A small request has no reservation to move.
             None
         };
-        self.reply(fetch::fetch(self.context, request, self.version).await).await
+        let frame = fetch::fetch(self.context, request, self.version).await;
+
+        let size = frame.size(self.version)?;
+        let extra_bytes = 0;
+        let _reservation = self.context.responses.reserve(size, extra_bytes).await;
+        let copied_bytes = size - frame.uncopied_bytes();
+        let (encoded, records) =
+            run_by_size(copied_bytes, || frame.encode(self.version, self.correlation_id))?;
+        Ok(Response { encoded, records, _reservation })
     }
 
     async fn produce(&self, request: ProduceRequest) -> io::Result<Response<'a>> {
@@ -270,8 +268,8 @@ impl<'a> Call<'a> {
         let extra_bytes = 0;
         let _reservation = self.context.responses.reserve(size, extra_bytes).await;
         let encode = || redrive_wire::encode_response(&message, self.version, self.correlation_id);
-        let frame = if size > INLINE_RESPONSE_BYTES { block_in_place(encode) } else { encode() };
-        Ok(Response { frame: frame.map_err(io::Error::other)?, _reservation })
+        let encoded = run_by_size(size, encode).map_err(io::Error::other)?;
+        Ok(Response { encoded, records: Vec::new(), _reservation })
     }
 
     fn invalid(&self, reason: &str) -> io::Error {

@@ -2,7 +2,6 @@
 //!
 //! The server never creates a fetch session (KIP-227), so clients always send full requests.
 
-use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::fetch_response::{
     AbortedTransaction, EpochEndOffset, FetchableTopicResponse, PartitionData,
@@ -13,6 +12,7 @@ use redrive::store::{FetchParams, FetchPartition, FetchedPartition};
 use tokio::time::sleep;
 
 use super::context::{ApiError, Context, wait_limit};
+use super::fetch_frame::FetchFrame;
 use crate::budget::SHARE_DIVISOR;
 
 /// The broker's `fetch.max.bytes`.
@@ -34,12 +34,19 @@ pub(super) fn shrink(request: &mut FetchRequest) -> usize {
     request.topics.iter().map(|topic| (1 + topic.partitions.len()) * ENTRY_BYTES).sum()
 }
 
-pub(super) async fn fetch(context: &Context, request: FetchRequest, version: i16) -> FetchResponse {
+pub(super) async fn fetch(context: &Context, request: FetchRequest, version: i16) -> FetchFrame {
     if request.session_id != 0 && request.session_epoch > 0 {
-        return FetchResponse::default().with_error_code(ResponseError::FetchSessionIdNotFound.code());
+        let response = FetchResponse::default().with_error_code(ResponseError::FetchSessionIdNotFound.code());
+        return FetchFrame { response, records: Vec::new() };
     }
-    let mut results = read(context, &request).await.into_iter();
+    let results = read(context, &request).await;
+    let records = results.iter().map(|result| {
+        let records = &result.as_ref().ok()?.records;
+        (!records.is_empty()).then(|| records.clone())
+    });
+    let records = records.collect();
 
+    let mut results = results.into_iter();
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(wanted, result)| {
             let data = result.map(partition_data).unwrap_or_else(|error| {
@@ -50,7 +57,7 @@ pub(super) async fn fetch(context: &Context, request: FetchRequest, version: i16
         });
         FetchableTopicResponse::default().with_partitions(partitions.collect()).with_topic(topic.topic)
     });
-    FetchResponse::default().with_responses(topics.collect())
+    FetchFrame { response: FetchResponse::default().with_responses(topics.collect()), records }
 }
 
 /// Returns a result for each partition, with no more records than this response's share of the free memory.
@@ -92,6 +99,7 @@ async fn read(context: &Context, request: &FetchRequest) -> Vec<redrive::Result<
     context.broker.fetch(&params(), &partitions, no_wait).await
 }
 
+/// Converts everything but the records.
 fn partition_data(fetched: FetchedPartition) -> PartitionData {
     let aborted = fetched.aborted_transactions.map(|transactions| {
         let entries = transactions.iter().map(|aborted| {
@@ -110,5 +118,4 @@ fn partition_data(fetched: FetchedPartition) -> PartitionData {
         .with_log_start_offset(fetched.offsets.log_start_offset.0)
         .with_diverging_epoch(diverging.unwrap_or_default())
         .with_aborted_transactions(aborted)
-        .with_records(Some(Bytes::from_owner(fetched.records)))
 }

@@ -1,7 +1,8 @@
 //! Translates Kafka's requests into calls on [`Broker`](redrive::store::Broker), which has Kafka's rules for them.
 //!
 //! Start with `dispatch`, which decodes a request and picks its handler. `context` has what the handlers share. The
-//! other files are named after their requests, except `id_limits` and `id_count`, which limit new transactional ids.
+//! other files are named after their requests, except `id_limits` and `id_count`, which limit new transactional ids,
+//! and `fetch_frame`, which encodes a Fetch response.
 
 mod admin;
 mod configs;
@@ -10,6 +11,7 @@ mod delete_records;
 mod dispatch;
 mod epochs;
 mod fetch;
+mod fetch_frame;
 mod groups;
 mod id_count;
 mod id_limits;

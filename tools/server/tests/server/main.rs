@@ -28,6 +28,7 @@ mod disk_faults;
 mod failover;
 mod program;
 mod released;
+mod slow_consumers;
 
 // The example broker and the example cluster.
 mod mini_broker;
