@@ -68,6 +68,13 @@ impl Cluster {
         }
     }
 
+    /// Like [`new`](Self::new), in the temporary directory. The nodes do not use `sendfile` on tmpfs.
+    pub(super) fn on_disk(flags: &'static [&'static str]) -> Self {
+        let mut cluster = Self::new(flags);
+        cluster.root = TempDir::new().unwrap();
+        cluster
+    }
+
     /// Starts all nodes, and waits until each has [`TOPIC`].
     pub(super) fn running(flags: &'static [&'static str]) -> Self {
         let mut cluster = Self::new(flags);

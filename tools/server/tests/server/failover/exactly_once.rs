@@ -1,6 +1,6 @@
 //! Unmodified exactly-once applications, while leaders and the applications are killed.
 //!
-//! Each application reads the topic `input` and writes the topic `output`. [`run`] feeds it, does the kills, and
+//! Apart from the plain consumers of one test, each application reads the topic `input` and writes the topic `output`. [`run`] feeds it, does the kills, and
 //! returns the committed records of both topics, which the test then compares.
 
 use std::collections::BTreeMap;
@@ -19,8 +19,9 @@ use redrive_wire::{Connection, Producer, Protocol};
 use tempfile::TempDir;
 
 use super::cluster::{Cluster, PARTITIONS, REPLICAS, client};
+use crate::harness::{eventually, require_kcat};
 use crate::outcome::outcome_of;
-use crate::programs::join;
+use crate::programs::{Program, join};
 use crate::requests::groups::Member;
 
 const GROUP: &str = "app";
@@ -107,6 +108,77 @@ fn transactional_message_copier_copies_exactly_through_kills() {
         input.map(|it| it.len()),
         output.map(|it| it.len())
     );
+}
+
+/// The fetches are large enough for `sendfile`. Half of each transaction's records have the same key, so that compaction
+/// rewrites every segment.
+#[test]
+#[ignore = "is slow and needs Java and kcat; run by .ci/deep clients"]
+fn java_and_librdkafka_read_each_record_once_through_kills_and_compaction() {
+    const KEPT_PER_ROUND: usize = 300;
+    require_kcat();
+    let kafka = Kafka::for_test();
+    let mut cluster = Cluster::on_disk(&["--set=log.cleaner.backoff.ms=100"]);
+    cluster.heal();
+    let servers = cluster.addresses;
+    let properties = [
+        ("cleanup.policy", "compact"),
+        ("segment.bytes", "1048576"),
+        ("min.cleanable.dirty.ratio", "0.01"),
+        ("file.delete.delay.ms", "0"),
+    ];
+    client(&servers).create_topic("input", 1, REPLICAS, &properties).unwrap();
+
+    // Each consumer prints the keys, and checks the CRCs.
+    let kcat = |options: &str| {
+        Program::kcat(&servers, &format!("-C -t input -p 0 -E -q -f %k\\n -X check.crcs=true {options}"))
+    };
+    let java = "consumer.ConsoleConsumer --topic input --partition 0 --offset earliest --isolation-level read_committed \
+                --formatter-property print.key=true --formatter-property print.value=false";
+    let start_consumers =
+        || [Program::java(&kafka, &servers, java), kcat("-X isolation.level=read_committed")];
+    let keys = |consumer: &Program, prefix: &str| {
+        Vec::from_iter(consumer.printed().lines().filter(|line| line.starts_with(prefix)).map(str::to_owned))
+    };
+    let begin = |keys: &[String]| {
+        let mut producer = Program::kcat(&servers, "-P -t input -p 0 -E -K : -X transactional.id=feeder");
+        for key in keys {
+            producer.write(&format!("{key}:{key:2000}\nreplaced:{key:2000}\n"));
+        }
+        producer
+    };
+
+    let live = start_consumers();
+    let uncommitted = kcat("-X isolation.level=read_uncommitted");
+    let mut expected = Vec::new();
+    for round in 0..kills() {
+        // The next producer aborts this one's transaction.
+        let aborted = format!("aborted-{round}-");
+        let abandoned = begin(&Vec::from_iter((0..20).map(|number| format!("{aborted}{number}"))));
+        eventually("the uncommitted records", || !keys(&uncommitted, &aborted).is_empty());
+        drop(abandoned);
+
+        let kept = Vec::from_iter((0..KEPT_PER_ROUND).map(|number| format!("kept-{round}-{number}")));
+        begin(&kept).finish().unwrap();
+        expected.extend(kept);
+
+        // The kill meets the fetches of that commit.
+        let leader = cluster.leader();
+        cluster.kill(leader);
+        cluster.start(leader);
+        eventually("the Java consumer's start", || !keys(&live[0], "kept-").is_empty());
+    }
+
+    // Later consumers read the compacted segments.
+    eventually("compaction", || {
+        let mut consumer = kcat("-e");
+        consumer.finish().is_ok() && keys(&consumer, "replaced").len() < expected.len() / 2
+    });
+    for consumer in live.iter().chain(&start_consumers()) {
+        eventually("the last record", || keys(consumer, "kept-").last() == expected.last());
+        assert!(keys(consumer, "kept-") == expected, "{}", consumer.printed());
+        assert_eq!(keys(consumer, "aborted-"), [""; 0]);
+    }
 }
 
 /// Each word's counts must be 1, 2, and so on up to its number of input records.
