@@ -478,7 +478,23 @@ impl WritableFile for File<Arc<dyn WritableFile>> {
     }
 
     fn try_truncate(&self, len: u64) -> io::Result<bool> {
-        self.call(Call::SetLen, || self.file.try_truncate(len))
+        self.call(Call::SetLen, || {
+            // A real file refuses while a socket holds the page at `len`, and while that page is unsynced. There are
+            // no sockets here, so the length decides.
+            let path = lock(&self.path).clone();
+            let mut state = lock(&self.mount.disk.state);
+            let is_refused = match len % 5 {
+                1 => true,
+                2 => state.unsynced.contains_key(path.as_os_str()),
+                _ => false,
+            };
+            if is_refused {
+                *state.events.entry("truncations refused for a socket").or_default() += 1;
+                return Ok(false);
+            }
+            drop(state);
+            self.file.try_truncate(len)
+        })
     }
 
     fn set_written(&self, len: u64) {

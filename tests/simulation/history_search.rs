@@ -142,6 +142,7 @@ fn check_floors(coverage: &Coverage, histories: u64) {
         "table checkpoints",
         "tables from checkpoints",
         "tables with shared keys",
+        "truncations refused for a socket",
         "unclean truncations",
         "updates of id offsets",
         "updates of recovery checkpoints",
