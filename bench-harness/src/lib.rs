@@ -6,7 +6,7 @@
 //! | [`scenarios`] | one file per scenario |
 //! | [`report`], [`mod@compare`] | tables, `report.html`, generated docs, and regressions between two runs |
 //! | `statistics` | medians and their confidence intervals |
-//! | `floors` | the plainest loops that do the work of a read |
+//! | `floors` | the plainest loops that do the work of a read or a write |
 //! | [`hot`] | flamegraphs and the instruction count gate |
 //! | [`data`], [`page_cache`], [`cores`], [`facts`] | datasets and the environment |
 //! | [`job`], [`answer`], [`mod@read`], [`broker`] | one load in a fresh process, its digest and its baselines |

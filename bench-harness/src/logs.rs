@@ -25,7 +25,8 @@ pub(crate) const RECORD: CoordinatorRecord<'static> =
 
 /// Opens or creates the partition directory `name` in `dir`.
 pub(crate) fn open(dir: &Path, name: &str, clean_shutdown: bool) -> Log {
-    let partition = TopicPartition::new(name.split('-').next().unwrap_or(name), 0);
+    let (topic, number) = name.split_once('-').unwrap_or((name, "0"));
+    let partition = TopicPartition::new(topic, number.parse().expect("a partition number"));
     let state = LogState { clean_shutdown, now_ms: NOW_MS, ..LogState::default() };
     let opened = Log::open(Arc::new(FileSystem), &dir.join(name), partition, LogConfig::default(), &state);
     let (log, _) = opened.expect("the log opens");

@@ -1,5 +1,5 @@
 //! The *floor* for `read_committed`: the plainest loop that checks and reads each record, as a baseline for the engine.
-//! It supports neither compressed batches nor aborted transactions.
+//! Only [`PlainReader`] can decompress, with zstd, or skip aborted batches.
 
 use std::hint::black_box;
 use std::path::PathBuf;
@@ -15,10 +15,11 @@ use crate::error::{BenchError, Outcome};
 const MAGIC: i8 = 2;
 /// Bits of a batch's attributes.
 const CODEC_BITS: i16 = 0x07;
+const ZSTD: i16 = 4;
 const CONTROL_BIT: i16 = 0x20;
-/// The header's fields between the last offset delta and the number of records: two timestamps, and the producer's id,
-/// epoch and sequence.
-const UNUSED_HEADER_BYTES: usize = 8 + 8 + 8 + 2 + 4;
+/// The most bytes that the records of a compressed batch may have.
+const DECOMPRESSED_BYTES_MAX: usize = 1 << 20;
+const CORRUPT: &str = "a batch is corrupt or of another format";
 
 /// The result of one pass over some segments.
 #[derive(Clone, Copy, Debug)]
@@ -94,6 +95,37 @@ fn walk_segment(
     let mut next_offset = 0;
     let mut records = 0;
     while !segment.0.is_empty() {
+        let batch = BatchView::next(&mut segment, checksum)?;
+        if batch.base_offset < next_offset || batch.attributes & CODEC_BITS != 0 {
+            return None;
+        }
+        next_offset = batch.next_offset;
+        if batch.attributes & CONTROL_BIT != 0 {
+            continue;
+        }
+
+        let mut rest = Cursor(batch.records);
+        for _ in 0..batch.count {
+            visit(parse_record(rest.sized_bytes()?, batch.base_offset)?)?;
+            records += 1;
+        }
+    }
+    Some(records)
+}
+
+/// A batch whose CRC is valid.
+struct BatchView<'a> {
+    base_offset: i64,
+    next_offset: i64,
+    attributes: i16,
+    producer_id: i64,
+    count: i32,
+    records: &'a [u8],
+}
+
+impl<'a> BatchView<'a> {
+    #[inline(always)]
+    fn next(segment: &mut Cursor<'a>, checksum: Checksum) -> Option<Self> {
         let base_offset = segment.i64()?;
         let len = segment.i32()?;
         let mut batch = Cursor(segment.bytes(len.try_into().ok()?)?);
@@ -102,27 +134,102 @@ fn walk_segment(
         let _leader_epoch = batch.i32()?;
         let magic = batch.i8()?;
         let crc = batch.i32()?.cast_unsigned();
-        if base_offset < next_offset || magic != MAGIC || checksum.of(batch.0) != crc {
+        if magic != MAGIC || checksum.of(batch.0) != crc {
             return None;
         }
 
         let attributes = batch.i16()?;
-        let last_offset_delta = batch.i32()?;
-        next_offset = base_offset.checked_add(i64::from(last_offset_delta) + 1)?;
-        if attributes & CODEC_BITS != 0 {
-            return None;
-        }
-        if attributes & CONTROL_BIT != 0 {
-            continue;
-        }
+        let next_offset = base_offset.checked_add(i64::from(batch.i32()?) + 1)?;
+        let _timestamps = batch.bytes(16)?;
+        let producer_id = batch.i64()?;
+        let _epoch_and_sequence = batch.bytes(6)?;
+        let count = batch.i32()?;
+        Some(Self { base_offset, next_offset, attributes, producer_id, count, records: batch.0 })
+    }
+}
 
-        batch.bytes(UNUSED_HEADER_BYTES)?;
-        for _ in 0..batch.i32()? {
-            visit(parse_record(batch.sized_bytes()?, base_offset)?)?;
-            records += 1;
+/// Divides bytes into batches by their lengths, and checks nothing.
+pub(crate) fn batches(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut rest = Cursor(bytes);
+    std::iter::from_fn(move || {
+        // The length follows the base offset, and counts neither.
+        let len = Cursor(rest.0.get(8..)?).i32()?;
+        rest.bytes(12 + usize::try_from(len).ok()?)
+    })
+}
+
+/// Checks the CRC of each batch.
+pub(crate) fn check_batches(bytes: &[u8]) -> Outcome {
+    let mut rest = Cursor(bytes);
+    Checksum::with(
+        #[inline(always)]
+        |checksum| {
+            while !rest.0.is_empty() {
+                BatchView::next(&mut rest, checksum).ok_or(CORRUPT)?;
+            }
+            Ok(())
+        },
+    )
+}
+
+/// Reads records, with one zstd context and one buffer for all batches.
+pub(crate) struct PlainReader {
+    zstd: zstd::bulk::Decompressor<'static>,
+    buffer: Vec<u8>,
+}
+
+impl PlainReader {
+    pub(crate) fn new() -> Outcome<Self> {
+        Ok(Self {
+            zstd: zstd::bulk::Decompressor::new()?,
+            buffer: Vec::with_capacity(DECOMPRESSED_BYTES_MAX),
+        })
+    }
+
+    /// Checks each batch, and passes the offset, key and value of each record to `visit`. It skips markers, and the
+    /// batches whose base offset and producer id `is_wanted` rejects.
+    #[inline]
+    pub(crate) fn read(
+        &mut self,
+        bytes: &[u8],
+        mut is_wanted: impl FnMut((i64, i64)) -> bool,
+        mut visit: impl FnMut(i64, &[u8], &[u8]),
+    ) -> Outcome {
+        let mut rest = Cursor(bytes);
+        let read = Checksum::with(
+            #[inline(always)]
+            |checksum| {
+                while !rest.0.is_empty() {
+                    let batch = BatchView::next(&mut rest, checksum)?;
+                    if batch.attributes & CONTROL_BIT != 0
+                        || !is_wanted((batch.base_offset, batch.producer_id))
+                    {
+                        continue;
+                    }
+
+                    let mut records = Cursor(self.decompress(&batch)?);
+                    for _ in 0..batch.count {
+                        let record = parse_record(records.sized_bytes()?, batch.base_offset)?;
+                        visit(record.offset, record.key, record.value);
+                    }
+                }
+                Some(())
+            },
+        );
+        Ok(read.ok_or(CORRUPT)?)
+    }
+
+    #[inline(always)]
+    fn decompress<'a>(&'a mut self, batch: &BatchView<'a>) -> Option<&'a [u8]> {
+        match batch.attributes & CODEC_BITS {
+            0 => Some(batch.records),
+            ZSTD => {
+                self.zstd.decompress_to_buffer(batch.records, &mut self.buffer).ok()?;
+                Some(&self.buffer)
+            }
+            _ => None,
         }
     }
-    Some(records)
 }
 
 /// Parses a record without headers.

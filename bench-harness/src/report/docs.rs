@@ -29,6 +29,8 @@ const BEGIN: &str = "<!-- bench docs: ";
 const NAME_END: &str = " -->\n";
 const END: &str = "<!-- end -->";
 const NOT_MEASURED: &str = "not measured";
+/// Replaces a table of sides if the stored results have none of its cases.
+const NO_RESULTS: &str = "The stored results do not have these cases.";
 /// Follows a ratio that [disagrees with](Comparison::disagrees_with) the medians in its row.
 const DAGGER: &str = "†";
 const DAGGER_NOTE: &str = "Dividing the row's two medians gives another figure, because the samples vary. The ratio \
@@ -59,6 +61,9 @@ struct Figures {
     has_brief_ratios: bool,
     /// The labels of the baselines whose rows show no medians, because they measure the case of the row above again.
     ratio_only: Vec<String>,
+    /// Whether each row compares its case with `CASE, Kafka` and with `CASE, floor`. A fourth string in a row replaces
+    /// the comparison with Kafka.
+    has_sides: bool,
 }
 
 /// Returns each generated file of the repository with the contents that it should have.
@@ -149,6 +154,7 @@ fn measured_cells(set: &ResultSet, figures: &Figures, row: &[String]) -> Option<
         return Some(label.split(" | ").map(str::to_owned).collect());
     }
     let values = match &figures.subjects[..] {
+        [] if figures.has_sides => against_sides(set, figures, &row[SCENARIO..])?,
         [] => against_baseline(set, figures, &row[SCENARIO..])?,
         subjects => side_by_side(set, subjects, &row[SCENARIO..])?,
     };
@@ -157,6 +163,10 @@ fn measured_cells(set: &ResultSet, figures: &Figures, row: &[String]) -> Option<
 
 /// Formats a block for `page`, which is a path in the repository.
 fn markdown(set: &ResultSet, figures: &Figures, page: &str) -> String {
+    if figures.has_sides && figures.rows.iter().all(|row| measured_cells(set, figures, row).is_none()) {
+        return NO_RESULTS.to_owned();
+    }
+
     let table = table(set, figures);
     if figures.columns.is_empty() {
         return table.concat().join(" ");
@@ -257,6 +267,19 @@ fn against_baseline(set: &ResultSet, figures: &Figures, row: &[String]) -> Optio
     // The cell is "LABEL: MEDIAN", or only the median if the baseline has no label.
     let baseline_cell = [baseline_label, &[baseline_median]].concat().join(": ");
     Some(vec![case_median, baseline_cell, ratio_cell])
+}
+
+/// Returns a case's median, and then the median and the ratio of Kafka and of the floor. `row` is without its label.
+fn against_sides(set: &ResultSet, figures: &Figures, row: &[String]) -> Option<Vec<String>> {
+    let [scenario, case, instead_of_kafka @ ..] = row else { return None };
+    let against =
+        |side| against_baseline(set, figures, &[scenario.clone(), case.clone(), format!("{case}, {side}")]);
+    let [own, floor, floor_ratio] = <[String; 3]>::try_from(against("floor")?).ok()?;
+
+    let mut kafka =
+        if instead_of_kafka.is_empty() { against("Kafka")?.split_off(1) } else { instead_of_kafka.to_vec() };
+    kafka.resize(2, String::new());
+    Some([vec![own], kafka, vec![floor, floor_ratio]].concat())
 }
 
 #[cfg(test)]

@@ -1,7 +1,9 @@
 //! Times the appends, reads and recovery of a partition log. Appends and recovery are compared with plain writes and
 //! reads of the same bytes, to show the log's overhead.
 //!
-//! `b.size` picks a value for a smoke, default or full run.
+//! [`batches`] compares appends with Kafka's. `b.size` picks a value for a smoke, default or full run.
+
+mod batches;
 
 use std::hint::black_box;
 use std::iter::repeat_n;
@@ -20,13 +22,16 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "append",
     "Appends, reads and segment recovery",
     "One partition in the page cache, with 16 KiB batches or 200-byte coordinator records. The 16 KiB read runs first \
-     and pays the mapping's page faults.",
+     and pays the mapping's page faults. The cases that have a floor are in CPU time per batch.",
     |b| {
         let append_bytes = b.size(1, 128, 256) << 20;
         let recovery_bytes = b.size(1, 256, 512) << 20;
-        measure(b, append_bytes, recovery_bytes)
+        measure(b, append_bytes, recovery_bytes)?;
+        batches::measure(b)
     },
-);
+)
+// The GiB of disk space and then of memory, each at the default and the full size.
+.gib([1, 1], [3, 3]);
 
 const BATCH_BYTES: usize = 16 << 10;
 

@@ -1,9 +1,10 @@
 //! Times three operations on a log of transactions: scanning its batch headers, opening it, and consuming it. The
 //! baselines are memory latency, plain reads of the files, and `read_uncommitted`.
 //!
-//! [`fetches`] times `Log::fetch` on the same kind of log.
+//! [`fetches`] compares `Log::fetch` with Kafka's, and [`served`] compares whole brokers.
 
 mod fetches;
+mod served;
 
 use std::fs;
 use std::hint::black_box;
@@ -26,17 +27,20 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "committed",
     "Committed reads",
     "Warm logs of 20 interleaved producers, with 10% of the transactions aborted. Times are per batch of one \
-     record, and those of a fetch are per returned record. Opening without producer snapshots rebuilds the \
-     open transactions from batch headers.",
+     record. Opening without producer snapshots rebuilds the open transactions from batch headers. The cases that \
+     have a floor are in CPU time: per fetch, per record of a read, or per GB served. Kafka is not timed on logs with \
+     many aborts, because it rereads its transaction index for every fetch.",
     |b| {
         let log_bytes = b.size(1, 256, 1024) << 20;
         let chase_bytes = b.size(1, 256, 512) << 20;
         measure(b, log_bytes, chase_bytes)?;
-        fetches::measure(b, log_bytes)
+        fetches::measure(b)?;
+        served::measure(b)
     },
 )
 // The GiB of disk space and then of memory, each at the default and the full size.
-.gib([1, 3], [2, 5]);
+.gib([2, 3], [4, 5])
+.child(super::server::serve);
 
 /// Producers whose transactions are open at once.
 const PRODUCERS: usize = 20;

@@ -5,9 +5,11 @@
 //! A pass *by key* reads the log to find the latest record of each key. An *index-driven* pass skips that step, because
 //! a replay of the log has already found the positions of the live records.
 //!
-//! The passes of this file run on the calling thread. [`background`] measures a running `LogCleaner`.
+//! The passes of this file run on the calling thread. [`background`] measures a running `LogCleaner`, and [`passes`]
+//! compares passes with Kafka's.
 
 mod background;
+mod passes;
 
 use std::fs::{self, File};
 use std::ops::ControlFlow;
@@ -32,12 +34,13 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "compaction",
     "Compaction",
     "Log bytes compacted per second, against a plain copy of the same files. An index-driven pass takes the live \
-     positions from a loaded map. It, the case with the self-check and `LogCleaner` compact `__transaction_state`, \
-     whose new segments are checked against the old; the others compact an ordinary topic.",
+     positions from a loaded map. It and `LogCleaner` compact `__transaction_state`, \
+     whose new segments are checked against the old; the other rates are for an ordinary topic. The cases that have a \
+     floor are in CPU time per pass, under --data.",
     run,
 )
 // The GiB of disk space and then of memory, each at the default and the full size.
-.gib([1, 3], [2, 4]);
+.gib([1, 3], [3, 4]);
 
 /// Records per key in the logs in which 95% of the records are superseded.
 pub(crate) const VERSIONS: usize = 20;
@@ -68,13 +71,8 @@ fn run(b: &mut Bench) -> Outcome {
     let dir = memory.clone().unwrap_or_else(|| b.options.scratch.clone());
     let is_disk = memory.is_none();
     measure(b, &dir, mib << 20, is_disk)?;
-
-    for _ in b.rounds_within(0) {
-        let pass = |dir: &Path| clean(dir, STATE_LOG, VERSIONS);
-        let log = DirtyLog { name: STATE_LOG, bytes: mib << 20, versions: VERSIONS };
-        against_copy(b, "95% superseded, by key with the self-check", &dir, log, is_disk, pass)?;
-    }
-    background::measure(b)
+    background::measure(b)?;
+    passes::measure(b)
 }
 
 /// Measures logs of `bytes` each, in directories below `parent`. Compaction syncs its output, so on a disk it is also

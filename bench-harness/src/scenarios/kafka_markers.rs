@@ -20,10 +20,7 @@
 //! `b.size` picks a value for a smoke, default or full run.
 
 use std::collections::HashMap;
-use std::fs::{self, File};
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::path::{Path, PathBuf};
-use std::process::{ChildStdout, Stdio};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -33,9 +30,10 @@ use redrive::durability::Durability;
 use redrive::log::Log;
 use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
 use redrive::types::TopicPartition;
-use redrive_kafka::{Broker, Kafka, Process, QUIET};
+use redrive_kafka::{Broker, Kafka, QUIET};
 
 use super::CLEAN_SHUTDOWN;
+use super::driver::Driver;
 use super::markers::{marker, open_transactions};
 use crate::logs::{self, NOW_MS};
 use crate::suite::{Bench, Benchmark, Outcome, Unit};
@@ -152,55 +150,30 @@ fn engine_seconds(dir: &Path, count: usize) -> [f64; 2] {
 
 /// A broker and the program that makes it write markers; both are killed when they go out of scope.
 struct DrivenBroker {
-    driver: Process,
-    answers: BufReader<ChildStdout>,
-    log_file: PathBuf,
+    driver: Driver,
     broker: Broker,
 }
 
 impl DrivenBroker {
     fn start(kafka: &Kafka, dir: &Path) -> Outcome<Self> {
         let broker = kafka.start(dir, &[&QUIET[..], &EAGER].concat())?;
-        let log_file = dir.join("driver.log");
-        let log = File::create(&log_file)?;
-        let mut driver = kafka
-            .java(&[])
-            .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/broker/MarkerDriver.java"))
-            .args([broker.address(), PRODUCERS.to_string(), PARTITIONS.to_string()])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(log)
-            .spawn()?;
-        let answers = BufReader::new(driver.stdout.take().expect("it is piped"));
-        Ok(Self { driver: Process(driver), answers, log_file, broker })
+        let mut java = kafka.java(&[]);
+        java.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/broker/MarkerDriver.java"));
+        java.args([broker.address(), PRODUCERS.to_string(), PARTITIONS.to_string()]);
+        Ok(Self { driver: Driver::start(&mut java, dir)?, broker })
     }
 
     /// Runs a workload and returns the broker's wall and CPU seconds per marker.
     fn seconds(&mut self, work: &str, time: Duration) -> Outcome<[f64; 2]> {
         let cpu_before = self.broker.cpu_time()?;
-        let mut answer = String::new();
-        let sent =
-            writeln!(self.driver.0.stdin.as_ref().expect("it is piped"), "{work} {}", time.as_millis());
-        // An I/O error leaves the answer empty or incomplete. It is reported below, with the driver's output.
-        let received = sent.and_then(|()| self.answers.read_line(&mut answer));
-
-        let (markers, nanos) = parse(&answer).ok_or_else(|| {
-            let log_file = fs::read(&self.log_file).unwrap_or_default();
-            let log_file = String::from_utf8_lossy(&log_file);
-            format!("unexpected driver reply {answer:?} to {work} ({received:?}); its output:\n{log_file}")
-        })?;
+        let [markers, nanos] = self.driver.ask(&format!("{work} {}", time.as_millis()))?;
+        if markers == 0 {
+            return Err(format!("the broker has written no marker for {work}").into());
+        }
 
         let cpu_time = self.broker.cpu_time()? - cpu_before;
-        Ok([nanos, cpu_time.as_nanos() as f64].map(|nanos| nanos / 1e9 / markers))
+        Ok([nanos as f64 / 1e9, cpu_time.as_secs_f64()].map(|seconds| seconds / markers as f64))
     }
-}
-
-/// Parses the driver's reply: the number of markers, and the nanoseconds that they took.
-fn parse(answer: &str) -> Option<(f64, f64)> {
-    let (markers, nanos) = answer.trim_end().split_once(' ')?;
-    let markers: u64 = markers.parse().ok()?;
-    let nanos: u64 = nanos.parse().ok()?;
-    (markers > 0).then_some((markers as f64, nanos as f64))
 }
 
 #[cfg(test)]
@@ -211,9 +184,5 @@ mod tests {
     fn markers_are_counted_and_timed() {
         let dir = tempfile::tempdir().expect("a directory");
         assert!(engine_seconds(dir.path(), 1000).iter().all(|nanos| *nanos > 0.0));
-        assert_eq!(parse("400 1000\n"), Some((400.0, 1000.0)));
-        for answer in ["", "400", "0 1000\n", "x 1\n"] {
-            assert_eq!(parse(answer), None, "{answer:?}");
-        }
     }
 }

@@ -1,8 +1,12 @@
 //! Measures the cost of encoding, validating, appending and syncing transaction markers. The baselines write or sync
 //! each marker by itself, to show the gain from writing many at once.
 //!
+//! [`endings`] compares markers with Kafka's.
+//!
 //! `b.size` picks a value for a smoke, default or full run. `b.rounds_within(0)` gives just enough rounds for a
 //! confidence interval.
+
+mod endings;
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -29,9 +33,16 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "markers",
     "Transaction markers",
     "Times are per marker, on 10 logs in turn. Each appended marker ends an open transaction unless stated; \
-     opening it is not timed.",
-    |b| measure(b, b.size(1000, 250_000, 500_000)),
-);
+     opening it is not timed. The cases that have a floor are in CPU time, except the three that wait for syncs, which \
+     write one marker in each of 1,000 partitions.",
+    |b| {
+        measure(b, b.size(1000, 250_000, 500_000))?;
+        endings::measure(b)
+    },
+)
+// The GiB of disk space and then of memory, each at the default and the full size.
+.gib([2, 3], [3, 4])
+.child(endings::child);
 
 /// Logs that take turns.
 const LOGS: usize = 10;

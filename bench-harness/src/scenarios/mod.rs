@@ -1,7 +1,7 @@
 //! The scenarios of `bench all`, one per file or directory. `queries` is a short example, and `replay` the main one.
 //!
-//! `arrivals`, `engines`, `nodes`, `offsets_logs`, `raft_engine_peer` and `table_logs` are helpers that several
-//! scenarios share. To add a scenario, declare its module and list it in `registry!`.
+//! `arrivals`, `driver`, `engines`, `nodes`, `offsets_logs`, `raft_engine_peer`, `sides`, `syncs` and `table_logs` are
+//! helpers that several scenarios share. To add a scenario, declare its module and list it in `registry!`.
 //!
 //! The scenarios share some idioms:
 //!
@@ -23,6 +23,7 @@ mod commits;
 pub(crate) mod committed;
 pub(crate) mod compaction;
 pub(crate) mod coordinator;
+mod driver;
 pub(crate) mod durable;
 mod embedding;
 mod engines;
@@ -55,11 +56,13 @@ mod restart;
 mod scaling;
 mod server;
 pub(crate) mod shapes;
+mod sides;
 mod skew;
 mod small;
 mod standby;
 mod steady;
 mod store_scaling;
+mod syncs;
 mod table;
 pub(crate) mod table_logs;
 mod truncation;
@@ -84,6 +87,7 @@ pub const PUBLISHED: &[&str] = &[
     "skew",
     "checkpoints",
     "as-used",
+    "append",
     "durable",
     "markers",
     "committed",

@@ -2,17 +2,16 @@
 //!
 //! `b.size` picks a value for a smoke, default or full run. `b.rounds_within` takes a time budget in seconds.
 
-use std::fs;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
 
 use redrive_tools::text::counted;
 use serde::{Deserialize, Serialize};
 
 use super::engines::{self, Layout, redrive_and_fjall, write_and_read};
 use super::nodes::finish_writeback;
+use super::syncs;
 use crate::facts::written_bytes;
-use crate::suite::{Bench, Benchmark, EngineName, Outcome, Unit, alternating, stdout_of, timed};
+use crate::suite::{Bench, Benchmark, EngineName, Outcome, Unit, alternating, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "small",
@@ -22,9 +21,6 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     run,
 )
 .child(child);
-
-/// The system calls that wait for the disk.
-const TRACED: &str = "trace=fsync,fdatasync,syncfs,sync,msync";
 
 #[derive(Serialize, Deserialize)]
 struct SmallCase {
@@ -44,10 +40,7 @@ struct LifeCost {
 
 fn run(b: &mut Bench) -> Outcome {
     let engines = redrive_and_fjall(b);
-    let can_trace = stdout_of(Command::new("strace").args(["-o", "/dev/null", "true"])).is_ok();
-    if !can_trace {
-        b.skip("the counts of syncs", "install strace, and allow ptrace");
-    }
+    let can_trace = syncs::can_trace(b);
     let many = b.size(3, 100, 100);
     for round in b.rounds_within(20) {
         for topics in [1, many] {
@@ -92,23 +85,10 @@ fn measure(b: &mut Bench, name: &str, case: &SmallCase, can_trace: bool) -> Outc
         b.record(format!("{name}, bytes written"), Unit::Bytes, bytes);
     }
     if can_trace {
-        let syncs = count_syncs(b, &b.child(&[&case, "third"]))?;
+        let syncs = syncs::trace(b, &b.child(&[&case, "third"]))?.count;
         b.record(format!("{name}, syncs"), Unit::Count, syncs as f64);
     }
     Ok(())
-}
-
-fn count_syncs(b: &Bench, command: &Command) -> Outcome<usize> {
-    let dir = b.temp_dir()?;
-    let trace = dir.path().join("trace");
-    let mut strace = Command::new("strace");
-    strace.args(["-f", "-e", TRACED, "-o"]).arg(&trace).stdin(Stdio::null());
-    stdout_of(strace.arg(command.get_program()).args(command.get_args()))?;
-    // A call that overlaps another takes two lines, of which only the first has its arguments.
-    Ok(fs::read_to_string(trace)?
-        .lines()
-        .filter(|line| line.contains("sync(") || line.contains("syncfs("))
-        .count())
 }
 
 /// Takes a [`SmallCase`] as JSON, and the value to write.

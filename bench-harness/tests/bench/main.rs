@@ -254,6 +254,39 @@ fn a_run_adds_the_rows_of_the_docs_that_wait_for_their_cases() {
     assert_eq!(log.matches("|  |  | a bare loop | ").count(), 2, "{log}");
 }
 
+/// Runs the scenarios that compare three sides, and returns the rows of their tables in the docs.
+fn rows_of_sides(against: &str) -> Vec<String> {
+    let dir = scratch_dir();
+    let (code, output) = smoke(dir.path(), &["--only=append,committed,markers,compaction", against]);
+    assert_eq!(code, Some(0), "{output}");
+
+    let tables =
+        docs_tables(dir.path(), &["appends", "fetch", "reads", "endings", "synced-endings", "passes"]);
+    let rows = tables.iter().flat_map(|table| table.lines().filter(|line| line.starts_with('|')).skip(2));
+    rows.map(str::to_owned).collect()
+}
+
+#[test]
+fn without_kafka_each_comparison_still_has_redrive_and_its_floor() {
+    let mut rows = rows_of_sides("--against=none");
+    // These rows need kcat or strace.
+    rows.retain(|row| !row.contains("kcat") && !row.contains("syncs"));
+    assert_eq!(rows.len(), 34);
+    for row in rows {
+        let cells = Vec::from_iter(row.split(" | "));
+        assert!(["not measured", "not timed"].contains(&cells[2]), "{row}");
+        assert!(cells[1].ends_with('s') && cells[4].ends_with('s'), "{row}");
+    }
+}
+
+#[test]
+#[ignore = "needs Java, kcat and strace; run by .ci/run external"]
+fn kafka_gives_the_same_answer_in_each_comparison() {
+    let rows = rows_of_sides("--against=broker:4.4.0");
+    assert_eq!(rows.len(), 38);
+    assert!(rows.iter().all(|row| !row.contains("not measured")), "{rows:#?}");
+}
+
 #[test]
 fn a_chosen_steady_case_runs_alone_and_reports_a_rate_that_it_cannot_sustain() {
     let dir = scratch_dir();
@@ -422,13 +455,13 @@ fn a_scenario_that_only_skips_its_peer_keeps_the_earlier_result() {
 #[test]
 fn a_smaller_or_empty_run_is_refused() {
     let dir = scratch_dir();
-    let published = in_harness("results/append.json");
-    let copy = dir.path().join("out/append.json");
+    let published = in_harness("results/markers.json");
+    let copy = dir.path().join("out/markers.json");
     fs::create_dir(dir.path().join("out")).and_then(|()| fs::copy(&published, &copy)).expect("a copy");
     for (skip, reason) in
-        [("--skip=markers", "would replace the full result"), ("--skip=append", "no scenario")]
+        [("--skip=append", "would replace the default result"), ("--skip=markers", "no scenario")]
     {
-        let (code, output) = smoke(dir.path(), &["--only=append", skip]);
+        let (code, output) = smoke(dir.path(), &["--only=markers", skip]);
         assert!(code == Some(3) && output.contains(reason), "{output}");
     }
     assert_eq!(fs::read(copy).expect("the copy"), fs::read(published).expect("a result"));
