@@ -471,8 +471,8 @@ impl Log {
     }
 
     /// Defers the writes of `leader-epoch-checkpoint`, which saves two syncs in the first append of each leader epoch.
-    /// The next flush or [`write_deferred_epochs`](Self::write_deferred_epochs) writes the file instead. This is only
-    /// for the durability modes that do not sync.
+    /// The next flush or [`write_deferred_epochs`](Self::write_deferred_epochs) writes the file instead. Until then,
+    /// recovery rebuilds the new epochs from their batches.
     pub(crate) fn defer_epochs(&self) {
         self.lock().defers_epochs = true;
     }

@@ -158,7 +158,7 @@ impl Log {
         self.write_markers_unguarded(markers, leader_epoch, now_ms)
     }
 
-    fn write_markers_unguarded(
+    pub(crate) fn write_markers_unguarded(
         &self,
         markers: &[MarkerRequest],
         leader_epoch: i32,
