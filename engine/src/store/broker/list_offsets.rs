@@ -20,6 +20,7 @@ const MAX_TIMESTAMP_VERSION: i16 = 7;
 const LEADER_EPOCH_VERSION: i16 = 4;
 /// The first version whose clients know OFFSET_NOT_AVAILABLE (KIP-207).
 const OFFSET_NOT_AVAILABLE_VERSION: i16 = 5;
+const CONSUMER_REPLICA_ID: i32 = -1;
 /// The replica id with which a tool asks any replica for its own offsets.
 const DEBUGGING_REPLICA_ID: i32 = -2;
 /// The bytes of a topic name that are compared to find repeated partitions: one more than the longest valid name. The
@@ -31,7 +32,7 @@ const NAME_BYTES_COMPARED: usize = 250;
 pub struct ListOffsetsParams {
     /// The request's version, from 1 to 7.
     pub version: i16,
-    /// −1 for a consumer. With −2, a follower answers too, and the latest offset is the log end offset.
+    /// −1 for a consumer. Any other id sees the log up to its end. With −2, a follower answers too.
     pub replica_id: i32,
     /// 0 for `read_uncommitted`, or 1 for `read_committed`.
     pub isolation_level: i8,
@@ -103,29 +104,28 @@ impl Broker {
         params: &ListOffsetsParams,
         wanted: &ListOffsetsPartition<'_>,
     ) -> Result<Option<TimestampedRecord>> {
+        let is_consumer = params.replica_id == CONSUMER_REPLICA_ID;
         let is_debugging = params.replica_id == DEBUGGING_REPLICA_ID;
         let partition = self.partition(wanted.topic, wanted.partition)?;
         let role = partition.role();
         let log = partition.log();
         let offsets = partition.offsets();
-        if !is_debugging {
+        // A follower does not know the current epoch, so it cannot check the client's.
+        if !is_debugging || role.leader_epoch.is_some() {
             self.leader_partition(wanted.topic, wanted.partition, wanted.current_leader_epoch)?;
             // The offsets count only if they were read in this leadership.
             partition.check_role(role)?;
         }
         let start = offsets.log_start_offset;
         let isolation = isolation_of(params.isolation_level)?;
-        let end = if is_debugging {
-            offsets.log_end_offset
-        } else {
-            match isolation {
-                Isolation::ReadCommitted => offsets.last_stable_offset,
-                Isolation::ReadUncommitted => offsets.high_watermark,
-            }
+        let (end, up_to) = match isolation {
+            _ if !is_consumer => (offsets.log_end_offset, ReadUpTo::LogEnd),
+            Isolation::ReadCommitted => (offsets.last_stable_offset, ReadUpTo::HighWatermark),
+            Isolation::ReadUncommitted => (offsets.high_watermark, ReadUpTo::HighWatermark),
         };
 
         let check_end_is_known = || {
-            if is_debugging || offsets.high_watermark >= role.elected_at {
+            if !is_consumer || offsets.high_watermark >= role.elected_at {
                 return Ok(());
             }
             let is_known_code = params.version >= OFFSET_NOT_AVAILABLE_VERSION;
@@ -142,7 +142,7 @@ impl Broker {
             MAX_TIMESTAMP if params.version >= MAX_TIMESTAMP_VERSION => {
                 log.find_max_timestamp(&log.limits())?
             }
-            timestamp @ 0.. => log.find_by_timestamp(timestamp, ReadUpTo::HighWatermark, &log.limits())?,
+            timestamp @ 0.. => log.find_by_timestamp(timestamp, up_to, &log.limits())?,
             _ => {
                 let reason = "this version of ListOffsets has no such negative timestamp";
                 return Err(StoreError::Protocol { code: kafka::UNSUPPORTED_VERSION, reason });

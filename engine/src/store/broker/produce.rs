@@ -3,7 +3,7 @@
 use super::broker::Broker;
 use super::verification::UnverifiedBatch;
 use crate::batch::{BatchFrame, Compression, FrameError};
-use crate::coordinator::TransactionVersion;
+use crate::coordinator::{CoordinatorError, TransactionVersion};
 use crate::error::kafka;
 use crate::producer_state::VerificationGuard;
 use crate::store::error::{Result, StoreError};
@@ -88,7 +88,8 @@ impl Broker {
     /// # Errors
     /// Those of [`append`](Self::append); [`StoreError::UnknownPartition`]; [`StoreError::InvalidName`] for an
     /// [internal topic](Self::is_internal); [`StoreError::Protocol`] for invalid `acks`, an incomplete batch, zstd
-    /// before version 7, and for every partition if a transactional batch comes without a transactional id.
+    /// before version 7, and for every partition if a transactional batch comes without a transactional id;
+    /// InvalidProducerIdMapping if the transactional batches have different producer ids or epochs.
     #[must_use = "each partition can fail on its own; check each result"]
     pub async fn produce(
         &self,
@@ -186,6 +187,11 @@ impl Broker {
                 indexes.push(index);
                 unverified.push(batch);
             }
+        }
+
+        if unverified.iter().any(|batch| batch.producer != unverified[0].producer) {
+            let error = StoreError::from(CoordinatorError::InvalidProducerIdMapping);
+            return batches.fill_with(|| Err(error.clone()));
         }
 
         let guards = self.verify(id, version, &unverified).await;
