@@ -78,13 +78,24 @@ pub(crate) fn options(world: &World) -> TableOptions {
     TableOptions::default().threads(world.settings.table_threads).cache_bytes(1000)
 }
 
+/// Whether a read of the topic's whole table would wait for an open transaction, as it does on a replicated leader.
+pub(crate) fn would_wait(world: &World, topic: &Topic) -> bool {
+    let mut partitions = (0..topic.partition_count()).filter_map(|number| topic.partition(number).ok());
+    world.is_replicated()
+        && partitions.any(|one| {
+            one.leader_epoch().is_some() && one.offsets().last_stable_offset < one.offsets().log_end_offset
+        })
+}
+
 /// Compares each topic's table with its logs, while no client writes. A table that the process holds has followed the
 /// logs, and any other is loaded now.
 pub(crate) fn check_tables(world: &World, store: &Store, may_fail: bool) -> Checked {
     if world.settings.tables == TableChecks::Unused {
         return Ok(());
     }
-    for topic in TOPICS.into_iter().filter_map(|name| store.get_topic(name)) {
+    for topic in
+        TOPICS.into_iter().filter_map(|name| store.get_topic(name)).filter(|topic| !would_wait(world, topic))
+    {
         match compare(world, &topic) {
             Ok(checked) => checked?,
             Err(error) => Invariant::Availability
@@ -101,7 +112,9 @@ pub(crate) fn keep_tables(world: &World, process: &Process) -> Checked {
             Invariant::Availability.violated(format!("the table of {} failed: {error}", topic.name()))
         };
         let table = topic.table_with(options(world)).map_err(failed)?;
-        table.len().map_err(failed)?;
+        if !would_wait(world, &topic) {
+            table.len().map_err(failed)?;
+        }
         let _replaced = lock(&process.tables).insert(topic_number(&topic), table);
     }
     Ok(())

@@ -148,6 +148,18 @@ pub enum StoreError {
         /// Its log end offset.
         end: i64,
     },
+    /// A [table](super::Table#replicas) on a leader has waited for `request.timeout.ms`, and may still lack an acknowledged commit.
+    #[error(
+        "{partition} may have acknowledged commits after its last stable offset {offset}; \
+         read again once its open transactions have ended and its records are replicated"
+    )]
+    #[non_exhaustive]
+    Unstable {
+        /// The partition.
+        partition: TopicPartition,
+        /// Its last stable offset.
+        offset: i64,
+    },
     /// A [verification](super::VerificationSender) has failed, for example because the coordinator is loading, has
     /// moved or cannot be reached. Nothing was appended.
     #[error("cannot verify the transaction with the leader of {coordinator}: {} ({code}); retry", kafka::error_name(*.code))]
@@ -212,6 +224,7 @@ impl StoreError {
             Self::Protocol { code, .. } | Self::Unverified { code, .. } => *code,
             Self::InconsistentTopicId { .. } => kafka::INCONSISTENT_TOPIC_ID,
             Self::NotReplicated { .. } => kafka::CONCURRENT_TRANSACTIONS,
+            Self::Unstable { .. } => kafka::OFFSET_NOT_AVAILABLE,
         }
     }
 
@@ -240,7 +253,7 @@ impl StoreError {
             Self::Locked(_) => ErrorKind::ResourceBusy,
             Self::DiskFull(_) => ErrorKind::StorageFull,
             Self::ReadOnly => ErrorKind::ReadOnlyFilesystem,
-            Self::NotReplicated { .. } => ErrorKind::TimedOut,
+            Self::NotReplicated { .. } | Self::Unstable { .. } => ErrorKind::TimedOut,
             Self::Storage(error) => error.io_kind(),
             Self::Rejected(error) => error.io_kind(),
             Self::Coordinator(error) => coordinator_io_kind(error),

@@ -81,6 +81,10 @@ impl Action<'_> {
         self.check_kept_snapshot()?;
         let Some(Chosen { topic, place }) = self.choose_partition() else { return Ok(()) };
 
+        if tables::would_wait(self.world, &topic) {
+            return Ok(());
+        }
+
         let read = || {
             let table = topic.table_with(tables::options(self.world))?;
             let visible_end = topic.offsets(place.partition)?.end;
@@ -90,7 +94,11 @@ impl Action<'_> {
             let snapshot_records = read_snapshot(&snapshot)?;
             Ok(TableRead { visible_end, snapshot_records, snapshot, table_records })
         };
-        let Some(read) = self.finish_write("a table", read())? else { return Ok(()) };
+        let read = read();
+        if matches!(read, Err(StoreError::Unstable { .. })) && self.world.model().may_have_open {
+            return Ok(());
+        }
+        let Some(read) = self.finish_write("a table", read)? else { return Ok(()) };
         let TableRead { visible_end, snapshot_records, snapshot, table_records } = read;
 
         let records = snapshot_records?;

@@ -22,6 +22,7 @@
 //! | `hidden_keys` | holds the results of `shared_keys`, for counting and iterating |
 //! | `state` | one table, with all its partitions |
 //! | `skip` | tells which partitions cannot have a key |
+//! | `unstable` | makes a read on a replicated leader wait for acknowledged commits |
 //! | `tombstones` | finds the tombstones that compaction must keep |
 //! | `reader` | tells a transaction whether a key has changed |
 //! | `registry` | the open tables of a store |
@@ -49,6 +50,7 @@ mod snapshot;
 mod state;
 mod table;
 pub(crate) mod tombstones;
+mod unstable;
 mod upkeep;
 
 pub use options::TableOptions;

@@ -11,6 +11,7 @@ use std::time::Instant;
 
 use super::budget::TableBudget;
 use super::options::TableOptions;
+use super::unstable::UnstableKeys;
 use crate::checkpoint::Checkpoint;
 use crate::machine::sync::{ArcSwapOption, AtomicBool, AtomicI32, Mutex};
 use crate::replay::{TableCheckpoint, TableSettings, TableSnapshot};
@@ -67,6 +68,7 @@ pub(super) struct TablePartition {
     pub(super) maintaining: Mutex<()>,
     /// Held during a catch-up.
     pub(super) progress: Mutex<PartitionProgress>,
+    pub(super) unstable: Mutex<UnstableKeys>,
     /// Whether the last catch-up failed. Only a read then repeats it, because it may take long and fail again. It is
     /// set under `progress`.
     has_failed: AtomicBool,
@@ -146,6 +148,7 @@ impl TablePartition {
             version: ArcSwapOption::empty(),
             maintaining: Mutex::default(),
             progress: Mutex::default(),
+            unstable: Mutex::default(),
             has_failed: AtomicBool::new(false),
         }
     }

@@ -14,6 +14,7 @@ use super::options::TableOptions;
 use super::partition::{TablePartition, Version};
 use super::shared_keys::{Ranking, SharedKeys};
 use super::skip::Skip;
+use super::unstable::wait_until_stable;
 use crate::io::Region;
 use crate::log::LogView;
 use crate::machine::sync::{ArcSwap, AtomicUsize, Mutex};
@@ -324,6 +325,23 @@ impl TableState {
         !self.context.options.is_replicated && self.context.options.markers.is_none()
     }
 
+    /// Waits until the table shows every acknowledged commit to `key`, or to any key, in the partitions that this store
+    /// leads. With `only`, it waits for that partition alone.
+    #[inline]
+    pub(super) fn wait_for_acknowledged(&self, key: Option<&[u8]>, only: Option<i32>) -> Result<()> {
+        if self.knows_whole_transactions() {
+            return Ok(());
+        }
+        let partitions = Guard::into_inner(self.partitions()?);
+        let mut waits_since = None;
+        for (one, skip) in partitions.list.iter().zip(&partitions.skips) {
+            if only.is_none_or(|number| number == one.number()) && !skip.is_settled(one) {
+                wait_until_stable(&one.partition, &one.unstable, key, &mut waits_since)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Waits until no commit from before a restart has its marker in only some of the partitions.
     pub(super) fn wait_for_recovered_commits(&self) -> Result<()> {
         let partitions = self.all_partitions()?;
@@ -337,6 +355,7 @@ impl TableState {
     /// [knows them](Self::knows_whole_transactions).
     pub(super) fn contents(&self) -> Result<SnapshotContents> {
         self.context.check_process()?;
+        self.wait_for_acknowledged(None, None)?;
         // Ignore a failure of this wait. Only `snapshot_all` has to fail then, and it waits by itself. Other reads
         // continue without whole transactions, as they do in a replicated store.
         let _ = self.wait_for_recovered_commits();

@@ -29,6 +29,16 @@ use crate::store::topic::record::Record;
 /// Two calls can see different commits. To read several keys that must agree, take a [snapshot](Self::snapshot_all). To
 /// write a value that depends on another, read that with [`Transaction::get`](crate::Transaction::get).
 ///
+/// # Replicas
+///
+/// In a [replicated](crate::StoreOptions::replicated) store or one with a [marker transport](crate::StoreOptions::markers),
+/// a commit can be acknowledged before it is visible. So in the partitions that the store leads, a read first waits until
+/// the last stable offset has passed the records that were replicated at its start. That includes those of open
+/// transactions, which may be committed already. [`get`](Self::get) and [`record`](Self::record) wait only for the records of
+/// their key. After an election, every read also waits for the high watermark to catch up. A read fails with
+/// [`Unstable`](StoreError::Unstable) after `request.timeout.ms`, or with [`NotLeader`](StoreError::NotLeader). A follower
+/// does not wait, and may lag.
+///
 /// # Keys in several partitions
 ///
 /// A key can be in two partitions, for example after partitions were added. It is still one key. Each partition has a
@@ -141,6 +151,7 @@ impl Table {
 
     /// Like [`get`](Self::get), with the record's offset, timestamp and headers.
     pub fn record(&self, key: impl AsRef<[u8]>) -> Result<Option<Record>> {
+        self.state.wait_for_acknowledged(Some(key.as_ref()), None)?;
         let partitions = self.state.all_partitions()?;
         Ok(self.newest(&partitions, key.as_ref())?.as_ref().map(to_record))
     }
@@ -211,6 +222,7 @@ impl Table {
 
     /// Returns a partition as it is now, without copying it. This maps all segments of the partition.
     pub fn snapshot(&self, partition: i32) -> Result<PartitionSnapshot> {
+        self.state.wait_for_acknowledged(None, Some(partition))?;
         let version = self.state.version(partition)?;
         // Map the segments now, because the snapshot may outlive the store. The file cache may close their files, and
         // could not open them again if a later store had replaced them.
@@ -268,6 +280,7 @@ impl Table {
     }
 
     fn value(&self, key: &[u8]) -> Result<Option<Region>> {
+        self.state.wait_for_acknowledged(Some(key), None)?;
         let partitions = self.state.all_partitions()?;
         let mut value = None;
         let mut partitions_with_key = 0;
