@@ -42,7 +42,7 @@ const SIMULATED: [(&str, &str); 20] = [
          describe_transaction list_transactions append write_markers commit_offsets fetch_offsets \
          wait_for_stable_offsets add_offsets verify_offsets delete_topic_offsets group_partition group_partitions \
          are_offsets_loaded produce add_partitions_to_txn list_offsets leader_partition check_offset_commit \
-         hide_stale_offsets verify_transaction fetch_for_follower",
+         hide_stale_offsets find_group_coordinator verify_transaction fetch_for_follower",
     ),
     (
         "Partition",

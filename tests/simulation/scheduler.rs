@@ -84,6 +84,8 @@ struct State {
     /// The monotonic clock.
     now: Duration,
     started: Duration,
+    /// The part of the run in which every thread was blocked.
+    waited: Duration,
     /// The time at which the run counts as hanging.
     limit: Duration,
     wall_clock_offset: Duration,
@@ -263,6 +265,7 @@ impl Scheduler {
             has_timeouts: true,
             now,
             started: now,
+            waited: Duration::ZERO,
             limit: now + TIME_LIMIT,
             wall_clock_offset: START,
             fingerprint: 0,
@@ -293,6 +296,16 @@ impl Scheduler {
             state.limit = limit;
         });
         result
+    }
+
+    /// Pauses no thread until the next [`reseed`](Self::reseed). Threads are still switched and held back.
+    pub(crate) fn stop_pauses(&self) {
+        self.with_state(|state| state.pause_rate = 0);
+    }
+
+    /// The time so far in which no thread could run. Unlike the clock, it leaves out the [`CLOCK_STEP`]s.
+    pub(crate) fn waited(&self) -> Duration {
+        self.with_state(|state| state.waited)
     }
 
     /// Sets the wall clock forward.
@@ -392,6 +405,7 @@ impl State {
                 self.fingerprint = self.fingerprint.wrapping_mul(1_000_003).wrapping_add(number as u64);
                 return Some(number);
             }
+            self.waited += first_deadline - self.now;
             self.now = first_deadline;
         }
         None

@@ -86,11 +86,11 @@ pub use pattern::IdPattern;
 pub use producer_id_manager::{BlockResponse, ProducerIdBlocks, ProducerIdManager};
 pub use producer_ids::{ProducerIdFile, ProducerIds};
 pub use services::{Authorizer, Clock, CoordinatorObserver, Replication, SingleReplica, SystemClock};
-pub(crate) use shard::OrderedTransaction;
 pub use shard::{
     Answer, DecidedTransaction, IdleValues, Leadership, ListedTransaction, PendingAnswer, Reply, Shard,
     TransactionFilter, Truncated,
 };
+pub(crate) use shard::{Arrival, Boundary, Change, OrderedTransaction};
 pub use state_machine::{
     AppendFailure, Completed, Completion, CoordinatorConfig, CoordinatorError, Expiry, IllegalTransition,
     InitProducerId, InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine,

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::loading::{Election, HeldRequest, PartitionLoad, StateManagerConfig, TransactionStateManager};
-use super::markers::{MarkerChannels, MarkerConfig, MarkerSender, PartitionLeader};
+use super::markers::{MarkerChannels, MarkerConfig, MarkerHost, MarkerSender, PartitionLeader};
 use super::notify::Notify;
 use super::producer_ids::ProducerIds;
 use super::services::{
@@ -101,6 +101,7 @@ pub(crate) struct Owner {
     pub(crate) serve: Arc<dyn Fn() + Send + Sync>,
     /// Called when [`load_next`](TransactionCoordinator::load_next) has work.
     pub(crate) load: Arc<dyn Fn() + Send + Sync>,
+    pub(crate) markers: MarkerHost,
 }
 
 /// A transaction coordinator. It serves the `__transaction_state` partitions that this broker leads, resumes the
@@ -168,11 +169,17 @@ impl TransactionCoordinator {
             Some(owner) => (Notify::Owner(Arc::clone(&owner.serve)), Notify::Owner(Arc::clone(&owner.load))),
             None => (Notify::new(), Notify::new()),
         };
+        let host = owner.as_ref().map(|owner| owner.markers.clone()).unwrap_or_default();
         let producer_ids = Arc::clone(&services.producer_ids);
         let now_ms = services.clock.now_ms();
         Self {
             states: TransactionStateManager::new(config.partition_count, producer_ids, config.states),
-            markers: MarkerChannels::new(Arc::clone(&services.markers), config.markers, serving.clone()),
+            markers: MarkerChannels::new(
+                Arc::clone(&services.markers),
+                config.markers,
+                host,
+                serving.clone(),
+            ),
             config,
             services,
             owner,
@@ -228,6 +235,9 @@ impl TransactionCoordinator {
     }
 
     /// Like [`shard`](Self::shard), but holds the request while the partition loads.
+    ///
+    /// Pass a held request to its shard in [`on_answer`](HeldRequest::on_answer), which keeps the order of arrival. An
+    /// awaited one can be overtaken by its client's next transaction, which a [`Broker`](crate::Broker) detects.
     pub fn hold(&self, principal: &str, id: Option<&[u8]>) -> HeldRequest {
         match self.authorize(id, |id| self.services.authorizer.may_write(principal, id)) {
             Ok(()) => self.hold_authorized(id),
@@ -252,7 +262,12 @@ impl TransactionCoordinator {
     pub fn find_coordinator(&self, principal: &str, id: &[u8]) -> Result<i32, CoordinatorError> {
         self.authorize(Some(id), |id| self.services.authorizer.may_describe(principal, id))?;
         let number = partition_for(id, self.config.partition_count);
-        match self.services.markers.leader(&TopicPartition::new("__transaction_state", number)) {
+        self.coordinator_of(&TopicPartition::new("__transaction_state", number))
+    }
+
+    /// Returns the broker that leads a partition of a coordinator's topic.
+    pub(crate) fn coordinator_of(&self, partition: &TopicPartition) -> Result<i32, CoordinatorError> {
+        match self.services.markers.leader(partition) {
             PartitionLeader::Broker(broker) => Ok(broker),
             PartitionLeader::Unknown | PartitionLeader::Deleted => {
                 Err(CoordinatorError::CoordinatorNotAvailable)
@@ -524,6 +539,7 @@ mod tests {
             appended: Box::new(|_| {}),
             serve: Arc::new(move || is_woken.store(true, Ordering::SeqCst)),
             load: Arc::new(|| {}),
+            markers: MarkerHost::default(),
         };
         let partition_count = NonZero::<u32>::MIN;
         let config = TransactionCoordinatorConfig { partition_count, ..Default::default() };

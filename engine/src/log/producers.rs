@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::log::Log;
 use crate::error::Error;
 use crate::producer_state::ProducerStateManager;
-use crate::types::ProducerId;
+use crate::types::{Offset, ProducerId};
 
 /// The writer lock is unfair, so without a pause expiration would take it again before a waiting append wakes up.
 const EXPIRATION_PAUSE: Duration = Duration::from_micros(100);
@@ -73,6 +73,19 @@ impl Log {
         // If the read fails, so does the producer's next append.
         let entry = producers.read_idle(producer_id).ok().and_then(|()| producers.entry(producer_id));
         entry.map_or(-1, |entry| entry.coordinator_epoch())
+    }
+
+    /// The first offset of a producer's open transaction.
+    pub(crate) fn transaction_start(&self, producer_id: ProducerId) -> Option<Offset> {
+        self.lock().producers.entry(producer_id)?.current_txn_first_offset()
+    }
+
+    /// Whether a producer has an open transaction, or a guard with which it could open one.
+    pub(crate) fn has_begun_transaction(&self, producer_id: ProducerId) -> bool {
+        let producers = &self.lock().producers;
+        let is_open =
+            producers.entry(producer_id).is_some_and(|entry| entry.current_txn_first_offset().is_some());
+        is_open || producers.pending_verification(producer_id).is_some()
     }
 
     /// Invalidates every guard that [`start_verification`](Self::start_verification) has returned.

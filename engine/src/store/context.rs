@@ -305,6 +305,19 @@ impl Context {
         .await;
     }
 
+    /// Waits until the store's clock is `wait_ms` past `since_ms`, or has been set back. It also ends if the store stops.
+    pub(crate) async fn sleep_on_clock(&self, since_ms: i64, wait_ms: i64) {
+        let due_ms = since_ms.saturating_add(wait_ms);
+        until(&self.alarm, || {
+            if !(since_ms..due_ms).contains(&self.now_ms()) || self.stopped.get().is_some() {
+                return Some(());
+            }
+            self.scheduler.schedule(&Job::WakeRequests, Due::WallClock(due_ms));
+            None
+        })
+        .await;
+    }
+
     /// The time `interval_ms` after the store was opened, which is when a periodic job may first run.
     pub(crate) fn after_opening(&self, interval_ms: i64) -> Due {
         // A clock that was set back does not postpone the job.

@@ -133,6 +133,7 @@ impl Engine {
             context: Arc::clone(&context),
             topics: RwLock::default(),
             changing: Mutex::default(),
+            deleted: Mutex::default(),
             directory,
         });
 
@@ -160,6 +161,7 @@ impl Engine {
             offsets: Arc::default(),
             principal: "".into(),
             is_authorized: false,
+            may_be_abandoned: false,
             retry_timeout: context.request_timeout(),
         };
         Ok(Self {

@@ -25,6 +25,7 @@ use crate::scheduler::lock;
 const LIST_OFFSETS_VERSION: i16 = 7;
 const CONSUMER_REPLICA_ID: i32 = -1;
 const LATEST: i64 = -1;
+const NOT_LEADER_OR_FOLLOWER: i16 = 6;
 const OFFSET_NOT_AVAILABLE: i16 = 78;
 const READ_UNCOMMITTED: i8 = 0;
 const READ_COMMITTED: i8 = 1;
@@ -93,6 +94,48 @@ impl Cluster {
             }
         }
         Ok(())
+    }
+
+    /// Reads the table of the current leader of `STOCK`. Unless the read fails, it shows every acknowledged commit.
+    pub(super) fn check_table(&self) -> Checked {
+        let name = TopicPartition::new(STOCK, 0);
+        let acknowledged = {
+            let ledger = lock(&self.ledger);
+            let committed = ledger.transactions.iter().filter(|one| one.fate == Fate::Committed);
+            let batches = committed.flat_map(|one| &one.batches).filter(|(written, _)| *written == name);
+            batches.map(|(_, base_offset)| *base_offset).max()
+        };
+
+        let assignment = self.assignment(&name);
+        let Some(node) = self.node(assignment.leader) else { return Ok(()) };
+        let leads = || node.broker.leader_partition(STOCK, 0, assignment.epoch).is_ok();
+        if !leads() {
+            return Ok(());
+        }
+
+        // The first record of each batch has this key, and the lowest offset in the table.
+        let is_lookup = lock(&self.random).once_in(2);
+        let read = node.store.get_topic(STOCK).map(|topic| match is_lookup {
+            true => topic.table()?.record([0]),
+            false => topic.table()?.iter()?.next().transpose(),
+        });
+        let record = match read {
+            Some(Err(error))
+                if [OFFSET_NOT_AVAILABLE, NOT_LEADER_OR_FOLLOWER].contains(&error.error_code()) =>
+            {
+                self.count("refused reads of tables");
+                return Ok(());
+            }
+            Some(read) if leads() => node.expect("a table's read", read),
+            _ => None,
+        };
+        let Some(record) = record else { return Ok(()) };
+
+        self.count("reads of tables");
+        let shown = record.map(|record| record.offset());
+        Invariant::Tables.require(shown >= acknowledged, || {
+            format!("the leader's table shows offset {shown:?}, although {acknowledged:?} is committed")
+        })
     }
 
     /// Checks a group's offset against all that its client knows, and returns it.
@@ -225,6 +268,13 @@ impl Cluster {
         }
 
         for client in 0..CLIENTS {
+            let leader = self.assignment(&coordinator_of(OFFSETS, client)).leader as i32;
+            for node in self.live_nodes() {
+                let found = node.broker.find_group_coordinator(&name_of(client)).ok();
+                Invariant::Protocol
+                    .require(found == Some(leader), || format!("{found:?} is not the group's coordinator"))?;
+            }
+
             let last = committed.iter().rfind(|(_, one)| one.client == client && one.has_offset);
             let expected = last.map_or(GroupOffset::Absent, |(serial, _)| GroupOffset::At(*serial as i64));
             let offset = self.check_committed_offset(client)?;

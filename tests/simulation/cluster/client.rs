@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::Duration;
 
@@ -17,6 +19,7 @@ use redrive::{
 use super::cluster::Cluster;
 use super::ledger::{Fate, RECORDS_PER_BATCH, Transaction};
 use super::network::{ANSWER_DELAY, spawn, with_timeout};
+use super::node::Node;
 use super::plan::{COORDINATOR_PARTITIONS, OFFSETS, ORDERS, STATE, data_partitions};
 use super::produce::Produce;
 use crate::rules::Invariant;
@@ -37,7 +40,7 @@ const PRODUCE_VERSION_V2: i16 = 12;
 const PRODUCE_VERSION_BEFORE_V2: i16 = 9;
 const COORDINATOR_VERSION_V2: i16 = 5;
 const COORDINATOR_VERSION_BEFORE_V2: i16 = 3;
-const ADD_PARTITIONS_VERSION: i16 = 3;
+pub(super) const ADD_PARTITIONS_VERSION: i16 = 3;
 
 const PRODUCE_RETRIES: [&str; 4] =
     ["NOT_LEADER_OR_FOLLOWER", "NOT_ENOUGH_REPLICAS", "CONCURRENT_TRANSACTIONS", "KAFKA_STORAGE_ERROR"];
@@ -84,6 +87,19 @@ pub(super) enum Ending {
 /// The client gives up its producer epoch. Its next transaction starts with InitProducerId.
 pub(super) struct GiveUp;
 
+/// A transaction whose records are acknowledged.
+pub(super) struct Begun {
+    producer: ProducerIdAndEpoch,
+    serial: usize,
+}
+
+/// The handler of a request that its client has given up. The broker does not drop it, but is slow to poll it.
+type Abandoned = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+fn poll_once<F: Future + ?Sized>(future: Pin<&mut F>) -> Poll<F::Output> {
+    future.poll(&mut Context::from_waker(Waker::noop()))
+}
+
 pub(super) struct Client {
     cluster: Arc<Cluster>,
     number: usize,
@@ -93,6 +109,9 @@ pub(super) struct Client {
     sequences: BTreeMap<TopicPartition, i32>,
     /// Kept until a request fails, so that deposed leaders get requests too.
     leaders: BTreeMap<TopicPartition, usize>,
+    /// One in so many requests to a coordinator arrives twice.
+    pub(super) repeat_rate: u64,
+    abandoned: Vec<Abandoned>,
 }
 
 impl Client {
@@ -104,6 +123,8 @@ impl Client {
             producer: None,
             sequences: BTreeMap::new(),
             leaders: BTreeMap::new(),
+            repeat_rate: 4,
+            abandoned: Vec::new(),
         }
     }
 
@@ -115,15 +136,13 @@ impl Client {
             // Faults excuse a failure. The final checks use the ledger.
             let _ = self.transact(ending);
         }
+        self.finish_abandoned();
         self
     }
 
     /// Runs one transaction. Succeeds if that has ended in a way that lets the producer continue.
     pub(super) fn transact(&mut self, ending: Ending) -> Result<(), GiveUp> {
-        let producer = match self.producer.take() {
-            Some(producer) => producer,
-            None => self.init()?,
-        };
+        let producer = self.take_producer()?;
         let has_offset = !lock(&self.cluster.random).once_in(3);
         let serial = self.add_to_ledger(has_offset);
         trace(|| {
@@ -152,7 +171,21 @@ impl Client {
         if has_offset {
             self.commit_offset(producer, serial)?;
         }
+        self.finish(Begun { producer, serial }, ending)
+    }
 
+    /// Begins a transaction with one batch in each partition.
+    pub(super) fn begin(&mut self, partitions: &[TopicPartition]) -> Result<Begun, GiveUp> {
+        let producer = self.take_producer()?;
+        let has_offset = false;
+        let serial = self.add_to_ledger(has_offset);
+        self.add_partitions(producer, partitions)?;
+        let request = self.build(producer, serial, partitions);
+        self.produce(serial, request)?;
+        Ok(Begun { producer, serial })
+    }
+
+    pub(super) fn finish(&mut self, Begun { producer, serial }: Begun, ending: Ending) -> Result<(), GiveUp> {
         let next = match ending {
             Ending::Commit => self.commit(producer, serial)?,
             Ending::Abort => self.end(producer, Ending::Abort)?,
@@ -168,6 +201,18 @@ impl Client {
         Ok(())
     }
 
+    /// The producer for the next transaction, unless that needs an InitProducerId.
+    pub(super) fn producer(&self) -> Option<ProducerIdAndEpoch> {
+        self.producer
+    }
+
+    fn take_producer(&mut self) -> Result<ProducerIdAndEpoch, GiveUp> {
+        match self.producer.take() {
+            Some(producer) => Ok(producer),
+            None => self.init(),
+        }
+    }
+
     /// Returns the serial number of the new transaction.
     fn add_to_ledger(&self, has_offset: bool) -> usize {
         let transactions = &mut lock(&self.cluster.ledger).transactions;
@@ -180,7 +225,7 @@ impl Client {
         transactions.len() - 1
     }
 
-    fn is_v2(&self) -> bool {
+    pub(super) fn is_v2(&self) -> bool {
         self.version == TransactionVersion::V2
     }
 
@@ -205,13 +250,51 @@ impl Client {
         if is_among(code, retries) { Ok(()) } else { Err(GiveUp) }
     }
 
-    /// Sends a request to the client's coordinator in `topic`. These are not repeated late, because neither
-    /// InitProducerId nor the older protocol tolerates that.
-    fn ask<T>(
+    /// Runs a request's handler, and sometimes that of a copy. The copy arrives second, but before the request's record
+    /// is replicated. Neither InitProducerId nor the older protocol tolerates a later one.
+    fn handle<F: Future + Send + 'static>(
         &mut self,
-        topic: &str,
-        request: impl AsyncFn(&Broker, &str) -> Result<T, StoreError>,
-    ) -> Result<T, GiveUp> {
+        node: &Node,
+        request: impl Fn() -> F,
+    ) -> Option<F::Output> {
+        let mut awaited = Box::pin(request());
+        if !lock(&self.cluster.random).once_in(self.repeat_rate) {
+            return with_timeout(awaited);
+        }
+
+        let copy = request();
+        let mut copy: Abandoned = Box::pin(async move { drop(copy.await) });
+        let first_poll = node.without_replication(|| {
+            let first_poll = poll_once(awaited.as_mut());
+            if first_poll.is_pending() && poll_once(copy.as_mut()).is_pending() {
+                self.cluster.count("abandoned requests");
+                self.abandoned.push(copy);
+            }
+            first_poll
+        });
+        match first_poll {
+            Poll::Ready(answer) => Some(answer),
+            Poll::Pending => with_timeout(awaited),
+        }
+    }
+
+    /// Lets some of the abandoned requests go on.
+    fn poll_abandoned(&mut self) {
+        let is_skipped = || !lock(&self.cluster.random).once_in(3);
+        self.abandoned.retain_mut(|copy| is_skipped() || poll_once(copy.as_mut()).is_pending());
+    }
+
+    pub(super) fn finish_abandoned(&mut self) {
+        self.abandoned.drain(..).for_each(|copy| _ = with_timeout(copy));
+    }
+
+    /// Sends a request to the client's coordinator in `topic`.
+    fn ask<T, F>(&mut self, topic: &str, request: impl Fn(Broker, String) -> F) -> Result<T, GiveUp>
+    where
+        F: Future<Output = Result<T, StoreError>> + Send + 'static,
+    {
+        self.poll_abandoned();
+        let cluster = Arc::clone(&self.cluster);
         let name = name_of(self.number);
         // The API key only selects the error codes. The client treats the errors of all requests to the transaction
         // coordinator alike, so EndTxn stands for them all.
@@ -220,7 +303,9 @@ impl Client {
 
         for attempt in 1..=ATTEMPTS_MAX {
             let leader = self.leader(&coordinator_of(topic, self.number));
-            match self.cluster.call_once(None, leader, |node| with_timeout(request(&node.broker, &name))) {
+            match cluster.call_once(None, leader, |node| {
+                self.handle(node, || request(node.broker.clone(), name.clone()))
+            }) {
                 Some(Ok(answer)) => return Ok(answer),
                 Some(Err(error)) => {
                     self.require_retriable(error.error_code_for(api_key, version), &COORDINATOR_RETRIES)?
@@ -236,7 +321,10 @@ impl Client {
     fn init(&mut self) -> Result<ProducerIdAndEpoch, GiveUp> {
         self.sequences.clear();
         let request = InitProducerIdRequest::new(TRANSACTION_TIMEOUT.as_millis() as i32);
-        self.ask(STATE, async |broker, id| broker.init_producer_id(Some(id.as_bytes()), &request).await)
+        self.ask(
+            STATE,
+            |broker, id| async move { broker.init_producer_id(Some(id.as_bytes()), &request).await },
+        )
     }
 
     fn add_partitions(
@@ -248,13 +336,15 @@ impl Client {
         if self.is_v2() {
             return Ok(());
         }
-        let names = Vec::from_iter(partitions.iter().map(|name| (name.topic.as_str(), name.partition)));
-        self.ask(STATE, async |broker, id| {
-            broker
-                .add_partitions_to_txn(id.as_bytes(), producer, &names, ADD_PARTITIONS_VERSION)
-                .await
-                .into_iter()
-                .collect()
+        self.ask(STATE, |broker, id| {
+            let partitions = partitions.to_vec();
+            async move {
+                let names =
+                    Vec::from_iter(partitions.iter().map(|name| (name.topic.as_str(), name.partition)));
+                let add =
+                    broker.add_partitions_to_txn(id.as_bytes(), producer, &names, ADD_PARTITIONS_VERSION);
+                add.await.into_iter().collect()
+            }
         })
     }
 
@@ -333,18 +423,18 @@ impl Client {
     fn commit_offset(&mut self, producer: ProducerIdAndEpoch, serial: usize) -> Result<(), GiveUp> {
         let version = self.version;
         if version != TransactionVersion::V2 {
-            self.ask(STATE, async |broker, name| {
-                broker.add_offsets(name.as_bytes(), producer, name, version).await
+            self.ask(STATE, |broker, name| async move {
+                broker.add_offsets(name.as_bytes(), producer, &name, version).await
             })?;
         }
-        self.ask(OFFSETS, async |broker, name| {
-            let transaction = broker.verify_offsets(name.as_bytes(), producer, name, version).await?;
+        self.ask(OFFSETS, |broker, name| async move {
+            let transaction = broker.verify_offsets(name.as_bytes(), producer, &name, version).await?;
             let entry = broker.check_offset_commit(
                 ORDERS,
                 0,
                 OffsetCommit::new(serial as i64, SystemClock.now_ms()),
             )?;
-            broker.commit_offsets(name, &[entry], Some(transaction)).await
+            broker.commit_offsets(&name, &[entry], Some(transaction)).await
         })
     }
 
@@ -365,7 +455,7 @@ impl Client {
     fn end(&mut self, producer: ProducerIdAndEpoch, ending: Ending) -> Result<ProducerIdAndEpoch, GiveUp> {
         let version = self.version;
         let committed = ending == Ending::Commit;
-        self.ask(STATE, async |broker, id| {
+        self.ask(STATE, |broker, id| async move {
             broker.end_transaction(id.as_bytes(), producer, committed, version).await
         })
     }

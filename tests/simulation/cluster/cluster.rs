@@ -3,14 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
 
-use redrive::coordinator::ProducerIds;
+use redrive::coordinator::{MarkerResponse, ProducerIds};
 use redrive::{ProducerId, TopicPartition};
 use redrive_tests::logs::Rng;
 
 use super::ledger::Ledger;
 use super::node::Node;
-use super::plan::{Bug, NODES, Plan, all_partitions};
+use super::plan::{Bug, NODES, Plan, REQUEST_TIMEOUT, all_partitions};
 use crate::disk::Disk;
 use crate::history::FileSystem;
 use crate::rules::{Checked, Violation};
@@ -28,6 +29,20 @@ pub(super) struct Assignment {
 
 pub(super) type Metadata = BTreeMap<TopicPartition, Assignment>;
 
+/// What keeps a marker from being acknowledged during a [drill](super::drills).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Obstacle {
+    /// The partition's high watermark stays, as it does below `min.insync.replicas`.
+    Stall(TopicPartition),
+    NoLeader(TopicPartition),
+    /// The node answers each marker with this error.
+    Refusal(usize, &'static str),
+    /// Requests to the node fail at once.
+    Unreachable(usize),
+    /// Requests to the node neither arrive nor fail.
+    Silent(usize),
+}
+
 pub(super) struct Cluster {
     pub(super) plan: Plan,
     bug: Option<Bug>,
@@ -38,6 +53,9 @@ pub(super) struct Cluster {
     pub(super) ledger: Mutex<Ledger>,
     pub(super) random: Mutex<Rng>,
     pub(super) has_faults: AtomicBool,
+    pub(super) obstacle: Mutex<Option<Obstacle>>,
+    /// The requests to a [silent](Obstacle::Silent) node, each with the time at which it was sent.
+    pub(super) unanswered: Mutex<Vec<(SystemTime, MarkerResponse)>>,
     /// Held while markers are delivered, so that no step of the clock times their request out just then.
     pub(super) clock: Mutex<()>,
     pub(super) counts: Mutex<BTreeMap<&'static str, u64>>,
@@ -67,6 +85,8 @@ impl Cluster {
             ledger: Mutex::default(),
             random: Mutex::new(random),
             has_faults: AtomicBool::new(true),
+            obstacle: Mutex::default(),
+            unanswered: Mutex::default(),
             clock: Mutex::default(),
             counts: Mutex::default(),
             next_producer_id: AtomicI64::new(0),
@@ -76,6 +96,15 @@ impl Cluster {
 
     pub(super) fn has_bug(&self, bug: Bug) -> bool {
         self.bug == Some(bug)
+    }
+
+    pub(super) fn obstacle(&self) -> Option<Obstacle> {
+        lock(&self.obstacle).clone()
+    }
+
+    /// Whether markers that were sent at this time are certain to arrive before their request times out.
+    pub(super) fn may_deliver(&self, sent: SystemTime) -> bool {
+        SystemTime::now() <= sent + REQUEST_TIMEOUT / 2
     }
 
     pub(super) fn pick<T: Clone>(&self, items: &[T]) -> T {

@@ -16,7 +16,7 @@ use crate::rules::Invariant;
 use crate::scheduler::lock;
 use crate::trace;
 
-const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 const NOT_LEADER_OR_FOLLOWER: i16 = 6;
 const FENCED_LEADER_EPOCH: i16 = 74;
 const UNKNOWN_LEADER_EPOCH: i16 = 75;
@@ -118,7 +118,11 @@ async fn answer(
             sent.topic_id.filter(|_| !cluster.has_bug(Bug::DrawsOwnTopicIds)),
             sent.current_leader_epoch,
             sent.fetch_offset,
-            if cluster.has_bug(Bug::IgnoresDivergence) { -1 } else { sent.last_fetched_epoch },
+            if cluster.has_bug(Bug::IgnoresDivergence) {
+                sent.current_leader_epoch
+            } else {
+                sent.last_fetched_epoch
+            },
             sent.log_start_offset,
             sent.high_watermark,
         )

@@ -7,12 +7,14 @@
 //! | `node`, `fetcher`, `produce` | what a broker's author writes around a store |
 //! | `client`, `ledger` | transactions, and what their clients were told |
 //! | `checks` | compares the replicas with the ledger and with each other |
+//! | `drills` | one obstacle at a time, and how soon transactions end |
 //! | `run`, `search` | runs one seed, and the tests |
 
 mod checks;
 mod client;
 #[expect(clippy::module_inception, reason = "a main type is in the file of its name")]
 mod cluster;
+mod drills;
 mod fetcher;
 mod ledger;
 mod network;

@@ -9,13 +9,14 @@ use std::thread::{self, JoinHandle, Thread};
 use std::time::{Duration, Instant, SystemTime};
 
 use redrive::coordinator::{MarkerResponse, MarkerSender, PartitionLeader};
+use redrive::error::error_code;
 use redrive::{
     EndedTransaction, TopicPartition, VerificationRequest, VerificationResponse, VerificationSender,
 };
 
-use super::cluster::{Cluster, Metadata};
+use super::cluster::{Cluster, Metadata, Obstacle};
 use super::node::Node;
-use super::plan::REQUEST_TIMEOUT;
+use super::plan::DRAFTS;
 use crate::scheduler::lock;
 use crate::trace;
 
@@ -142,6 +143,8 @@ pub(super) struct Link {
     pub(super) metadata: Mutex<Arc<Metadata>>,
     pub(super) reaches_controller: AtomicBool,
     pub(super) reaches_nodes: AtomicBool,
+    /// Whether the process is shutting down cleanly.
+    pub(super) is_closing: AtomicBool,
 }
 
 impl Link {
@@ -153,6 +156,7 @@ impl Link {
             metadata: Mutex::default(),
             reaches_controller: AtomicBool::new(true),
             reaches_nodes: AtomicBool::new(true),
+            is_closing: AtomicBool::new(false),
         })
     }
 
@@ -161,9 +165,9 @@ impl Link {
         self.cluster.disks[self.id].process() == self.process
     }
 
-    /// Whether no fault of the disk excuses an error.
+    /// Whether no shutdown or fault of the disk excuses an error.
     pub(super) fn is_healthy(&self) -> bool {
-        self.is_alive() && self.cluster.disks[self.id].struck().is_none()
+        self.is_alive() && !self.is_closing.load(Relaxed) && self.cluster.disks[self.id].struck().is_none()
     }
 
     pub(super) fn reaches(&self, other: &Self) -> bool {
@@ -176,20 +180,37 @@ pub(super) struct Transport(pub(super) Arc<Link>);
 
 impl MarkerSender for Transport {
     fn leader(&self, name: &TopicPartition) -> PartitionLeader {
-        let metadata = lock(&self.0.metadata);
-        metadata
-            .get(name)
-            .map_or(PartitionLeader::Unknown, |found| PartitionLeader::Broker(found.leader as i32))
+        let cluster = &self.0.cluster;
+        if matches!(cluster.obstacle(), Some(Obstacle::NoLeader(leaderless)) if leaderless == *name) {
+            return PartitionLeader::Unknown;
+        }
+        match lock(&self.0.metadata).get(name) {
+            Some(found) => PartitionLeader::Broker(found.leader as i32),
+            None if name.topic == DRAFTS => cluster.plan.leader_of_deleted,
+            None => PartitionLeader::Unknown,
+        }
     }
 
     fn send(&self, broker: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
+        let sent = SystemTime::now();
+        match self.0.cluster.obstacle() {
+            Some(Obstacle::Refusal(node, error)) if node == broker as usize => {
+                let codes = transactions.iter().map(|ended| vec![error_code(error); ended.partitions.len()]);
+                return response.answer(codes.collect());
+            }
+            Some(Obstacle::Unreachable(node)) if node == broker as usize => return,
+            Some(Obstacle::Silent(node)) if node == broker as usize => {
+                return lock(&self.0.cluster.unanswered).push((sent, response));
+            }
+            _ => {}
+        }
+
         // Before transaction version 2, a marker that comes after its retry would end the next transaction, as in Kafka.
         let may_be_late = transactions.iter().all(|ended| ended.transaction_version == 2);
-        let deadline = SystemTime::now() + REQUEST_TIMEOUT / 2;
         let transactions = transactions.to_vec();
         let write = move |node: &Node| {
             let mut clock = Some(lock(&node.link.cluster.clock));
-            if !may_be_late && SystemTime::now() > deadline {
+            if !may_be_late && !node.link.cluster.may_deliver(sent) {
                 return None;
             }
             // The first poll appends the markers.

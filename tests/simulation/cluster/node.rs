@@ -9,7 +9,7 @@ use redrive::{
     Broker, Durability, FollowerFetch, Offset, Partition, Store, StoreError, TopicPartition, Uuid,
 };
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, Obstacle};
 use super::fetcher;
 use super::network::{Link, Transport, spawn};
 use super::plan::{Bug, NODES, STATE, Wakeup, topics};
@@ -143,6 +143,7 @@ impl Node {
         let Link { cluster, id, .. } = &*self.link;
         let mut led = lock(&self.led);
         let metadata = Arc::new(lock(&cluster.metadata).clone());
+        led.retain(|name, _| metadata.contains_key(name));
         for (name, assignment) in &*metadata {
             let partition = self.partition(name);
             if assignment.leader != *id {
@@ -179,6 +180,12 @@ impl Node {
         self.wake_followers();
     }
 
+    /// Runs `work` while this node raises no high watermark.
+    pub(super) fn without_replication<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _led = lock(&self.led);
+        work()
+    }
+
     pub(super) fn wake_followers(&self) {
         self.link.cluster.live_nodes().iter().for_each(|node| node.fetchers[self.link.id].raise());
     }
@@ -204,7 +211,8 @@ impl Node {
             let seen = self.has_appended.listen();
             let names = std::mem::take(&mut *lock(&self.appended));
             for name in names {
-                let partition = self.partition(&name);
+                // The topic may have been deleted.
+                let Ok(partition) = self.broker.partition(&name.topic, name.partition) else { continue };
                 if self.link.cluster.plan.durability == Durability::OnFlush {
                     // A failed sync stops the store.
                     let _ = partition.log().sync();
@@ -267,6 +275,10 @@ impl Node {
 
     /// Raises it to the offset that all in-sync replicas have reached. A follower that has not fetched yet holds it back.
     fn raise_high_watermark(&self, partition: &Partition, leadership: &mut Leadership) {
+        if matches!(self.link.cluster.obstacle(), Some(Obstacle::Stall(name)) if name == *partition.topic_partition())
+        {
+            return;
+        }
         let end_of = |last: &Option<FollowerFetch>| last.as_ref().map_or(Offset(0), |last| last.fetch_offset);
         let offsets = partition.offsets();
         let replicated = leadership.followers.values().map(end_of).min().unwrap_or(offsets.log_end_offset);

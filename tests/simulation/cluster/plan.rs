@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use redrive::coordinator::PartitionLeader;
 use redrive::{Durability, GroupCommit, Store, StoreOptions, TopicConfig, TopicPartition};
 use redrive_tests::logs::Rng;
 
@@ -16,6 +17,8 @@ pub(super) const STOCK: &str = "stock";
 pub(super) const PRICES: &str = "prices";
 /// Loses records to retention and DeleteRecords.
 pub(super) const CLICKS: &str = "clicks";
+/// Exists only during a drill, which deletes it.
+pub(super) const DRAFTS: &str = "drafts";
 pub(super) const COORDINATOR_PARTITIONS: i32 = 2;
 /// The age at which ids, producers, markers and tombstones expire. Only [`Event::StepClock`] gets that far.
 pub(super) const EXPIRATION: Duration = Duration::from_secs(7200);
@@ -70,6 +73,15 @@ pub(super) enum Event {
     StepClock,
 }
 
+/// The [drill](super::drills) that follows the faults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Drill {
+    StalledPartition,
+    LostLeader,
+    DeletedTopic,
+    RepeatedRequests,
+}
+
 /// How a follower learns that its leader has more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wakeup {
@@ -87,6 +99,9 @@ pub(super) struct Plan {
     /// Chooses the engine's thresholds. With 0 they have their defaults.
     pub(super) threshold_seed: u64,
     pub(super) events: Vec<Event>,
+    pub(super) drill: Drill,
+    /// What the marker transport says about a deleted partition.
+    pub(super) leader_of_deleted: PartitionLeader,
     hold_ms: u32,
     checkpoint_bytes: u32,
     /// By node, so that some followers compact before their leaders, and some after them.
@@ -95,6 +110,7 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn generate(random: &mut Rng) -> Self {
+        use Drill::*;
         use Event::*;
         let delayed = GroupCommit { appends: 3, bytes: 1 << 20, interval: Duration::from_millis(20) };
         let durabilities = [
@@ -130,9 +146,23 @@ impl Plan {
             message_fault_rate: *random.pick(&[8, 24, 100]),
             threshold_seed: if random.once_in(3) { 0 } else { random.draw() },
             events,
+            drill: *random.pick(&[StalledPartition, LostLeader, DeletedTopic, RepeatedRequests]),
+            leader_of_deleted: *random.pick(&[
+                PartitionLeader::Deleted,
+                PartitionLeader::Unknown,
+                PartitionLeader::Broker(0),
+            ]),
             hold_ms: *random.pick(&[0, 3000, 3000]),
             checkpoint_bytes: *random.pick(&[128, 512, 1024, 1 << 20]),
             cleaner_backoff_ms: [(); NODES].map(|()| *random.pick(&[5000, 15_000, 3_600_000])),
+        }
+    }
+
+    /// How long group commit delays a sync.
+    pub(super) fn sync_delay(&self) -> Duration {
+        match self.durability {
+            Durability::Group(group) => group.interval,
+            _ => Duration::ZERO,
         }
     }
 

@@ -1,6 +1,7 @@
-//! Runs one seed: its events while the clients work, then a time without faults, and the final checks.
+//! Runs one seed: its events while the clients work, then a time without faults, a drill, and the final checks.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
@@ -8,14 +9,16 @@ use std::time::Duration;
 
 use redrive::batch::BatchBuilder;
 use redrive::internals::vary_thresholds;
+use redrive::io::Storage;
 use redrive::{Durability, NewRecord, Offset, TopicPartition};
 use redrive_tests::logs::Rng;
 
 use super::client::{Client, Ending, TRANSACTION_TIMEOUT};
 use super::cluster::Cluster;
+use super::drills::Drills;
 use super::ledger::CLIENTS;
 use super::network::spawn;
-use super::node::Node;
+use super::node::{Node, directory};
 use super::plan::{Bug, CLICKS, EXPIRATION, Event, NODES, OFFSETS, PRICES, STATE, STOCK};
 use crate::faults::{Fault, FaultKind};
 use crate::rules::{Checked, Invariant};
@@ -27,6 +30,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const EVENT_POLLS_MAX: u32 = 16;
 /// The polls within which a cluster without faults must settle. They outlast a transaction's timeout.
 const SETTLING_POLLS_MAX: u32 = 360;
+/// The small files that a replica can do without. The first is in each partition.
+const REPLACEABLE: [(&str, u64); 3] = [
+    ("leader-epoch-checkpoint", 4),
+    ("replication-offset-checkpoint", 1),
+    ("recovery-point-offset-checkpoint", 1),
+];
 
 pub(super) struct Outcome {
     pub(super) result: Checked,
@@ -44,6 +53,7 @@ pub(super) fn run(seed: u64, bug: Option<Bug>) -> Outcome {
         let result = cluster.checked();
 
         cluster.has_faults.store(false, Relaxed);
+        lock(&cluster.unanswered).clear();
         scheduler.reseed(seed);
         (0..NODES).for_each(|id| runner.kill(id));
         let mut counts = events::take_counts();
@@ -79,6 +89,13 @@ impl Runner<'_> {
             let client = Client::new(cluster, number);
             spawn(format!("client-{number}"), move || client.run_during_faults())
         }));
+        let reader = Arc::clone(cluster);
+        let reader = spawn("table-reader".to_owned(), move || {
+            while reader.has_faults.load(Relaxed) {
+                reader.report(reader.check_table());
+                thread::sleep(POLL_INTERVAL);
+            }
+        });
         for &event in &cluster.plan.events {
             self.reseed();
             self.update_prices();
@@ -92,6 +109,7 @@ impl Runner<'_> {
         cluster.has_faults.store(false, Relaxed);
         self.heal()?;
         let mut clients = Vec::from_iter(clients.into_iter().map(|client| client.join().expect("no panic")));
+        reader.join().expect("no panic");
         // The clients stay silent, so that no later marker hides a hanging transaction.
         self.step_clock(TRANSACTION_TIMEOUT);
         self.settle()?;
@@ -101,7 +119,13 @@ impl Runner<'_> {
         self.inject(Event::MoveLeaders)?;
         let has_committed = (0..2).any(|_| clients[0].transact(Ending::Commit).is_ok());
         Invariant::Progress.require(has_committed, || "a client cannot commit without faults".to_owned())?;
+        clients[0].finish_abandoned();
         self.settle()?;
+
+        self.reseed();
+        Drills { scheduler: self.scheduler, cluster }.run()?;
+        self.settle()?;
+        cluster.check_table()?;
         cluster.check_replicas()?;
         cluster.check_transactions()?;
 
@@ -176,6 +200,13 @@ impl Runner<'_> {
             }
             Event::Heal => {
                 cluster.check_replicas()?;
+                // A node that was away may have records that its successor lacks.
+                let is_away = |id: &usize| {
+                    cluster.node(*id).is_none_or(|node| !node.link.reaches_controller.load(Relaxed))
+                };
+                if let Some(away) = (0..NODES).find(is_away).filter(|_| self.random.once_in(2)) {
+                    self.lose_small_file(away);
+                }
                 self.heal()?;
                 // The fault then meets a truncation or a reset.
                 if self.random.once_in(3) {
@@ -232,6 +263,30 @@ impl Runner<'_> {
         self.cluster.disks[id]
             .crash(self.fault_kind(&[FaultKind::Kill, FaultKind::PowerLoss]), self.random.draw());
         node.stop();
+    }
+
+    /// Stops a node, cleanly if it still runs, and removes or empties one kind of small file.
+    fn lose_small_file(&mut self, id: usize) {
+        if let Some(node) = self.cluster.node(id) {
+            node.link.is_closing.store(true, Relaxed);
+            // A disk fault may fail it.
+            let _ = node.store.close();
+        }
+        self.kill(id);
+
+        let name = self.random.pick_weighted(&REPLACEABLE);
+        let is_emptied = self.random.once_in(3);
+        trace(|| format!("  node {id} loses {name}"));
+        self.cluster.count("lost files");
+        let disk = &self.cluster.disks[id];
+        for (path, _) in
+            disk.walk(Path::new(&directory(id))).into_iter().filter(|(path, _)| path.ends_with(name))
+        {
+            disk.storage.remove_file(&path).expect("a disk without faults");
+            if is_emptied {
+                disk.storage.create_file(&path).expect("a disk without faults");
+            }
+        }
     }
 
     fn restart(&mut self, id: usize) -> Checked {

@@ -18,6 +18,7 @@ const PLANTED_SEEDS_MAX: u64 = 100;
 /// The least count of each event in 100 seeds. The floor of a shorter run is rounded down, so the default run
 /// does not require an event whose floor here is below 5.
 const FLOORS: &[(&str, u64)] = &[
+    ("abandoned requests", 200),
     ("aborts during a Produce", 20),
     ("acknowledged deletions", 15),
     ("commits before version 2", 150),
@@ -26,6 +27,7 @@ const FLOORS: &[(&str, u64)] = &[
     ("copies after a long absence", 10),
     ("delayed messages", 500),
     ("deleted segments", 500),
+    ("deleted topics", 5),
     ("disk faults", 10),
     ("diverged followers", 80),
     ("dropped messages", 500),
@@ -34,14 +36,19 @@ const FLOORS: &[(&str, u64)] = &[
     ("fetched offsets", 200),
     ("fetches across a gap", 50),
     ("index checkpoints", 50),
+    ("lost files", 10),
+    ("lost leaders", 5),
     ("offsets checkpoints", 50),
     ("offsets that were not available", 200),
+    ("reads of tables", 200),
     ("recovery checkpoints", 200),
+    ("recreated topics", 4),
     ("remote additions", 200),
     ("remote verifications", 200),
     ("repeated messages", 150),
     ("resets inside a batch", 4),
     ("Retention", 200),
+    ("stalled partitions", 5),
     ("timeouts", 20),
 ];
 

@@ -18,6 +18,7 @@ use crate::scheduler::lock;
 
 /// Kafka's error code for success.
 const NO_ERROR: i16 = 0;
+const REQUEST_TIMED_OUT: i16 = 7;
 /// No history writes so many records.
 const UNREACHED_OFFSET: i64 = 1 << 40;
 
@@ -189,11 +190,12 @@ impl Action<'_> {
             let end = EndTransactionMarker { committed: false, coordinator_epoch: 0 };
             let marker = TransactionMarker { producer_id: ProducerId(7), producer_epoch: 0, end };
             let partitions = vec![redrive::TopicPartition::new(topic.name(), place.partition)];
-            let codes = block_on(broker.write_markers(&[EndedTransaction {
-                marker,
-                transaction_version: 1,
-                partitions,
-            }]));
+            let ended = [EndedTransaction { marker, transaction_version: 1, partitions }];
+            let mut codes = block_on(broker.write_markers(&ended));
+            while codes == [[REQUEST_TIMED_OUT]] {
+                thread::sleep(Duration::from_millis(100));
+                codes = block_on(broker.write_markers(&ended));
+            }
             let written = if codes == [[NO_ERROR]] { Ok(()) } else { Err(format!("error codes {codes:?}")) };
             self.answer("write_markers", written, self.may_be_interrupted())?;
         }

@@ -15,7 +15,7 @@ use crate::harness::error_codes::{
     UNKNOWN_SERVER_ERROR, UNKNOWN_TOPIC_OR_PARTITION, UNSUPPORTED_FOR_MESSAGE_FORMAT, UNSUPPORTED_VERSION,
 };
 use crate::harness::topic::value;
-use crate::harness::{COMMIT, DAY_MS, LONG_MS, MAX_BACKOFF_MS, TRANSACTION_TIMEOUT_MS, V2};
+use crate::harness::{COMMIT, DAY_MS, LONG_MS, MAX_BACKOFF_MS, TRANSACTION_TIMEOUT_MS, V0, V2};
 use crate::marker_delivery::{completions, decided};
 
 /// `request.timeout.ms`
@@ -227,8 +227,8 @@ fn next_retry(broker: &Broker) -> (i64, Request) {
 }
 
 #[test]
-fn failed_markers_back_off_exponentially_without_delaying_other_brokers() {
-    const EXPECTED: [i64; 9] = [50, 100, 200, 400, 800, 1600, 3200, 5000, 5000];
+fn failed_markers_back_off_for_up_to_100_ms_without_delaying_other_brokers() {
+    const EXPECTED: [i64; 4] = [50, 100, 100, 100];
     // An unreachable broker, and an error for one partition.
     let failures: [fn(Request); 2] = [drop, |request| {
         request.answer(|partition| if partition == 1 { NOT_LEADER_OR_FOLLOWER } else { NO_ERROR })
@@ -290,7 +290,7 @@ fn an_unanswered_request_times_out_and_is_retried_with_backoff() {
     assert_eq!(broker.coordinator.markers().stats().unanswered, 1);
 
     let mut pauses = Vec::new();
-    for _ in 0..10 {
+    for _ in 0..4 {
         let mut pause_ms = 0;
         let request = loop {
             pause_ms += 10;
@@ -303,7 +303,7 @@ fn an_unanswered_request_times_out_and_is_retried_with_backoff() {
         drop(request);
         broker.poll();
     }
-    assert_eq!(pauses, [50, 100, 200, 400, 800, 1600, 3200, 5000, 5000, 5000]);
+    assert_eq!(pauses, [50, 100, 100, 100]);
 
     // A response to the request that timed out is ignored.
     late.written();
@@ -314,6 +314,30 @@ fn an_unanswered_request_times_out_and_is_retried_with_backoff() {
     broker.cluster.request().written();
     broker.poll();
     assert_eq!(completions(&broker, &id), [0]);
+}
+
+#[test]
+fn a_marker_follows_its_leader_without_waiting_for_a_silent_broker() {
+    // Before version 2, the first request could still end the producer's next transaction.
+    for (version, state_while_silent) in [(V2, CompleteCommit), (V0, PrepareCommit)] {
+        let broker = Broker::new(1);
+        let producer = broker.begin("a", &[1], version);
+        drop(broker.end("a", producer, COMMIT, version));
+        broker.poll();
+        let silent = broker.cluster.request();
+
+        broker.cluster.set_leader(1, PartitionLeader::Broker(2));
+        broker.poll_after(100);
+        broker.cluster.request().written();
+        broker.poll();
+        assert_eq!(broker.state("a"), Some(state_while_silent));
+
+        drop(silent);
+        broker.poll_after(100);
+        assert_eq!(broker.state("a"), Some(CompleteCommit));
+        broker.poll_after(100);
+        assert!(broker.cluster.requests().is_empty());
+    }
 }
 
 #[test]

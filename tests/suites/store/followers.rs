@@ -155,6 +155,38 @@ fn a_follower_that_has_diverged_in_two_epochs_counts_only_after_its_truncation()
 }
 
 #[test]
+fn a_diverged_follower_without_leader_epochs_truncates() -> Outcome {
+    for has_lost_file in [true, false] {
+        let [mut old, new] = replicas();
+        old.partition.become_leader(0)?;
+        old.commit("shared")?;
+        new.follow(&old)?;
+        old.append("lost lost")?;
+        new.partition.become_leader(1)?;
+        new.commit("b1 b2 b3")?;
+
+        if has_lost_file {
+            old.store.close()?;
+            old.storage.remove_file(format!("{DIR}/orders-0/leader-epoch-checkpoint").as_ref())?;
+            old.store = options(&old.storage).clock(old.clock.clone()).open(DIR)?;
+            old.topic = old.store.get_topic("orders").ok_or("no topic")?;
+            old.partition = old.topic.partition(0)?;
+            assert_eq!(old.partition.next_fetch(1)?.last_fetched_epoch, 0, "the open rebuilds the epochs");
+        } else {
+            // A follower of an earlier release sends no epoch. It keeps only what is below its high watermark.
+            old.partition.become_follower()?;
+            let mut request = old.partition.next_fetch(1)?;
+            request.last_fetched_epoch = -1;
+            let (fetched, counts) = new.answer(&request)?;
+            assert_eq!((fetched.diverging_epoch.map(|end| end.end_offset), counts), (Some(Offset(1)), false));
+        }
+        old.follow(&new)?;
+        assert_eq!(old.words(), "shared b1 b2 b3");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_late_response_of_an_earlier_leader_truncates_nothing() -> Outcome {
     let [follower, empty] = replicas();
     follower.partition.become_leader(0)?;

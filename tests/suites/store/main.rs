@@ -39,6 +39,7 @@ mod whole_tables;
 // A broker's requests, and replication.
 mod broker;
 mod followers;
+mod leaders;
 mod log_handle;
 mod offsets;
 mod services;

@@ -312,6 +312,22 @@ fn the_leader_refuses_an_unauthorized_client_without_asking() -> Outcome {
 }
 
 #[test]
+fn offsets_whose_verification_is_overtaken_do_not_join_a_transaction_that_has_opened_since() -> Outcome {
+    let pair = Pair::new(in_memory())?;
+    let verify = || pair.leader.verify_offsets(ID, pair.producer, "group", V0);
+    let mut overtaken = pin!(verify());
+    start(overtaken.as_mut());
+    let (_, response) = pair.network.0.lock().expect("a lock").pop().expect("a request");
+    response.answer(vec![NO_ERROR]);
+
+    let transaction = pair.run(verify(), |_| Some(vec![NO_ERROR]))?;
+    let offsets = [(TopicPartition::new("orders", 0), redrive::OffsetCommit::new(1, 0))];
+    drop(block_on(pair.leader.group_partition("group"))?.commit("group", &offsets, Some(transaction))?);
+    assert_eq!(block_on(overtaken).err().map(|error| error.error_code()), Some(CONCURRENT_TRANSACTIONS));
+    Ok(())
+}
+
+#[test]
 fn a_missing_transport_is_named_in_the_error() -> Outcome {
     let pair = Pair { leader: leader(in_memory())?, ..Pair::new(in_memory())? };
     assert_eq!(block_on(pair.produce(PRODUCE_V12)), [NOT_LEADER_OR_FOLLOWER; 2]);

@@ -14,12 +14,13 @@ use super::held::{HeldRequest, HoldQueue};
 use super::metrics::Windows;
 use crate::cold::ColdCollect;
 use crate::coordinator::producer_ids::ProducerIds;
-use crate::coordinator::shard::Shard;
+use crate::coordinator::shard::{Arrival, Boundary, Shard};
 use crate::coordinator::state_machine::{CoordinatorError, transactional_id};
 use crate::error::Error;
 use crate::log::Log;
 use crate::machine::sync::Mutex;
 use crate::transaction_log::partition_for;
+use crate::types::Offset;
 
 /// Tracks the `__transaction_state` partitions of a coordinator. A partition is served only when it is completely
 /// loaded.
@@ -299,6 +300,22 @@ impl TransactionStateManager {
             Err(CoordinatorError::CoordinatorLoadInProgress) => self.hold_queue.hold(partition, now_ms),
             answer => HeldRequest::answered(answer),
         }
+    }
+
+    /// Notes the arrival of a request that may be held, and that may act only `until` its id passes that boundary.
+    pub(crate) fn arrival(&self, id: &[u8], until: Boundary) -> Arrival {
+        let partitions = self.partitions.lock();
+        let Some(led) = partitions.led.get(&partition_for(id, self.partition_count)) else {
+            return Arrival { epoch: None, acknowledged_to: Offset(0), until };
+        };
+        let epoch = Some(led.election.leadership.epoch);
+        let log_end = led.election.log.log_end_offset();
+        let shard = led.shard();
+        drop(partitions);
+
+        // During a load nothing is appended, and the earlier coordinator may have acknowledged the whole log.
+        let acknowledged_to = shard.map_or(log_end, |shard| shard.acknowledged_to());
+        Arrival { epoch, acknowledged_to, until }
     }
 
     /// Fails timed-out held requests with CoordinatorLoadInProgress. Call it about ten times a second.

@@ -1,18 +1,21 @@
 //! Sends the markers of decided transactions to the partitions' leaders (Kafka's TransactionMarkerChannelManager).
 //!
 //! Each broker has a queue, or *channel*, with at most one request in flight. A marker that fails waits for a backoff
-//! and is then routed again, because its partition's leader may have changed. [`MarkerChannels::drive`] runs all of
-//! these steps.
+//! and is then routed again, because its partition's leader may have changed. Nothing announces such a change, so every
+//! marker that waits, even for a response, has its leader looked up at [short intervals](LEADER_CHECK_MS).
+//! [`MarkerChannels::drive`] runs all of these steps.
 //!
 //! Each [shard](crate::coordinator::shard) hands over its decided transactions. Their markers are sent only while
 //! cluster metadata *confirms* that this broker leads the shard's partition.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::num::NonZero;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
+use super::sender::{
+    Answers, Codes, MarkerRequestId, MarkerResponse, MarkerSender, Ownership, PartitionLeader,
+};
 use crate::coordinator::notify::Notify;
 use crate::coordinator::services::catch_panic;
 use crate::coordinator::shard::{DecidedTransaction, Shard};
@@ -22,76 +25,9 @@ use crate::log_dir::EndedTransaction;
 use crate::machine::sync::{Mutex, SegQueue};
 use crate::types::TopicPartition;
 
-/// The leader of a partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PartitionLeader {
-    /// The broker with this id.
-    Broker(i32),
-    /// No leader is reachable. Markers are retried.
-    Unknown,
-    /// The partition was deleted and needs no marker.
-    Deleted,
-}
-
-/// Whether cluster metadata confirms this broker as leader of a `__transaction_state` partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ownership {
-    /// This broker leads it under the given epoch.
-    Confirmed,
-    /// Not yet known: a restarted broker may have stale metadata.
-    Unconfirmed,
-    /// Another broker leads it, or this one does under a newer epoch.
-    Superseded,
-}
-
-/// The transport for markers. Implementations must not call back into the coordinator.
-pub trait MarkerSender: Send + Sync {
-    /// Returns the current leader of a partition.
-    fn leader(&self, partition: &TopicPartition) -> PartitionLeader;
-
-    /// Checks that this broker leads a `__transaction_state` partition under `epoch`. No marker is sent until this is
-    /// confirmed.
-    fn ownership(&self, partition: i32, epoch: i32) -> Ownership {
-        let _ = (partition, epoch);
-        Ownership::Confirmed
-    }
-
-    /// Sends a WriteTxnMarkers request. Each broker has at most one in flight. `response` may be answered immediately
-    /// or from any thread; dropping it reports the broker as unreachable.
-    fn send(&self, broker: i32, transactions: &[EndedTransaction], response: MarkerResponse);
-}
-
-/// The completion handle of a WriteTxnMarkers request.
-#[must_use = "dropping it reports the broker as unreachable"]
-pub struct MarkerResponse {
-    /// `Answers` is only a queue and a notification, so a panic cannot leave it inconsistent.
-    answers: AssertUnwindSafe<Arc<Answers>>,
-    request: MarkerRequestId,
-    is_answered: bool,
-}
-
-impl fmt::Debug for MarkerResponse {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("MarkerResponse").field(&self.request).finish()
-    }
-}
-
-impl MarkerResponse {
-    /// Completes the request with Kafka's error code for each partition of each transaction, in request order. 0 means
-    /// written.
-    pub fn answer(mut self, codes: Vec<Vec<i16>>) {
-        self.is_answered = true;
-        self.answers.push(self.request, Some(codes));
-    }
-}
-
-impl Drop for MarkerResponse {
-    fn drop(&mut self) {
-        if !self.is_answered {
-            self.answers.push(self.request, None);
-        }
-    }
-}
+/// The longest time in ms between two lookups of a waiting marker's leader. It also limits the backoff after a retriable
+/// failure, because a broker that has restarted or caught up looks the same as before.
+const LEADER_CHECK_MS: i64 = 100;
 
 /// Settings for sending transaction markers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,9 +36,10 @@ pub struct MarkerConfig {
     pub markers_max: NonZero<usize>,
     /// `request.timeout.ms`: the time after which a broker counts as unreachable. Default 30 seconds.
     pub request_timeout_ms: i64,
-    /// Initial retry backoff in ms, doubled after each failure. Default 50.
+    /// Initial retry backoff in ms, doubled after each failure up to 100 ms. Default 50.
     pub retry_backoff_ms: i64,
-    /// Maximum retry backoff in ms. Default 5,000.
+    /// Maximum retry backoff in ms. It applies after an error that is not retriable, unless the partition gets another
+    /// leader. Default 5,000.
     pub retry_backoff_max_ms: i64,
 }
 
@@ -118,10 +55,26 @@ impl Default for MarkerConfig {
 }
 
 impl MarkerConfig {
-    /// The backoff after this many failures. It doubles with each one, up to the maximum.
+    /// The backoff after this many failures. It doubles with each one, up to the interval of the leader checks.
     fn backoff_ms(&self, failures: u32) -> i64 {
         let factor = 1i64 << failures.saturating_sub(1).min(32);
-        self.retry_backoff_ms.saturating_mul(factor).min(self.retry_backoff_max_ms)
+        let limit_ms = LEADER_CHECK_MS.max(self.retry_backoff_ms).min(self.retry_backoff_max_ms);
+        self.retry_backoff_ms.saturating_mul(factor).min(limit_ms)
+    }
+}
+
+/// What a `Store` adds to the transport.
+#[derive(Clone)]
+pub(crate) struct MarkerHost {
+    /// The requests that one broker may have in flight. An embedder's transport is promised 1.
+    pub(crate) requests_max: usize,
+    /// Whether the store has deleted a partition. That counts only if the transport finds no replica either.
+    pub(crate) has_deleted: Arc<dyn Fn(&TopicPartition) -> bool + Send + Sync>,
+}
+
+impl Default for MarkerHost {
+    fn default() -> Self {
+        Self { requests_max: 1, has_deleted: Arc::new(|_| false) }
     }
 }
 
@@ -149,11 +102,12 @@ pub struct MarkerStats {
     pub delayed: usize,
 }
 
-/// Sends the markers of decided transactions, retrying with exponential backoff until they are written. Markers are
+/// Sends the markers of decided transactions, retrying until they are written. Markers are
 /// batched, with one request in flight per broker.
 pub struct MarkerChannels {
     sender: Arc<dyn MarkerSender>,
     config: MarkerConfig,
+    host: MarkerHost,
     answers: Arc<Answers>,
     state: Mutex<Deliveries>,
 }
@@ -175,14 +129,17 @@ struct Deliveries {
 }
 
 impl Deliveries {
-    /// The Unix time in ms at which the next backoff ends or the next request times out.
-    fn next_deadline_ms(&self) -> Option<i64> {
+    /// The Unix time in ms at which the next backoff ends, or the next request times out or has its leaders checked.
+    fn next_deadline_ms(&self, requests_max: usize) -> Option<i64> {
         let delayed_ms = self.delayed.keys().next().map(|(due_ms, _)| *due_ms);
-        let channel_ms = |channel: &Channel| match &channel.sent {
-            Some(sent) => Some(sent.until_ms),
-            None => (!channel.waiting.is_empty()).then_some(channel.not_before_ms),
-        };
-        self.channels.values().filter_map(channel_ms).chain(delayed_ms).min()
+        let sent_ms = self.sent().map(|sent| sent.until_ms.min(sent.check_ms));
+        let can_send = |channel: &&Channel| !channel.waiting.is_empty() && channel.sent.len() < requests_max;
+        let waiting_ms = self.channels.values().filter(can_send).map(|channel| channel.not_before_ms);
+        sent_ms.chain(waiting_ms).chain(delayed_ms).min()
+    }
+
+    fn sent(&self) -> impl Iterator<Item = &SentRequest> {
+        self.channels.values().flat_map(|channel| &channel.sent)
     }
 }
 
@@ -190,7 +147,7 @@ impl Deliveries {
 #[derive(Default)]
 struct Channel {
     waiting: Vec<Markers>,
-    sent: Option<SentRequest>,
+    sent: Vec<SentRequest>,
     /// The number of consecutive requests that got no response.
     failures: u32,
     /// The end of the backoff after those failures.
@@ -218,7 +175,13 @@ impl Channel {
 struct SentRequest {
     number: u64,
     until_ms: i64,
+    /// When the leaders of its partitions are next looked up.
+    check_ms: i64,
     markers: Vec<Markers>,
+    /// The partitions that have got another leader since. Their markers were routed again, so their codes are ignored.
+    moved: BTreeSet<TopicPartition>,
+    /// The transactions that [wait](Overtaken) for the end of this request, once for each time that they were counted.
+    holds_back: Vec<Arc<MarkedTransaction>>,
 }
 
 /// The marker of a transaction for some of its partitions.
@@ -227,44 +190,31 @@ struct Markers {
     partitions: Vec<TopicPartition>,
     /// The number of failed attempts, which determines the backoff.
     failures: u32,
+    rejection: Option<Rejection>,
 }
 
-/// How long markers wait before their next attempt.
+/// A broker has answered with an error that is unlikely to go away soon. It gets the markers again only at `until_ms`.
 #[derive(Clone, Copy)]
-enum MarkerBackoff {
-    /// The wait doubles with each failure.
-    Exponential,
-    /// The longest wait, for an error that is unlikely to go away soon.
-    Maximum,
+struct Rejection {
+    broker: i32,
+    until_ms: i64,
 }
 
 /// A decided transaction, and the shard to tell when its markers are written.
 struct MarkedTransaction {
     shard: Arc<Shard>,
     decided: DecidedTransaction,
+    overtaken: Mutex<Overtaken>,
 }
 
-/// Identifies a request, so that a response that arrives after its timeout can be ignored.
-#[derive(Clone, Copy, Debug)]
-struct MarkerRequestId {
-    broker: i32,
-    number: u64,
-}
-
-/// Error codes by transaction and partition, or `None` if the broker was unreachable.
-type Codes = Option<Vec<Vec<i16>>>;
-
-/// The responses that `drive` has not processed yet. Any thread may add one.
-struct Answers {
-    new: SegQueue<(MarkerRequestId, Codes)>,
-    wake: Notify,
-}
-
-impl Answers {
-    fn push(&self, request: MarkerRequestId, codes: Codes) {
-        self.new.push((request, codes));
-        self.wake.notify();
-    }
+/// Keeps a transaction from completing while a former leader may still get its marker. Before transaction version 2,
+/// that marker could end the producer's next transaction, if the broker were elected again.
+#[derive(Default)]
+struct Overtaken {
+    /// The number of such requests in flight.
+    requests: usize,
+    /// The partitions whose markers were written since, which the shard does not know yet.
+    written: Vec<TopicPartition>,
 }
 
 impl fmt::Debug for MarkerChannels {
@@ -275,9 +225,14 @@ impl fmt::Debug for MarkerChannels {
 
 impl MarkerChannels {
     /// `wake` is notified of each response.
-    pub(crate) fn new(sender: Arc<dyn MarkerSender>, config: MarkerConfig, wake: Notify) -> Self {
+    pub(crate) fn new(
+        sender: Arc<dyn MarkerSender>,
+        config: MarkerConfig,
+        host: MarkerHost,
+        wake: Notify,
+    ) -> Self {
         let answers = Arc::new(Answers { new: SegQueue::new(), wake });
-        Self { sender, config, answers, state: Mutex::default() }
+        Self { sender, config, host, answers, state: Mutex::default() }
     }
 
     /// Returns the current counters.
@@ -288,8 +243,7 @@ impl MarkerChannels {
             true => 0,
             false => markers.partitions.len(),
         };
-        let sent = state.channels.values().filter_map(|channel| channel.sent.as_ref());
-        let in_flight = sent.flat_map(|sent| &sent.markers).map(count).sum();
+        let in_flight = state.sent().flat_map(|sent| &sent.markers).map(count).sum();
         MarkerStats { in_flight, delayed: state.delayed.values().map(count).sum(), ..state.stats }
     }
 
@@ -298,16 +252,16 @@ impl MarkerChannels {
     pub fn drive(&self, shards: &[Arc<Shard>], now_ms: i64) -> Option<i64> {
         let mut state = self.state.lock();
         self.process_answers(&mut state, now_ms);
+        self.route_moved(&mut state, now_ms);
         self.route_delayed(&mut state, now_ms);
         let collect_ms = self.collect_decided(&mut state, shards, now_ms);
         let requests = self.due_requests(&mut state, now_ms);
-        let next_ms = collect_ms.into_iter().chain(state.next_deadline_ms()).min();
+        let next_ms = collect_ms.into_iter().chain(state.next_deadline_ms(self.host.requests_max)).min();
         drop(state);
 
         // Send without the lock, because the sender may respond at once.
         for (request, transactions) in requests {
-            let answers = AssertUnwindSafe(Arc::clone(&self.answers));
-            let response = MarkerResponse { answers, request, is_answered: false };
+            let response = MarkerResponse::new(&self.answers, request);
             // A panic drops the response, which reports a failure.
             catch_panic("MarkerSender::send", || self.sender.send(request.broker, &transactions, response));
         }
@@ -327,15 +281,66 @@ impl MarkerChannels {
 
         let mut timed_out = Vec::new();
         for (broker, channel) in &state.channels {
-            if let Some(sent) = &channel.sent
-                && is_due(sent.until_ms, self.config.request_timeout_ms, now_ms)
-            {
-                timed_out.push(MarkerRequestId { broker: *broker, number: sent.number });
+            for sent in &channel.sent {
+                if is_due(sent.until_ms, self.config.request_timeout_ms, now_ms) {
+                    timed_out.push(MarkerRequestId { broker: *broker, number: sent.number });
+                }
             }
         }
         for request in timed_out {
             let no_response = None;
             self.process_answer(state, request, no_response, now_ms);
+        }
+    }
+
+    /// Routes the markers again that a slow request holds up: those in it whose leader has changed, and those after it.
+    fn route_moved(&self, state: &mut Deliveries, now_ms: i64) {
+        let mut held_up = Vec::new();
+        for (broker, Channel { sent, waiting, .. }) in &mut state.channels {
+            for sent in sent.iter_mut().filter(|sent| is_due(sent.check_ms, LEADER_CHECK_MS, now_ms)) {
+                sent.check_ms = now_ms.saturating_add(LEADER_CHECK_MS);
+                held_up.extend(self.take_moved(*broker, sent));
+                held_up.append(waiting);
+            }
+        }
+        for markers in held_up {
+            self.route(state, markers, now_ms);
+        }
+    }
+
+    /// Returns copies of the markers in a request to `broker` whose partitions have moved since the last call.
+    fn take_moved(&self, broker: i32, sent: &mut SentRequest) -> Vec<Markers> {
+        let partitions = sent.markers.iter().flat_map(|markers| &markers.partitions);
+        let mut moved = BTreeSet::from_iter(partitions.filter(|name| !sent.moved.contains(*name)));
+        moved.retain(|name| {
+            ![PartitionLeader::Broker(broker), PartitionLeader::Unknown].contains(&self.leader(name))
+        });
+
+        let mut copies = Vec::new();
+        for Markers { transaction, partitions, .. } in &sent.markers {
+            let partitions = Vec::from_iter(partitions.iter().filter(|name| moved.contains(name)).cloned());
+            if partitions.is_empty() {
+                continue;
+            }
+            if !transaction.decided.transaction_version.raises_epoch() {
+                transaction.overtaken.lock().requests += 1;
+                sent.holds_back.push(Arc::clone(transaction));
+            }
+            copies.push(Markers {
+                transaction: Arc::clone(transaction),
+                partitions,
+                failures: 0,
+                rejection: None,
+            });
+        }
+        sent.moved.extend(moved.into_iter().cloned());
+        copies
+    }
+
+    fn leader(&self, partition: &TopicPartition) -> PartitionLeader {
+        match catch_panic("MarkerSender::leader", || self.sender.leader(partition)) {
+            Some(PartitionLeader::Unknown) if (self.host.has_deleted)(partition) => PartitionLeader::Deleted,
+            leader => leader.unwrap_or(PartitionLeader::Unknown),
         }
     }
 
@@ -345,7 +350,7 @@ impl MarkerChannels {
         let first_key_after = |time_ms: i64| (time_ms.saturating_add(1), 0_u64);
         let mut later = state.delayed.split_off(&first_key_after(now_ms));
         // A deadline beyond the longest backoff means that the clock was set back, so it counts as due.
-        let farthest_ms = now_ms.saturating_add(self.config.retry_backoff_max_ms);
+        let farthest_ms = now_ms.saturating_add(self.config.backoff_ms(u32::MAX));
         let too_far = later.split_off(&first_key_after(farthest_ms));
 
         let due = std::mem::replace(&mut state.delayed, later);
@@ -418,8 +423,9 @@ impl MarkerChannels {
             shard.markers_written(&decided, &nonexistent.into_iter().collect(), now_ms);
         }
 
-        let transaction = Arc::new(MarkedTransaction { shard: Arc::clone(shard), decided });
-        self.route(state, Markers { transaction, partitions, failures: 0 }, now_ms);
+        let transaction =
+            Arc::new(MarkedTransaction { shard: Arc::clone(shard), decided, overtaken: Mutex::default() });
+        self.route(state, Markers { transaction, partitions, failures: 0, rejection: None }, now_ms);
     }
 
     /// Queues markers for their partitions' current leaders.
@@ -429,21 +435,25 @@ impl MarkerChannels {
         }
         let is_confirmed = self.confirm_ownership(state, &markers.transaction.shard);
         if !is_confirmed {
-            return self.delay(state, markers, now_ms, MarkerBackoff::Exponential);
+            return self.delay(state, markers, now_ms);
         }
 
-        let Markers { transaction, partitions, failures } = markers;
+        let Markers { transaction, partitions, failures, rejection } = markers;
+        let rejection = rejection
+            .filter(|rejection| !is_due(rejection.until_ms, self.config.retry_backoff_max_ms, now_ms));
         let mut deleted = Vec::new();
-        let mut leaderless = Vec::new();
+        let mut unroutable = Vec::new();
         let mut by_broker: Vec<(i32, Vec<TopicPartition>)> = Vec::new();
         for partition in partitions {
-            let leader = catch_panic("MarkerSender::leader", || self.sender.leader(&partition));
-            match leader.unwrap_or(PartitionLeader::Unknown) {
+            match self.leader(&partition) {
+                PartitionLeader::Broker(id) if rejection.is_some_and(|rejection| rejection.broker == id) => {
+                    unroutable.push(partition);
+                }
                 PartitionLeader::Broker(id) => match by_broker.iter_mut().find(|(broker, _)| *broker == id) {
                     Some((_, partitions)) => partitions.push(partition),
                     None => by_broker.push((id, vec![partition])),
                 },
-                PartitionLeader::Unknown => leaderless.push(partition),
+                PartitionLeader::Unknown => unroutable.push(partition),
                 PartitionLeader::Deleted => deleted.push(partition),
             }
         }
@@ -452,24 +462,24 @@ impl MarkerChannels {
         for (broker, partitions) in by_broker {
             let transaction = Arc::clone(&transaction);
             let waiting = &mut state.channels.entry(broker).or_default().waiting;
-            waiting.push(Markers { transaction, partitions, failures });
+            waiting.push(Markers { transaction, partitions, failures, rejection: None });
         }
 
-        let retry = Markers { transaction, partitions: leaderless, failures: failures + 1 };
-        self.delay(state, retry, now_ms, MarkerBackoff::Exponential);
+        self.delay(state, Markers { transaction, partitions: unroutable, failures, rejection }, now_ms);
     }
 
-    /// Schedules a retry, unless `markers` has no partitions.
-    fn delay(&self, state: &mut Deliveries, markers: Markers, now_ms: i64, backoff: MarkerBackoff) {
+    /// Counts a failure and schedules a retry, unless `markers` has no partitions.
+    fn delay(&self, state: &mut Deliveries, mut markers: Markers, now_ms: i64) {
         if markers.partitions.is_empty() {
             return;
         }
-        let backoff_ms = match backoff {
-            MarkerBackoff::Maximum => self.config.retry_backoff_max_ms,
-            MarkerBackoff::Exponential => self.config.backoff_ms(markers.failures),
-        };
+        markers.failures = markers.failures.saturating_add(1);
+        let mut due_ms = now_ms.saturating_add(self.config.backoff_ms(markers.failures));
+        if let Some(rejection) = markers.rejection.filter(|rejection| rejection.until_ms > now_ms) {
+            due_ms = due_ms.min(rejection.until_ms);
+        }
         state.last_number += 1;
-        state.delayed.insert((now_ms.saturating_add(backoff_ms), state.last_number), markers);
+        state.delayed.insert((due_ms, state.last_number), markers);
     }
 
     /// Tells the transaction's shard that the partitions in `done` need no more markers.
@@ -483,6 +493,12 @@ impl MarkerChannels {
         if done.is_empty() {
             return;
         }
+        let mut overtaken = transaction.overtaken.lock();
+        if overtaken.requests > 0 {
+            return overtaken.written.extend(done);
+        }
+        drop(overtaken);
+
         state.stats.written += done.len() as u64;
         let done: PartitionSet = done.iter().map(|done| (done.topic.as_bytes(), done.partition)).collect();
         transaction.shard.markers_written(&transaction.decided, &done, now_ms);
@@ -498,39 +514,72 @@ impl MarkerChannels {
     ) {
         let channel = state.channels.entry(broker).or_default();
         // Ignore a response to a request that has timed out.
-        let Some(sent) = channel.sent.take_if(|sent| sent.number == number) else { return };
-        let Some(codes) = codes else {
-            channel.failures += 1;
-            channel.not_before_ms = now_ms + self.config.backoff_ms(channel.failures);
-            state.stats.unanswered += 1;
-            tracing::warn!(broker, failures = channel.failures, "WriteTxnMarkers got no response; retrying");
-            // Leaders may change, so reroute the queued markers too.
-            for markers in sent.markers.into_iter().chain(std::mem::take(&mut channel.waiting)) {
-                let failures = markers.failures + 1;
-                self.delay(state, Markers { failures, ..markers }, now_ms, MarkerBackoff::Exponential);
+        let Some(index) = channel.sent.iter().position(|sent| sent.number == number) else { return };
+        let SentRequest { markers, moved, holds_back, .. } = channel.sent.remove(index);
+        if let Some(codes) = codes {
+            channel.failures = 0;
+            let mut codes_by_transaction = codes.into_iter();
+            for markers in markers {
+                let partition_codes = codes_by_transaction.next().unwrap_or_default();
+                self.apply_codes(state, broker, markers, partition_codes, &moved, now_ms);
             }
-            return;
-        };
+        } else {
+            channel.failures = channel.failures.saturating_add(1);
+            channel.not_before_ms = now_ms.saturating_add(self.config.backoff_ms(1));
+            // The retries come too often to log each.
+            if channel.failures.is_power_of_two() {
+                tracing::warn!(
+                    broker,
+                    failures = channel.failures,
+                    "WriteTxnMarkers got no response; retrying"
+                );
+            }
 
-        channel.failures = 0;
-        let mut codes_by_transaction = codes.into_iter();
-        for markers in sent.markers {
-            let partition_codes = codes_by_transaction.next().unwrap_or_default();
-            self.apply_codes(state, markers, partition_codes, now_ms);
+            // Leaders may change, so reroute the queued markers too.
+            let queued = std::mem::take(&mut channel.waiting);
+            state.stats.unanswered += 1;
+            for mut markers in markers {
+                markers.partitions.retain(|name| !moved.contains(name));
+                self.delay(state, markers, now_ms);
+            }
+            queued.into_iter().for_each(|markers| self.delay(state, markers, now_ms));
+        }
+
+        for transaction in holds_back {
+            let mut overtaken = transaction.overtaken.lock();
+            overtaken.requests -= 1;
+            let written = std::mem::take(&mut overtaken.written);
+            drop(overtaken);
+            self.report_written(state, &transaction, written, now_ms);
         }
     }
 
-    /// Applies a response's error codes for one transaction, which has one code for each partition of `markers`.
-    fn apply_codes(&self, state: &mut Deliveries, markers: Markers, codes: Vec<i16>, now_ms: i64) {
-        let Markers { transaction, partitions, failures } = markers;
+    /// Applies a broker's error codes for one transaction, which has one code for each partition of `markers`.
+    fn apply_codes(
+        &self,
+        state: &mut Deliveries,
+        broker: i32,
+        markers: Markers,
+        codes: Vec<i16>,
+        moved: &BTreeSet<TopicPartition>,
+        now_ms: i64,
+    ) {
+        let Markers { transaction, partitions, failures, .. } = markers;
         let mut codes = codes.into_iter();
         let mut done = Vec::new();
         let mut retriable = Vec::new();
         let mut rejected = Vec::new();
         let mut is_fenced = false;
         for partition in partitions {
-            match MarkerOutcome::of(codes.next()) {
+            let code = codes.next();
+            if moved.contains(&partition) {
+                continue;
+            }
+            let is_deleted =
+                code == Some(kafka::UNKNOWN_TOPIC_OR_PARTITION) && (self.host.has_deleted)(&partition);
+            match MarkerOutcome::of(code) {
                 MarkerOutcome::Written => done.push(partition),
+                MarkerOutcome::Retry if is_deleted => done.push(partition),
                 MarkerOutcome::Retry => retriable.push(partition),
                 MarkerOutcome::InvalidProducerEpoch => {
                     state.stats.invalid_producer_epoch += 1;
@@ -556,16 +605,15 @@ impl MarkerChannels {
             self.confirm_ownership(state, &transaction.shard);
         }
 
-        let failures = failures + 1;
-        for (partitions, backoff) in
-            [(retriable, MarkerBackoff::Exponential), (rejected, MarkerBackoff::Maximum)]
-        {
+        let rejection =
+            Rejection { broker, until_ms: now_ms.saturating_add(self.config.retry_backoff_max_ms) };
+        for (partitions, rejection) in [(retriable, None), (rejected, Some(rejection))] {
             let transaction = Arc::clone(&transaction);
-            self.delay(state, Markers { transaction, partitions, failures }, now_ms, backoff);
+            self.delay(state, Markers { transaction, partitions, failures, rejection }, now_ms);
         }
     }
 
-    /// Builds a request for each broker that has queued markers, no request in flight and no backoff.
+    /// Builds a request for each broker that has queued markers, may get another request, and has no backoff.
     fn due_requests(
         &self,
         state: &mut Deliveries,
@@ -577,8 +625,8 @@ impl MarkerChannels {
         let is_confirmed =
             |shard: &Shard| confirmed.get(&shard.partition()) == Some(&shard.leadership().epoch);
         for (broker, channel) in channels {
-            let is_ready = is_due(channel.not_before_ms, self.config.retry_backoff_max_ms, now_ms);
-            if channel.sent.is_some() || !is_ready {
+            let is_ready = is_due(channel.not_before_ms, self.config.backoff_ms(1), now_ms);
+            if channel.sent.len() >= self.host.requests_max || !is_ready {
                 continue;
             }
 
@@ -598,12 +646,18 @@ impl MarkerChannels {
             let number = *last_number;
             stats.requests += 1;
             requests.push((MarkerRequestId { broker: *broker, number }, transactions.collect()));
-            let until_ms = now_ms.saturating_add(self.config.request_timeout_ms);
-            channel.sent = Some(SentRequest { number, until_ms, markers });
+            channel.sent.push(SentRequest {
+                number,
+                until_ms: now_ms.saturating_add(self.config.request_timeout_ms),
+                check_ms: now_ms.saturating_add(LEADER_CHECK_MS),
+                markers,
+                moved: BTreeSet::new(),
+                holds_back: Vec::new(),
+            });
         }
 
         for markers in unconfirmed {
-            self.delay(state, markers, now_ms, MarkerBackoff::Exponential);
+            self.delay(state, markers, now_ms);
         }
         requests
     }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::channels::{MarkerResponse, MarkerSender, PartitionLeader};
+use super::sender::{MarkerResponse, MarkerSender, PartitionLeader};
 use crate::coordinator::services::Clock;
 use crate::error::kafka;
 use crate::log_dir::{EndedResult, EndedTransaction, LedLog, MarkerError, end_transactions};

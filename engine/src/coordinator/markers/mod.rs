@@ -1,12 +1,13 @@
 //! Delivery of transaction markers to partition leaders.
 //!
-//! `channels.rs` batches and retries the markers, and defines the transport that the embedder supplies. `local.rs` is
-//! a transport for logs in this process.
+//! `channels.rs` batches and retries the markers, and `sender.rs` defines the transport that the embedder supplies.
+//! `local.rs` is a transport for logs in this process.
 
 mod channels;
 mod local;
+mod sender;
 
-pub use channels::{
-    MarkerChannels, MarkerConfig, MarkerResponse, MarkerSender, MarkerStats, Ownership, PartitionLeader,
-};
+pub(crate) use channels::MarkerHost;
+pub use channels::{MarkerChannels, MarkerConfig, MarkerStats};
 pub use local::LocalMarkers;
+pub use sender::{MarkerResponse, MarkerSender, Ownership, PartitionLeader};

@@ -265,9 +265,10 @@ impl Shard {
         };
 
         let Some(decoded) = inner.ids.get_mut(slot) else { return };
+        let state_before = decoded.transaction.state();
         match decoded.transaction.complete(transit, now_ms) {
             Ok(Completed { answer, completion }) => {
-                decoded.offset = offset;
+                decoded.set_acknowledged(offset, state_before);
                 replies.push(reply, answer);
                 if let Some(completion) = completion {
                     self.begin_completion(inner, slot, completion, now_ms);

@@ -24,6 +24,9 @@ pub(super) struct DecodedId {
     pub(super) transaction: TransactionStateMachine,
     /// Offset of the latest acknowledged record, or −1.
     pub(super) offset: Offset,
+    /// How many offsets before that record the id's last [boundaries](super::arrival) are. They are 0 after a load.
+    pub(super) since_beginning: u32,
+    pub(super) since_decision: u32,
 }
 
 /// The ids of a partition. Active ids are decoded; the others are read from the log through the loaded map.
@@ -218,7 +221,13 @@ impl TransactionalIds {
 
         let slot = free.pop().unwrap_or(by_slot.len() as u32);
         vacant.insert(HashedSlot { slot, hash });
-        let new = Some(DecodedId { id: Arc::from(&*id), transaction, offset });
+        let new = Some(DecodedId {
+            id: Arc::from(&*id),
+            transaction,
+            offset,
+            since_beginning: 0,
+            since_decision: 0,
+        });
         match by_slot.get_mut(slot as usize) {
             Some(unused) => *unused = new,
             None => by_slot.push(new),

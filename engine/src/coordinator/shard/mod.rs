@@ -12,10 +12,11 @@
 //! passes through `append_queue.rs`, `append.rs` and, for a commit or abort, `completion.rs`.
 //!
 //! `marker_redrive.rs` resumes unfinished transactions after an election. `timeouts.rs` and `expiration.rs` are the
-//! periodic tasks. `ordered.rs` is the shorter commit path of a `Store`.
+//! periodic tasks. `ordered.rs` is the shorter commit path of a `Store`, and `arrival.rs` refuses its outdated requests.
 
 mod append;
 mod append_queue;
+mod arrival;
 mod catch_up;
 mod completion;
 mod expiration;
@@ -31,10 +32,12 @@ mod shard;
 mod timeouts;
 
 pub use append::Truncated;
+pub(crate) use arrival::{Arrival, Boundary};
 pub use completion::DecidedTransaction;
 pub(super) use listing::Selection;
 pub use listing::{ListedTransaction, TransactionFilter};
 pub(crate) use ordered::OrderedTransaction;
 pub(super) use prepared::PreparedTransactions;
 pub use replies::{Answer, PendingAnswer, Reply};
+pub(crate) use shard::Change;
 pub use shard::{IdleValues, Leadership, Shard};

@@ -13,6 +13,7 @@ use std::time::Duration;
 use parking_lot::MutexGuard;
 
 use super::append_queue::{AppendQueue, IdChange};
+use super::arrival::Arrival;
 use super::catch_up::read_from;
 use super::expired::BatchKey;
 use super::ids::{DecodedId, IdStatus, TransactionalIds};
@@ -41,7 +42,7 @@ pub enum IdleValues {
     /// In the log. An id needs at most 24 bytes of memory in a large map, and its first request may wait for a read.
     #[default]
     InLog,
-    /// Decoded in memory. An id needs about 135 bytes plus its length, and no request waits for a read.
+    /// Decoded in memory. An id needs about 145 bytes plus its length, and no request waits for a read.
     Decoded,
 }
 
@@ -169,6 +170,14 @@ pub(super) enum AppendedRecord {
     },
     /// A whole batch of tombstones for ids that are not decoded. Its offset is that of the last one.
     Tombstones(BatchKey),
+}
+
+/// A request that may append a record.
+#[derive(Clone, Copy)]
+pub(crate) enum Change<'a> {
+    Init(&'a InitProducerIdRequest),
+    Add { producer: ProducerIdAndEpoch, partitions: &'a PartitionSet, client: TransactionVersion },
+    End { producer: ProducerIdAndEpoch, committed: bool, client: TransactionVersion },
 }
 
 /// What a request does if the shard does not know its id.
@@ -389,15 +398,7 @@ impl Shard {
 
     /// Handles InitProducerId. An id that is too long for a record key gets InvalidRequest.
     pub fn init_producer_id(&self, id: &[u8], request: &InitProducerIdRequest, now_ms: i64, reply: Reply) {
-        let Leadership { config, transaction_version: server, .. } = &self.leadership;
-        let request = match InitProducerId::new(id, request, config) {
-            Ok(request) => request,
-            Err(error) => return reply(Err(error)),
-        };
-        let create = |fresh| TransactionStateMachine::new(fresh, &request, now_ms);
-        self.request(id, IfIdUnknown::Create(&create), now_ms, reply, |transaction, fresh| {
-            transaction.init_producer_id(&request, *server, fresh, now_ms)
-        });
+        self.change(id, Change::Init(request), None, now_ms, reply);
     }
 
     /// Handles AddPartitionsToTxn, or AddOffsetsToTxn with a partition of the offsets topic.
@@ -410,9 +411,7 @@ impl Shard {
         now_ms: i64,
         reply: Reply,
     ) {
-        self.request(id, IfIdUnknown::Fail, now_ms, reply, |transaction, _| {
-            transaction.add_partitions(producer, partitions, client, now_ms)
-        });
+        self.change(id, Change::Add { producer, partitions, client }, None, now_ms, reply);
     }
 
     /// Handles EndTxn. Success means that the decision is final; markers are written later.
@@ -425,9 +424,62 @@ impl Shard {
         now_ms: i64,
         reply: Reply,
     ) {
-        self.request(id, IfIdUnknown::Fail, now_ms, reply, |transaction, fresh| {
-            transaction.end(producer, committed, client, fresh, now_ms)
-        });
+        self.change(id, Change::End { producer, committed, client }, None, now_ms, reply);
+    }
+
+    /// Handles one of the three requests above. One that is [outdated](Self::is_outdated) gets ConcurrentTransactions.
+    pub(crate) fn change(
+        &self,
+        id: &[u8],
+        change: Change<'_>,
+        arrival: Option<Arrival>,
+        now_ms: i64,
+        reply: Reply,
+    ) {
+        match change {
+            Change::Init(request) => {
+                let Leadership { config, transaction_version: server, .. } = &self.leadership;
+                let request = match InitProducerId::new(id, request, config) {
+                    Ok(request) => request,
+                    Err(error) => return reply(Err(error)),
+                };
+                let create = |fresh| TransactionStateMachine::new(fresh, &request, now_ms);
+                self.request(
+                    id,
+                    IfIdUnknown::Create(&create),
+                    arrival,
+                    now_ms,
+                    reply,
+                    |transaction, fresh| transaction.init_producer_id(&request, *server, fresh, now_ms),
+                );
+            }
+            Change::Add { producer, partitions, client } => {
+                self.request(id, IfIdUnknown::Fail, arrival, now_ms, reply, |transaction, _| {
+                    transaction.add_partitions(producer, partitions, client, now_ms)
+                });
+            }
+            Change::End { producer, committed, client } => {
+                self.request(id, IfIdUnknown::Fail, arrival, now_ms, reply, |transaction, fresh| {
+                    transaction.end(producer, committed, client, fresh, now_ms)
+                });
+            }
+        }
+    }
+
+    /// Whether an id has moved on since a held request's [arrival](super::arrival).
+    pub(crate) fn is_outdated(&self, id: &[u8], arrival: Option<Arrival>) -> bool {
+        let is_outdated = |arrival: Arrival| {
+            self.with_id(id, |inner, slot| {
+                arrival.is_outdated(self.leadership.epoch, slot.and_then(|slot| inner.ids.get(slot)))
+            })
+        };
+        // If the id cannot be read, the request must not act either.
+        arrival.is_some_and(|arrival| is_outdated(arrival).unwrap_or(true))
+    }
+
+    /// Clients may have observed any record below this offset.
+    pub(crate) fn acknowledged_to(&self) -> Offset {
+        self.lock_for_request().acknowledged_to
     }
 
     /// Handles AddPartitionsToTxn with `VerifyOnly`. Returns the partitions that are not in the open transaction, which
@@ -510,6 +562,7 @@ impl Shard {
         &self,
         id: &[u8],
         if_unknown: IfIdUnknown<'_>,
+        arrival: Option<Arrival>,
         now_ms: i64,
         reply: Reply,
         decide: impl FnMut(&mut TransactionStateMachine, Option<ProducerId>) -> Result<Step, CoordinatorError>,
@@ -519,6 +572,10 @@ impl Shard {
         let mut replies = Replies::default();
         let done = transactional_id(Some(id)).and_then(|id| {
             self.with_id(id, |inner, slot| {
+                let decoded = slot.and_then(|slot| inner.ids.get(slot));
+                if arrival.is_some_and(|arrival| arrival.is_outdated(self.leadership.epoch, decoded)) {
+                    return Err(CoordinatorError::ConcurrentTransactions);
+                }
                 let slot = match (slot, if_unknown) {
                     (None, IfIdUnknown::Create(create)) => self.create_id(inner, id, create)?,
                     (slot, _) => require_known(slot)?,

@@ -59,7 +59,7 @@ impl TransactionVersion {
     }
 
     /// Whether ending a transaction bumps the producer epoch (Kafka's `supportsEpochBump`).
-    pub(super) const fn raises_epoch(self) -> bool {
+    pub(crate) const fn raises_epoch(self) -> bool {
         matches!(self, Self::V2)
     }
 }

@@ -1,4 +1,4 @@
-//! Restores the leader epochs of records whose deletion a crash has undone.
+//! Restores the leader epochs of records whose deletion a crash has undone, or of a log that has lost its epoch file.
 //!
 //! Raising the log start offset rewrites the epoch file at once. The new start offset itself becomes durable later,
 //! with a checkpoint or with the deletion of the segments. After a crash in between, the log starts with batches that
@@ -9,12 +9,32 @@ use std::sync::Arc;
 
 use crate::error::Error;
 use crate::log::LeaderEpochFileCache;
+use crate::log::leader_epoch_file::LeaderEpochEntry;
+use crate::log::log::Log;
 use crate::segment::Frame;
 use crate::segment::segment::Segment;
 use crate::types::Offset;
 
+impl Log {
+    /// Rebuilds the leader epochs from the batches if the log has none. A follower needs them to find where it has diverged.
+    pub(crate) fn restore_lost_epochs(&self) -> Result<(), Error> {
+        let view = self.view();
+        let mut writer = self.lock();
+        let log_start = self.log_start_offset();
+        if !writer.epochs.entries().is_empty() || log_start == self.log_end_offset() {
+            return Ok(());
+        }
+        if let Some(epochs) = with_first_epochs(&writer.epochs, view.pinned_segments(), log_start)? {
+            tracing::warn!(partition = %self.topic_partition(), "rebuilt the lost leader epochs from the batches");
+            writer.epochs = epochs;
+            self.store_epochs(&mut writer)?;
+        }
+        Ok(())
+    }
+}
+
 /// Extends `epochs` back to `log_start`, with the epochs of the batches before its first entry. Returns `None` if there
-/// is nothing to add.
+/// is nothing to add. Without any entry, that is every batch.
 ///
 /// Cost: reads the headers of those batches.
 pub(super) fn with_first_epochs(
@@ -22,9 +42,11 @@ pub(super) fn with_first_epochs(
     segments: &[Arc<Segment>],
     log_start: Offset,
 ) -> Result<Option<LeaderEpochFileCache>, Error> {
-    let Some(first) = epochs.entries().first().filter(|first| first.start_offset > log_start) else {
+    let after_all = LeaderEpochEntry { epoch: i32::MAX, start_offset: Offset(i64::MAX) };
+    let first = epochs.entries().first().unwrap_or(&after_all);
+    if first.start_offset <= log_start {
         return Ok(None);
-    };
+    }
 
     let mut restored = LeaderEpochFileCache::default();
     for segment in segments.iter().take_while(|segment| segment.base_offset() < first.start_offset) {

@@ -1,14 +1,13 @@
 //! The interface for broker authors, with the requests that go to the transaction coordinator.
 
 use std::fmt;
-use std::future::ready;
 use std::time::Duration;
 
+use super::markers::write_markers;
 use super::requests::Requests;
-use super::services::write_markers;
 use crate::cold::ColdSort;
 use crate::coordinator::{
-    CoordinatorError, InitProducerIdRequest, Listing, PartitionSet, ProducerIdAndEpoch,
+    CoordinatorError, InitProducerIdRequest, Listing, PartitionLeader, PartitionSet, ProducerIdAndEpoch,
     TransactionCoordinator, TransactionFilter, TransactionStateMachine, TransactionVersion,
 };
 use crate::log_dir::EndedTransaction;
@@ -16,6 +15,7 @@ use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::Partition;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::TopicPartition;
 
 /// Kafka's requests on a [`Store`](crate::store::Store), without the wire format. Open the store with
 /// [`keep_open_transactions`](crate::StoreOptions::keep_open_transactions), because its clients survive a restart.
@@ -27,6 +27,7 @@ use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 /// | WriteTxnMarkers | [`write_markers`](Self::write_markers) |
 /// | a broker's AddPartitionsToTxn, a follower's Fetch | [`verify_transaction`](Self::verify_transaction), [`fetch_for_follower`](Self::fetch_for_follower) |
 /// | DescribeTransactions, ListTransactions | [`describe_transaction`](Self::describe_transaction), [`list_transactions`](Self::list_transactions) |
+/// | FindCoordinator | [`TransactionCoordinator::find_coordinator`], [`find_group_coordinator`](Self::find_group_coordinator) |
 /// | OffsetCommit, OffsetFetch | [`commit_offsets`](Self::commit_offsets), [`fetch_offsets`](Self::fetch_offsets) |
 /// | AddOffsetsToTxn, TxnOffsetCommit | [`add_offsets`](Self::add_offsets), [`verify_offsets`](Self::verify_offsets) |
 /// | OffsetForLeaderEpoch, DeleteRecords | [`Partition::epoch_end`], [`Partition::check_delete_records`] |
@@ -35,8 +36,9 @@ use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 /// `tools/server/examples/mini_broker.rs` in the repository is a whole broker on these calls.
 ///
 /// A coordinator request waits up to `redrive.hold.max.ms` while its partition loads or the id's previous transaction
-/// completes, so that clients need not back off. Dropping a future is like a client disconnecting: the request may
-/// still take effect.
+/// completes, so that clients need not back off. It acts only on the transaction that it found on arrival, which is the
+/// first poll of its future. If the id has moved on since, it gets CONCURRENT_TRANSACTIONS. Dropping a future is like a
+/// client disconnecting: the request may still take effect.
 #[derive(Clone)]
 pub struct Broker {
     engine: SharedEngine,
@@ -53,7 +55,10 @@ impl Broker {
     pub(crate) fn new(engine: SharedEngine) -> Self {
         let retry_timeout =
             Duration::from_millis(engine.context().settings.coordinator.states.hold_ms_max.into());
-        Self { requests: Requests { retry_timeout, ..engine.requests.clone() }, engine }
+        Self {
+            requests: Requests { retry_timeout, may_be_abandoned: true, ..engine.requests.clone() },
+            engine,
+        }
     }
 
     /// Returns a handle whose requests are authorized as `principal`. The default is the empty string.
@@ -107,8 +112,8 @@ impl Broker {
         Ok(ProducerIdAndEpoch::first(fresh))
     }
 
-    /// Adds partitions to a transaction, with one result for all. The partitions must be in this store, unless it has
-    /// its own [marker transport](crate::store::StoreOptions::markers). For a client's request, use
+    /// Adds partitions to a transaction, with one result for all. Each must be in this store, or have a leader
+    /// that its [marker transport](crate::store::StoreOptions::markers) knows. For a client's request, use
     /// [`add_partitions_to_txn`](Self::add_partitions_to_txn).
     pub async fn add_partitions(
         &self,
@@ -129,12 +134,17 @@ impl Broker {
                     self.engine.context().check()?;
                     return Err(StoreError::coordinator_only(TRANSACTION_STATE_TOPIC));
                 }
-                // An unknown partition is an error, unless the user's own marker transport can reach another store.
-                Err(unknown) if self.engine.context().options.markers.is_none() => return Err(unknown),
-                _ => {}
+                Err(StoreError::UnknownPartition(name)) if self.is_elsewhere(&name) => {}
+                found => drop(found?),
             }
         }
         self.engine.context().check_accepting()
+    }
+
+    /// Whether a partition that this store lacks is in another, where the user's transport can deliver its markers.
+    pub(super) fn is_elsewhere(&self, name: &TopicPartition) -> bool {
+        let Some(markers) = &self.engine.context().options.markers else { return false };
+        !self.engine.catalog().has_deleted(name) && matches!(markers.leader(name), PartitionLeader::Broker(_))
     }
 
     /// Handles AddPartitionsToTxn with `VerifyOnly`, and returns the partitions that are not in the transaction.
@@ -144,7 +154,7 @@ impl Broker {
         producer: ProducerIdAndEpoch,
         partitions: &PartitionSet,
     ) -> Result<PartitionSet> {
-        self.requests.retry(id, |shard| ready(shard.verify_partitions(id, producer, partitions))).await
+        self.requests.verify(id, |shard| shard.verify_partitions(id, producer, partitions)).await
     }
 
     /// Handles EndTxn, whose `version` is [`TransactionVersion::of_end_txn`]. It returns the producer's next id and
@@ -183,6 +193,10 @@ impl Broker {
 
     /// Handles WriteTxnMarkers. Once the high watermarks have passed the markers, it returns Kafka's error code for
     /// each partition of each transaction.
+    ///
+    /// A replicated store waits at most 80 ms, and not at all for a partition whose earlier marker is still overdue. A
+    /// marker that is not replicated by then gets REQUEST_TIMED_OUT (7), and stays in the log. Repeat it after a backoff,
+    /// as a coordinator does: the repetition is not appended, and succeeds once the first copy is replicated.
     #[must_use = "a rejected marker leaves its transaction open; check each error code"]
     pub async fn write_markers(&self, transactions: &[EndedTransaction]) -> Vec<Vec<i16>> {
         write_markers(self.engine.catalog(), transactions).await

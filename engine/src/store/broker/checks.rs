@@ -67,17 +67,16 @@ impl Broker {
         partitions: &[(&str, i32)],
         version: i16,
     ) -> Vec<Result<()>> {
-        // If the caller has its own transport for transaction markers, the partitions may be in other stores.
-        let must_be_local = self.requests.catalog.context.options.markers.is_none();
         let mut checks = Vec::with_capacity(partitions.len());
         for (topic, index) in partitions {
             checks.push(if is_internal(topic) {
                 let reason = "a client cannot add an internal topic to its transaction";
                 Err(StoreError::Protocol { code: kafka::TOPIC_AUTHORIZATION_FAILED, reason })
-            } else if must_be_local {
-                self.partition(topic, *index).map(drop)
             } else {
-                Ok(())
+                match self.partition(topic, *index) {
+                    Err(StoreError::UnknownPartition(name)) if self.is_elsewhere(&name) => Ok(()),
+                    found => found.map(drop),
+                }
             });
         }
 

@@ -145,12 +145,13 @@ fn find_divergence(leader: &Partition, request: &FollowerFetch) -> Result<Option
     }
 
     // Batches of the current epoch are this leader's own.
-    if last_fetched_epoch == request.current_leader_epoch || last_fetched_epoch < 0 {
+    if last_fetched_epoch == request.current_leader_epoch {
         return Ok(None);
     }
 
     // Retention and compaction can remove the batches that show where an epoch has really ended. Kafka then trusts
-    // the follower. Here it keeps only what it knows to be acknowledged.
+    // the follower. Here it keeps only what it knows to be acknowledged. So does a follower without epochs, as in Kafka,
+    // unless the leader's batch has no epoch either.
     let is_acknowledged = high_watermark == fetch_offset;
     let up_to_acknowledged = EpochEndOffset { epoch: last_fetched_epoch, end_offset: high_watermark };
     let is_confirmed = if is_acknowledged {

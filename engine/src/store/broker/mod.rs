@@ -4,7 +4,8 @@
 //! rules for the other requests. Below them, `requests` makes the coordinator's calls awaitable, for brokers and for the store's
 //! own producers, and `services` connects the coordinator to the store's partitions.
 //!
-//! Between brokers, `verification` lets a partition's leader ask a coordinator, and `follower` and `leader` replicate a log.
+//! Between brokers, `markers` writes a coordinator's markers, `verification` lets a partition's leader ask a coordinator, and
+//! `follower` and `leader` replicate a log.
 
 mod broker;
 mod checks;
@@ -12,6 +13,7 @@ mod fetch;
 mod follower;
 mod leader;
 mod list_offsets;
+mod markers;
 mod produce;
 pub(super) mod requests;
 pub(super) mod services;

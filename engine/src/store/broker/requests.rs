@@ -4,6 +4,7 @@
 //! *busy* with an earlier change. It then goes to the [shard](crate::coordinator::Shard) of that partition. In this
 //! file, `id` is a transactional id, and `state_partition` is the number of its partition of `__transaction_state`.
 
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -12,8 +13,8 @@ use crate::coordinator::CoordinatorError::{
     ConcurrentTransactions, CoordinatorLoadInProgress, CoordinatorNotAvailable, NotCoordinator,
 };
 use crate::coordinator::{
-    CoordinatorError, InitProducerIdRequest, PartitionSet, PendingAnswer, ProducerIdAndEpoch, Reply, Shard,
-    TransactionCoordinator, TransactionVersion,
+    Arrival, Boundary, Change, CoordinatorError, InitProducerIdRequest, PartitionSet, PendingAnswer,
+    ProducerIdAndEpoch, Shard, TransactionCoordinator, TransactionVersion,
 };
 use crate::store::error::{Result, StoreError};
 use crate::store::job::Job;
@@ -30,6 +31,9 @@ pub(crate) struct Requests {
     pub(crate) principal: Arc<str>,
     /// Whether another broker has already authorized the client, so that `principal` is not checked.
     pub(crate) is_authorized: bool,
+    /// Whether the client may have repeated a request and gone on, so that a held one can become outdated. The store's own
+    /// producers wait for each answer.
+    pub(crate) may_be_abandoned: bool,
     /// How long a request is retried while its id is busy or loading.
     pub(crate) retry_timeout: Duration,
 }
@@ -40,7 +44,7 @@ impl Requests {
         id: &[u8],
         request: &InitProducerIdRequest,
     ) -> Result<ProducerIdAndEpoch> {
-        self.change(id, |shard, now_ms, reply| shard.init_producer_id(id, request, now_ms, reply)).await
+        self.change(id, Change::Init(request), Boundary::Beginning).await
     }
 
     pub(crate) async fn add(
@@ -50,10 +54,8 @@ impl Requests {
         partitions: &PartitionSet,
         version: TransactionVersion,
     ) -> Result<()> {
-        let add = |shard: &Shard, now_ms, reply| {
-            shard.add_partitions(id, producer, partitions, version, now_ms, reply)
-        };
-        self.change(id, add).await.map(drop)
+        let add = Change::Add { producer, partitions, client: version };
+        self.change(id, add, Boundary::Decision).await.map(drop)
     }
 
     pub(crate) async fn end(
@@ -63,19 +65,38 @@ impl Requests {
         committed: bool,
         version: TransactionVersion,
     ) -> Result<ProducerIdAndEpoch> {
-        self.change(id, |shard, now_ms, reply| {
-            shard.end_transaction(id, producer, committed, version, now_ms, reply)
-        })
-        .await
+        self.change(id, Change::End { producer, committed, client: version }, Boundary::Beginning).await
+    }
+
+    /// Sends a verification, which returns the partitions that are not in the transaction.
+    pub(crate) async fn verify(
+        &self,
+        id: &[u8],
+        verify: impl Fn(&Shard) -> Result<PartitionSet, CoordinatorError>,
+    ) -> Result<PartitionSet> {
+        let arrival = self.arrival(id, Boundary::Beginning);
+        // A request that is not outdated after the answer was not outdated before it.
+        let attempt = |shard: &Shard| match verify(shard) {
+            Ok(_) if shard.is_outdated(id, arrival) => ready(Err(ConcurrentTransactions)),
+            answer => ready(answer),
+        };
+        self.retry_since(id, arrival, attempt).await
+    }
+
+    fn arrival(&self, id: &[u8], until: Boundary) -> Option<Arrival> {
+        // The child of a `fork` must not take a lock, and its request fails anyway.
+        let is_needed = self.may_be_abandoned && self.catalog.context.check_process().is_ok();
+        is_needed.then(|| self.coordinator.states().arrival(id, until))
     }
 
     /// Sends a request that appends to `__transaction_state`, and records how long the append took.
-    async fn change(&self, id: &[u8], send: impl Fn(&Shard, i64, Reply)) -> Result<ProducerIdAndEpoch> {
+    async fn change(&self, id: &[u8], change: Change<'_>, until: Boundary) -> Result<ProducerIdAndEpoch> {
         let context = &self.catalog.context;
-        self.retry(id, |shard| {
+        let arrival = self.arrival(id, until);
+        self.retry_since(id, arrival, |shard| {
             let (reply, pending) = PendingAnswer::new();
             let started = Instant::now();
-            send(shard, context.now_ms(), reply);
+            shard.change(id, change, arrival, context.now_ms(), reply);
             async move {
                 // An immediate answer has not waited for an append, so its time is not recorded.
                 if let Some(answer) = pending.answer() {
@@ -94,6 +115,19 @@ impl Requests {
     /// Runs `attempt` on the id's shard, and repeats it while the id is busy or loading, for up to `retry_timeout`. It
     /// repeats each time the id's partition makes progress, which is faster than any backoff.
     pub(crate) async fn retry<T, F>(&self, id: &[u8], attempt: impl Fn(&Shard) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T, CoordinatorError>>,
+    {
+        self.retry_since(id, None, attempt).await
+    }
+
+    /// Like [`retry`](Self::retry), but stops once a request with this `arrival` is outdated.
+    async fn retry_since<T, F>(
+        &self,
+        id: &[u8],
+        arrival: Option<Arrival>,
+        attempt: impl Fn(&Shard) -> F,
+    ) -> Result<T>
     where
         F: Future<Output = Result<T, CoordinatorError>>,
     {
@@ -116,7 +150,13 @@ impl Requests {
                         // the new high watermark to the shard may not have run yet, so do that here.
                         shard.acknowledge(context.now_ms());
                     }
-                    attempt(&shard).await
+                    match attempt(&shard).await {
+                        // A client that still waits sends the request again, as it would to Kafka.
+                        Err(ConcurrentTransactions) if shard.is_outdated(id, arrival) => {
+                            return Err(ConcurrentTransactions.into());
+                        }
+                        result => result,
+                    }
                 }
                 Err(error) => Err(error),
             };

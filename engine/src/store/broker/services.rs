@@ -3,22 +3,20 @@
 //! The coordinator needs several *services* from its host. This file supplies the store's own: producer ids from a
 //! file, markers that are appended to the local partitions, and the handling of the coordinator's events.
 
-use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
 
+use super::markers::write_markers;
+use crate::coordinator::markers::MarkerHost;
 use crate::coordinator::{
     CoordinatorObserver, MarkerResponse, MarkerSender, Owner, PartitionLeader, ProducerIdFile, ProducerIds,
     Services,
 };
-use crate::error::{Error, kafka};
-use crate::log::{Log, MarkerRequest};
+use crate::error::Error;
+use crate::log::Log;
 use crate::log_dir::EndedTransaction;
-use crate::machine::sync::AtomicU32;
-use crate::producer_state::ProducerRejection;
 use crate::scheduler::Due;
 use crate::store::config::options::StoreOptions;
 use crate::store::context::Context;
@@ -26,15 +24,13 @@ use crate::store::error::{Result, StoreError};
 use crate::store::job::Job;
 use crate::store::recovery::consistency::OWN_IDS_FROM;
 use crate::store::topic::catalog::Catalog;
-use crate::store::topic::moment::Marking;
-use crate::store::topic::partition::{Partition, Role};
+use crate::store::topic::partition::Partition;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::{Offset, ProducerId, TopicPartition};
+use crate::types::{ProducerId, TopicPartition};
 
-/// The number of made-up broker ids under which the store receives markers. The coordinator keeps one marker request in
-/// flight per broker id. Rotating through several ids lets new markers join the next sync instead of waiting for the
-/// previous request.
-const MARKER_CHANNELS: u32 = 8;
+/// The marker requests that a store may have in flight to its own partitions. With several, new markers join the next sync
+/// instead of waiting for the previous request.
+const LOCAL_REQUESTS_MAX: usize = 8;
 /// The name of the file from which the store hands out producer ids.
 pub(crate) const PRODUCER_IDS: &str = "redrive-producer-ids";
 
@@ -67,7 +63,7 @@ pub(crate) fn services(
 ) -> Result<Services> {
     let context = &catalog.context;
     let options = catalog.context.options.clone();
-    let local = Arc::new(LocalServices { catalog: Arc::clone(catalog), requests: AtomicU32::new(0) });
+    let local = Arc::new(LocalServices { catalog: Arc::clone(catalog) });
     let producer_ids = match options.producer_ids {
         Some(producer_ids) => producer_ids,
         None => {
@@ -112,8 +108,6 @@ impl ProducerIds for LocalProducerIds {
 /// Writes the coordinator's markers to this store's partitions, and receives the coordinator's events.
 struct LocalServices {
     catalog: Arc<Catalog>,
-    /// The number of marker requests so far, which selects the broker id for the next one.
-    requests: AtomicU32,
 }
 
 /// Runs the coordinator's work as the store's jobs.
@@ -124,6 +118,11 @@ pub(crate) fn owner(catalog: Arc<Catalog>) -> Owner {
     };
     let serve = waker(Job::Serve);
     let load = waker(Job::LoadIds);
+
+    let requests_max = if catalog.context.options.markers.is_some() { 1 } else { LOCAL_REQUESTS_MAX };
+    let topics = Arc::clone(&catalog);
+    let markers = MarkerHost { requests_max, has_deleted: Arc::new(move |name| topics.has_deleted(name)) };
+
     // After the coordinator appends, the high watermark must rise. Leave that to the store's `Partition`, because only
     // it knows whether it has become a follower that is truncating the log.
     let appended = Box::new(move |log: &Log| {
@@ -137,7 +136,7 @@ pub(crate) fn owner(catalog: Arc<Catalog>) -> Owner {
             partition.advance();
         }
     });
-    Owner { appended, serve, load }
+    Owner { appended, serve, load, markers }
 }
 
 impl CoordinatorObserver for LocalServices {
@@ -172,161 +171,12 @@ impl MarkerSender for LocalServices {
         match self.catalog.partition(&name.topic, name.partition) {
             Err(_) => PartitionLeader::Deleted,
             Ok(partition) if partition.leader_epoch().is_none() => PartitionLeader::Unknown,
-            Ok(partition) if partition.is_transaction_state() => PartitionLeader::Broker(0),
-            Ok(_) => {
-                PartitionLeader::Broker((self.requests.load(Ordering::Relaxed) % MARKER_CHANNELS) as i32)
-            }
+            Ok(_) => PartitionLeader::Broker(0),
         }
     }
 
     fn send(&self, _broker: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
-        self.requests.fetch_add(1, Ordering::Relaxed);
         let written = write_markers(&self.catalog, transactions);
         self.catalog.context.executor.spawn(async move { response.answer(written.await) });
     }
-}
-
-/// The place of one marker's error code in the result of `write_markers`.
-struct CodePosition {
-    transaction: usize,
-    /// The index among the transaction's partitions.
-    partition: usize,
-}
-
-/// The markers for one partition, and the place of each one's error code.
-#[derive(Default)]
-struct PartitionMarkers {
-    markers: Vec<MarkerRequest>,
-    code_positions: Vec<CodePosition>,
-}
-
-fn markers_by_partition(transactions: &[EndedTransaction]) -> BTreeMap<&TopicPartition, PartitionMarkers> {
-    let mut by_partition: BTreeMap<_, PartitionMarkers> = BTreeMap::new();
-    for (transaction, ended) in transactions.iter().enumerate() {
-        for (partition, name) in ended.partitions.iter().enumerate() {
-            let PartitionMarkers { markers, code_positions } = by_partition.entry(name).or_default();
-            code_positions.push(CodePosition { transaction, partition });
-            markers
-                .push(MarkerRequest { marker: ended.marker, transaction_version: ended.transaction_version });
-        }
-    }
-    by_partition
-}
-
-/// Appends markers now, with one write per partition. Once they are acknowledged, the future returns an error code for
-/// each partition of each transaction.
-pub(crate) fn write_markers(
-    catalog: &Catalog,
-    transactions: &[EndedTransaction],
-) -> impl Future<Output = Vec<Vec<i16>>> + use<> {
-    let context = Arc::clone(&catalog.context);
-    let started = Instant::now();
-    let by_partition = markers_by_partition(transactions);
-
-    // Every append shares the store's `roles` lock. Hold it once for all partitions. A snapshot that takes it
-    // exclusively then finds all of a transaction's markers or none. The child of a `fork` must not take a lock, and
-    // its appends fail anyway.
-    let roles = context.check_process().is_ok().then(|| context.roles.read());
-    let partitions =
-        Vec::from_iter(by_partition.keys().map(|name| catalog.partition(&name.topic, name.partition)));
-    // The markings warn readers that a transaction's markers may so far be visible in only some of its partitions.
-    let markings =
-        if context.orders_commits() { Marking::begin(partitions.iter().flatten()) } else { Vec::new() };
-    let mut appends = Vec::with_capacity(partitions.len());
-    for (partition, PartitionMarkers { markers, code_positions }) in
-        partitions.into_iter().zip(by_partition.into_values())
-    {
-        let appended = partition.and_then(|partition| append_markers(partition, &markers));
-        appends.push((code_positions, appended));
-    }
-    drop(roles);
-
-    if !markings.is_empty() {
-        // End the markings in a task of the store. The future below cannot do it, because the caller may drop that
-        // future before the markers are visible.
-        let last_markers = appends.iter().map(|(_, appended)| appended.as_ref().ok()?.last());
-        context.executor.spawn(end_markings(Arc::clone(&context), markings, last_markers.collect()));
-    }
-
-    let mut codes: Vec<_> = transactions.iter().map(|ended| vec![0; ended.partitions.len()]).collect();
-    async move {
-        for (code_positions, appended) in appends {
-            for (index, CodePosition { transaction, partition }) in code_positions.into_iter().enumerate() {
-                codes[transaction][partition] = match &appended {
-                    Ok(appended) => appended.code(index).await,
-                    Err(error) => error.error_code(),
-                };
-            }
-        }
-        if !context.process.is_forked() {
-            context.marker_appends.lock().record(started.elapsed());
-        }
-        codes
-    }
-}
-
-/// Ends the markings once each partition shows its last marker. If the store stops before that, they are never ended.
-/// `last_markers` has `None` for a partition to which no marker was appended.
-async fn end_markings(context: Arc<Context>, markings: Vec<Marking>, last_markers: Vec<Option<LastMarker>>) {
-    let mut are_all_visible = true;
-    for last in last_markers {
-        are_all_visible &= match last {
-            Some(LastMarker { partition, role, offset }) => {
-                partition.acknowledged(role, offset).await.is_ok()
-            }
-            None => false,
-        };
-    }
-    // In a store that still runs, a marker is missing only if its partition has rejected it or was deleted. That marker
-    // will never come, so end the markings then too.
-    if are_all_visible || context.check().is_ok() {
-        markings.into_iter().for_each(Marking::end);
-    }
-}
-
-struct LastMarker {
-    partition: Partition,
-    /// The partition's leadership at the time of the append.
-    role: Role,
-    offset: Offset,
-}
-
-/// The result of appending one partition's markers.
-struct AppendedMarkers {
-    partition: Partition,
-    /// The partition's leadership at the time of the append.
-    role: Role,
-    results: Vec<Result<Offset, ProducerRejection>>,
-}
-
-impl AppendedMarkers {
-    fn last(&self) -> Option<LastMarker> {
-        let offset = *self.results.iter().flatten().max()?;
-        Some(LastMarker { partition: self.partition.clone(), role: self.role, offset })
-    }
-
-    /// Waits until the marker with this index is acknowledged, and returns its error code.
-    async fn code(&self, index: usize) -> i16 {
-        match &self.results[index] {
-            Ok(offset) => match self.partition.acknowledged(self.role, *offset).await {
-                Ok(()) => kafka::NONE,
-                Err(error) => error.error_code(),
-            },
-            Err(rejection) => rejection.error_code(),
-        }
-    }
-}
-
-/// Appends one partition's markers. The caller holds `roles`.
-fn append_markers(partition: Partition, markers: &[MarkerRequest]) -> Result<AppendedMarkers> {
-    let role = partition.role();
-    let epoch = partition.check_writable()?;
-    let now_ms = partition.0.context.now_ms();
-    let appended = partition.check_write(partition.log().append_markers_unguarded(markers, epoch, now_ms))?;
-    if let Some(ticket) = appended.ticket {
-        // Call the user's `on_append` now, and raise the high watermark once the markers are durable.
-        partition.call_on_append();
-        partition.advance_after(ticket);
-    }
-    Ok(AppendedMarkers { partition, role, results: appended.results })
 }

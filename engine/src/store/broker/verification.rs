@@ -1,7 +1,6 @@
 //! Both sides of a [verification](VerificationSender): the partition's leader that asks, and the coordinator that
 //! answers.
 
-use std::future::ready;
 use std::time::Instant;
 
 use super::broker::Broker;
@@ -66,7 +65,7 @@ impl Broker {
         self.ask_own_coordinator(&requests, request).await.into_iter().map(code).collect()
     }
 
-    /// Verifies batches with one request to the coordinator for each producer. Returns the guard for each batch's
+    /// Verifies the batches of one producer, with one request to the coordinator. Returns the guard for each batch's
     /// append, in order. A batch whose transaction is already open in its partition needs no request and no guard.
     pub(crate) async fn verify(
         &self,
@@ -81,21 +80,18 @@ impl Broker {
 
         // Take the guards before asking. A marker that overtakes the answer then invalidates its guard.
         let mut guards = Vec::with_capacity(batches.len());
-        let mut unasked = Vec::new();
+        let mut asked = Vec::new();
         for (index, batch) in batches.iter().enumerate() {
             let role = batch.partition.role();
             let guard = batch.start_verification(version);
             if matches!(guard, Ok(Some(_))) {
-                unasked.push((index, role));
+                asked.push((index, role));
             }
             guards.push(guard);
         }
 
-        // The batches of a correct client all have one producer, so this runs once.
-        while let Some(&(first, _)) = unasked.first() {
+        if let Some(&(first, _)) = asked.first() {
             let producer = batches[first].producer;
-            let asked =
-                Vec::from_iter(unasked.extract_if(.., |(index, _)| batches[*index].producer == producer));
             let verify_only = version != TransactionVersion::V2;
             let mut request = VerificationRequest::new(id.to_vec(), producer, Vec::new(), verify_only);
             for (index, _) in &asked {
@@ -160,7 +156,7 @@ impl Broker {
             }
             shard.verify_partitions(id, request.producer, &partitions)
         };
-        requests.retry(id, |shard| ready(verify(shard))).await
+        requests.verify(id, verify).await
     }
 
     /// Returns the answer for each partition from the id's coordinator, in this store or in another.

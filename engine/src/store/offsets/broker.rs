@@ -7,11 +7,12 @@ use super::group_partition::{GroupPartition, OffsetsTransaction};
 use super::groups::FetchedOffset;
 use super::registry::Offsets;
 use super::shard::OffsetsShard;
-use crate::coordinator::{PartitionSet, ProducerIdAndEpoch, TransactionVersion};
+use crate::coordinator::{CoordinatorError, PartitionSet, ProducerIdAndEpoch, TransactionVersion};
 use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit};
 use crate::store::broker::Broker;
 use crate::store::broker::verification::UnverifiedBatch;
-use crate::store::error::Result;
+use crate::store::error::{Result, StoreError};
+use crate::store::topic::partition::Partition;
 use crate::types::TopicPartition;
 
 /// Committed offsets. These calls wait for as long as the group's partition loads, and check no group membership.
@@ -35,6 +36,19 @@ use crate::types::TopicPartition;
 /// # Ok::<(), redrive::StoreError>(())
 /// ```
 impl Broker {
+    /// Handles FindCoordinator for a group. Returns the broker that leads the group's partition according to the
+    /// [marker transport](crate::StoreOptions::markers), or 0 for this store if it has none.
+    ///
+    /// # Errors
+    /// CoordinatorNotAvailable if that partition has no leader, or if a replicated store lacks `__consumer_offsets`.
+    pub fn find_group_coordinator(&self, group: &str) -> Result<i32> {
+        self.requests.catalog.context.check_process()?;
+        match Offsets::partition_for_write(&self.requests.catalog, group) {
+            Err(StoreError::UnknownPartition(_)) => Err(CoordinatorError::CoordinatorNotAvailable.into()),
+            partition => Ok(self.coordinator().coordinator_of(partition?.topic_partition())?),
+        }
+    }
+
     /// Handles OffsetCommit, or TxnOffsetCommit with the result of [`verify_offsets`](Self::verify_offsets). It returns
     /// once the high watermark has passed the records.
     pub async fn commit_offsets(
@@ -43,7 +57,14 @@ impl Broker {
         offsets: &[(TopicPartition, OffsetCommit)],
         transaction: Option<OffsetsTransaction>,
     ) -> Result<()> {
-        self.group_partition(group).await?.commit(group, offsets, transaction)?.await.map(drop)
+        self.requests.catalog.context.check_process()?;
+        let partition = Offsets::partition_for_write(&self.requests.catalog, group)?;
+        let load = loaded(self.requests.offsets.shard(&partition)?);
+        let group_partition = match transaction {
+            Some(transaction) => within_transaction(&partition, transaction.producer, load).await?,
+            None => load.await?,
+        };
+        group_partition.commit(group, offsets, transaction)?.await.map(drop)
     }
 
     /// Handles OffsetFetch, as [`GroupPartition::fetch`] does. It creates nothing.
@@ -113,7 +134,8 @@ impl Broker {
         let partition = Offsets::partition_for_write(&self.requests.catalog, group)?;
         partition.check_writable()?;
         let batch = UnverifiedBatch { partition: &partition, producer, base_sequence: 0 };
-        let guard = self.verify(id, version, &[batch]).await.remove(0)?;
+        let verification = async { self.verify(id, version, &[batch]).await.remove(0) };
+        let guard = within_transaction(&partition, producer, verification).await?;
         Ok(OffsetsTransaction { producer, guard })
     }
 
@@ -161,6 +183,23 @@ impl Broker {
         self.requests.catalog.context.check_process()?;
         let partition = Offsets::partition_for_read(&self.requests.catalog, group)?;
         loaded(self.requests.offsets.shard(&partition)?).await
+    }
+}
+
+/// Awaits a step of TxnOffsetCommit, and fails if the producer opens a transaction in `partition` during that step.
+///
+/// That may be its next one, if the client has repeated the request and gone on. The log would accept the old offsets there,
+/// because an open transaction needs no guard, and they have no sequence numbers.
+async fn within_transaction<T>(
+    partition: &Partition,
+    producer: ProducerIdAndEpoch,
+    step: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let found = partition.log().transaction_start(producer.producer_id);
+    let result = step.await?;
+    match partition.log().transaction_start(producer.producer_id) {
+        Some(start) if found != Some(start) => Err(CoordinatorError::ConcurrentTransactions.into()),
+        _ => Ok(result),
     }
 }
 

@@ -57,6 +57,8 @@ pub(crate) struct Catalog {
     pub(crate) topics: RwLock<BTreeMap<String, Arc<TopicState>>>,
     /// Held for the whole of a topic change, also while a deletion waits for commits. Taken before `directory`.
     pub(crate) changing: Mutex<()>,
+    /// With a marker transport, the topics that were deleted since the open, each with the Unix time in ms of that.
+    pub(crate) deleted: Mutex<BTreeMap<String, i64>>,
     /// `None` once the store is closed.
     pub(crate) directory: Mutex<Option<Directory>>,
 }
@@ -155,6 +157,21 @@ impl Catalog {
     pub(crate) fn partition(&self, topic: &str, number: i32) -> Result<Partition> {
         self.context.check_process()?;
         self.topics.read().get(topic).ok_or_else(|| unknown(topic, number))?.partition(number)
+    }
+
+    /// Whether a partition is missing because its topic was deleted. One that the store has never had may be elsewhere.
+    pub(crate) fn has_deleted(&self, name: &TopicPartition) -> bool {
+        let was_deleted = self.deleted.lock().contains_key(&name.topic);
+        was_deleted && self.partition(&name.topic, name.partition).is_err()
+    }
+
+    /// Remembers a deletion for as long as the transactional ids that have used the topic may live.
+    fn note_deletion(&self, topic: &str) {
+        let now_ms = self.context.now_ms();
+        let expiration_ms = self.context.settings.leadership.config.transactional_id_expiration_ms;
+        let mut deleted = self.deleted.lock();
+        deleted.retain(|_, deleted_ms| now_ms.saturating_sub(*deleted_ms) < expiration_ms.into());
+        deleted.insert(topic.to_owned(), now_ms);
     }
 
     pub(crate) fn partitions(&self) -> Vec<Partition> {
@@ -466,10 +483,13 @@ impl Catalog {
         }
         // This has an effect only in a replicated store with a synced mode, because a journal combines writes itself.
         log.set_write_coalescing(true);
-        if options.is_replicated && !options.durability.is_synced() {
+        if options.is_replicated {
             // Write the file of leader epochs in the background. Writing it at once would make a failover wait for
             // two syncs per partition, one after the other.
             log.defer_epochs();
+            if !options.is_read_only {
+                log.restore_lost_epochs()?;
+            }
         }
         if let Some(journal) = &self.context.journal {
             log.attach(journal, topic_id)?;
@@ -519,6 +539,9 @@ impl Catalog {
         reserve::retry(storage, root.path(), || directory.file.set_topic(storage, root.path(), name, None))?;
         directory.has_deleted = true;
 
+        if context.options.markers.is_some() {
+            self.note_deletion(name);
+        }
         let names = self.withdraw(topic);
         context.scheduler.forget(|job| job.is_of_topic(name));
         // Freeing large files is slow. A replica leaves that to the background, so that its caller can go on applying

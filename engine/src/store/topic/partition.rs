@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use super::clock::TopicClock;
+use super::pending_markers::PendingMarkers;
 use crate::coordinator::Leadership;
 use crate::durability::Ticket;
 use crate::log::{Fetch, FetchLimits, Log, LogConfig, LogOffsets};
@@ -74,6 +75,7 @@ pub(crate) struct Replica {
     /// An offset for each [`Marking`](super::moment::Marking) that has not ended. A marking shows that a transaction is
     /// writing its markers, and that the one in this partition is at or after that offset.
     pub(super) markings: Mutex<Vec<Offset>>,
+    pub(crate) pending_markers: Mutex<PendingMarkers>,
     /// The records of every ended transaction that spans several partitions of the topic are below this offset.
     pub(super) spanning_end: AtomicI64,
     /// Why the latest deletion of records is visible but not durable. Locked during a deletion.
@@ -298,6 +300,7 @@ impl Partition {
             topic_id: Mutex::default(),
             committing: Mutex::default(),
             markings: Mutex::default(),
+            pending_markers: Mutex::default(),
             failed_deletion: Mutex::default(),
             batch_bytes_max: AtomicUsize::new(0),
         }));
@@ -435,6 +438,10 @@ impl Partition {
     fn set_role(&self, leader_epoch: Option<i32>) {
         let elected_at =
             if self.0.context.options.is_replicated { self.log().log_end_offset() } else { Offset(0) };
+        if self.leader_epoch() != leader_epoch {
+            // A follower may truncate those markers.
+            *self.0.pending_markers.lock() = PendingMarkers::default();
+        }
         let mut role = self.0.role.lock();
         if role.leader_epoch != leader_epoch {
             *role = Role { leader_epoch, elected_at, changes: role.changes + 1, ..*role };

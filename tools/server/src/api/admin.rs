@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kafka_protocol::ResponseError::{CoordinatorNotAvailable, InvalidRequest};
+use kafka_protocol::ResponseError::{CoordinatorNotAvailable, InvalidRequest, RequestTimedOut};
 use kafka_protocol::messages::describe_producers_response::{
     PartitionResponse, ProducerState, TopicResponse,
 };
@@ -150,7 +150,7 @@ pub(super) async fn write_markers(
         }
     }
 
-    let codes = context.broker.write_markers(&transactions).await;
+    let codes = write_until_replicated(context, &transactions).await;
     let results = request.markers.into_iter().zip(codes).map(|(marker, codes)| {
         // The store returns no codes for a marker that was not written, so each of its partitions gets INVALID_REQUEST.
         let mut codes = codes.into_iter().chain(std::iter::repeat(InvalidRequest.code()));
@@ -165,6 +165,22 @@ pub(super) async fn write_markers(
         WritableTxnMarkerResult::default().with_producer_id(marker.producer_id).with_topics(topics.collect())
     });
     WriteTxnMarkersResponse::default().with_markers(results.collect())
+}
+
+/// Repeats the markers that the store has not seen replicated within its short wait, because an admin client does not.
+async fn write_until_replicated(context: &Context, transactions: &[EndedTransaction]) -> Vec<Vec<i16>> {
+    const BACKOFF: Duration = Duration::from_millis(10);
+    let mut codes = context.broker.write_markers(transactions).await;
+    for (ended, codes) in transactions.iter().zip(&mut codes) {
+        for (partition, code) in ended.partitions.iter().zip(codes) {
+            while *code == RequestTimedOut.code() {
+                sleep(BACKOFF).await;
+                let again = EndedTransaction { partitions: vec![partition.clone()], ..*ended };
+                *code = context.broker.write_markers(&[again]).await[0][0];
+            }
+        }
+    }
+    codes
 }
 
 fn ended_transaction(request: &WritableTxnMarker) -> EndedTransaction {

@@ -135,6 +135,7 @@ impl LogLoader {
     fn fit_epochs(&mut self, log_start: Offset, end: Offset) -> Result<(), Error> {
         // After a crash, the epochs may start later than the log does. The batch headers supply the missing ones.
         if !self.state.clean_shutdown
+            && !self.writer.epochs.entries().is_empty()
             && let Some(epochs) = with_first_epochs(&self.writer.epochs, &self.segments, log_start)?
         {
             self.writer.epochs = epochs;

@@ -1,0 +1,268 @@
+//! A drill puts one obstacle into a cluster that has no other fault, and checks how soon its transactions end.
+//!
+//! The times are those of [`Scheduler::waited`], and no thread is paused. So they count only timers and backoffs.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use redrive::transaction_log::TransactionState::{self, CompleteCommit};
+use redrive::{TopicConfig, TopicPartition, Uuid};
+
+use super::client::{ADD_PARTITIONS_VERSION, Client, Ending, GiveUp, coordinator_of, name_of};
+use super::cluster::{Assignment, Cluster, Obstacle};
+use super::fetcher::RETRY_BACKOFF;
+use super::ledger::CLIENTS;
+use super::network::with_timeout;
+use super::node::Node;
+use super::plan::{DRAFTS, Drill, NODES, ORDERS, STATE};
+use crate::rules::{Checked, Invariant};
+use crate::scheduler::{Scheduler, lock};
+use crate::trace;
+
+/// The time within which a transaction ends once its own partitions are healthy, without the delays of the network.
+const PROMPT: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Ends a wait during which the nodes are never idle.
+const POLLS_MAX: u32 = 1000;
+const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
+const OPERATION_NOT_ATTEMPTED: i16 = 55;
+
+pub(super) struct Drills<'a> {
+    pub(super) scheduler: &'a Scheduler,
+    pub(super) cluster: &'a Arc<Cluster>,
+}
+
+fn orders(partition: i32) -> TopicPartition {
+    TopicPartition::new(ORDERS, partition)
+}
+
+/// No fault excuses a client that gives up.
+fn succeeds<T>(result: Result<T, GiveUp>) -> Checked<T> {
+    result.map_err(|GiveUp| Invariant::Fencing.violated("a client is refused during a drill".to_owned()))
+}
+
+impl Drills<'_> {
+    pub(super) fn run(&self) -> Checked {
+        let drill = self.cluster.plan.drill;
+        trace(|| format!("{drill:?}"));
+        self.scheduler.stop_pauses();
+        match drill {
+            Drill::StalledPartition => self.stall_partition(),
+            Drill::LostLeader => self.lose_leader(),
+            Drill::DeletedTopic => self.delete_topic(),
+            Drill::RepeatedRequests => self.repeat_requests(),
+        }
+    }
+
+    /// One partition's high watermark stays. Another transaction has the same coordinator, and the same leader.
+    fn stall_partition(&self) -> Checked {
+        let cluster = self.cluster;
+        let mut pairs = (0..CLIENTS).flat_map(|one| (0..one).map(move |other| (one, other)));
+        let (blocked, healthy) = pairs
+            .find(|(one, other)| coordinator_of(STATE, *one) == coordinator_of(STATE, *other))
+            .expect("more clients than coordinators");
+        let shared = &cluster.assignment(&orders(0)).in_sync & &cluster.assignment(&orders(1)).in_sync;
+        let leader = cluster.pick(&Vec::from_iter(shared));
+        self.elect(&orders(0), leader);
+        self.elect(&orders(1), leader);
+
+        let mut blocked_client = Client::new(cluster, blocked);
+        let mut healthy_client = Client::new(cluster, healthy);
+        let blocked_transaction = succeeds(blocked_client.begin(&[orders(0)]))?;
+        let healthy_transaction = succeeds(healthy_client.begin(&[orders(1)]))?;
+        let log_end = || self.node(leader).partition(&orders(0)).offsets().log_end_offset.0;
+        let end_before = log_end();
+        self.set_obstacle(Some(Obstacle::Stall(orders(0))));
+        succeeds(blocked_client.finish(blocked_transaction, Ending::Commit))?;
+        self.pause(&[(0, 20), (300, 10), (2000, 9), (130_000, 1)]);
+
+        succeeds(healthy_client.finish(healthy_transaction, Ending::Commit))?;
+        self.require_commit("beside a stalled partition", healthy)?;
+        Invariant::Durability.require(self.state(blocked) != Some(CompleteCommit), || {
+            "a commit is complete although its marker is not replicated".to_owned()
+        })?;
+
+        self.set_obstacle(None);
+        self.require_commit("after a stall", blocked)?;
+        let markers = log_end() - end_before;
+        cluster.count("stalled partitions");
+        Invariant::Protocol.require(markers == 1, || format!("a stalled partition has got {markers} markers"))
+    }
+
+    /// A partition has no leader that answers, until an election.
+    fn lose_leader(&self) -> Checked {
+        let cluster = self.cluster;
+        let name = orders(0);
+        let Assignment { leader, mut in_sync, .. } = cluster.assignment(&name);
+        let mut client = Client::new(cluster, 0);
+        let transaction = succeeds(client.begin(&[orders(0)]))?;
+
+        let obstacle = cluster.pick(&[
+            Obstacle::NoLeader(name.clone()),
+            Obstacle::Refusal(leader, "NOT_LEADER_OR_FOLLOWER"),
+            Obstacle::Refusal(leader, "UNKNOWN_SERVER_ERROR"),
+            Obstacle::Unreachable(leader),
+            Obstacle::Silent(leader),
+            Obstacle::Silent(leader),
+        ]);
+        self.set_obstacle(Some(obstacle.clone()));
+        succeeds(client.finish(transaction, Ending::Commit))?;
+        self.pause(&[(500, 15), (4000, 15), (7000, 9), (130_000, 1)]);
+
+        // The old leader may return, unless only a change of the leader can show that the obstacle is gone.
+        let is_silent = obstacle == Obstacle::Silent(leader);
+        if is_silent || obstacle == Obstacle::Refusal(leader, "UNKNOWN_SERVER_ERROR") {
+            in_sync.remove(&leader);
+        }
+        let successor = cluster.pick(&Vec::from_iter(in_sync));
+        self.elect(&name, successor);
+        if is_silent {
+            self.require_promptly("a marker after an election", || {
+                let offsets = self.node(successor).partition(&name).offsets();
+                offsets.last_stable_offset == offsets.log_end_offset
+            })?;
+            // Before version 2, the request that may still arrive could end the producer's next transaction.
+            if client.is_v2() {
+                self.require_commit("after an election", 0)?;
+            } else {
+                thread::sleep(PROMPT);
+                let is_unanswered =
+                    lock(&cluster.unanswered).iter().any(|(sent, _)| cluster.may_deliver(*sent));
+                Invariant::Atomicity
+                    .require(!is_unanswered || self.state(0) != Some(CompleteCommit), || {
+                        "a commit is complete while a copy of its marker is in flight".to_owned()
+                    })?;
+            }
+        }
+
+        self.set_obstacle(None);
+        cluster.count("lost leaders");
+        self.require_commit("after an election", 0)
+    }
+
+    /// A transaction's topic is deleted, and perhaps created again with fewer partitions or as many.
+    fn delete_topic(&self) -> Checked {
+        let cluster = self.cluster;
+        self.create_drafts(2, Uuid([100; 16]));
+        let mut client = Client::new(cluster, 0);
+        let transaction = succeeds(client.begin(&[orders(0), TopicPartition::new(DRAFTS, 1)]))?;
+
+        lock(&cluster.metadata).retain(|name, _| name.topic != DRAFTS);
+        self.publish();
+        for node in cluster.live_nodes() {
+            node.expect("delete_topic", node.store.delete_topic(DRAFTS));
+        }
+        let partitions = cluster.pick(&[0, 0, 1, 2]);
+        if partitions > 0 {
+            cluster.count("recreated topics");
+            self.create_drafts(partitions, Uuid([101; 16]));
+        }
+        succeeds(client.finish(transaction, Ending::Commit))?;
+        self.require_commit("after the deletion of its topic", 0)?;
+
+        let unknown = if partitions < 2 { cluster.pick(&[DRAFTS, "unknown"]) } else { "unknown" };
+        let broker = &self.node(cluster.assignment(&coordinator_of(STATE, 0)).leader).broker;
+        let producer = client.producer().expect("it has committed");
+        let names = [(ORDERS, 0), (unknown, 1)];
+        let id = name_of(0);
+        let add = broker.add_partitions_to_txn(id.as_bytes(), producer, &names, ADD_PARTITIONS_VERSION);
+        let errors = with_timeout(add).into_iter().flatten().filter_map(Result::err);
+        let codes = Vec::from_iter(errors.map(|error| error.error_code()));
+        cluster.count("deleted topics");
+        Invariant::Protocol.require(codes == [OPERATION_NOT_ATTEMPTED, UNKNOWN_TOPIC_OR_PARTITION], || {
+            format!("adding the unknown topic {unknown:?} fails with {codes:?}")
+        })
+    }
+
+    /// Every request has a copy that the client abandons. No copy may fence the producer, or begin a transaction.
+    fn repeat_requests(&self) -> Checked {
+        let mut client = Client::new(self.cluster, 0);
+        client.repeat_rate = 1;
+        for ending in [Ending::Commit, Ending::Abort, Ending::Commit] {
+            succeeds(client.transact(ending))?;
+        }
+        self.require_commit("with repeated requests", 0)?;
+
+        client.finish_abandoned();
+        let state = self.state(0);
+        Invariant::Atomicity.require(state == Some(CompleteCommit), || {
+            format!("an abandoned request has changed a committed transaction to {state:?}")
+        })
+    }
+
+    /// Creates the topic on every store. One node has the only replica of each partition.
+    fn create_drafts(&self, partitions: i32, id: Uuid) {
+        for node in self.cluster.live_nodes() {
+            node.expect("topic", node.store.topic(DRAFTS, TopicConfig::partitions(partitions).id(id)));
+        }
+        for number in 0..partitions {
+            let leader = lock(&self.cluster.random).below(NODES as u64) as usize;
+            let replicas = BTreeSet::from([leader]);
+            let assignment = Assignment { in_sync: replicas.clone(), replicas, leader, epoch: 0 };
+            lock(&self.cluster.metadata).insert(TopicPartition::new(DRAFTS, number), assignment);
+        }
+        self.publish();
+    }
+
+    fn node(&self, id: usize) -> Arc<Node> {
+        self.cluster.node(id).expect("every node runs")
+    }
+
+    fn publish(&self) {
+        self.cluster.live_nodes().iter().for_each(|node| node.apply_metadata());
+    }
+
+    fn elect(&self, name: &TopicPartition, leader: usize) {
+        let old = self.cluster.assignment(name);
+        lock(&self.cluster.metadata).insert(name.clone(), Assignment { leader, epoch: old.epoch + 1, ..old });
+        self.publish();
+    }
+
+    fn set_obstacle(&self, obstacle: Option<Obstacle>) {
+        trace(|| format!("  the obstacle is {obstacle:?}"));
+        let previous = std::mem::replace(&mut *lock(&self.cluster.obstacle), obstacle);
+        let unanswered = std::mem::take(&mut *lock(&self.cluster.unanswered));
+        drop(unanswered);
+        if let Some(Obstacle::Stall(name)) = previous {
+            // This raises the high watermark.
+            self.node(self.cluster.assignment(&name).leader).apply_metadata();
+        }
+    }
+
+    /// Sleeps for one of these times, each given in ms and with its weight.
+    fn pause(&self, times: &[(u64, u64)]) {
+        let time = Duration::from_millis(lock(&self.cluster.random).pick_weighted(times));
+        if time > Duration::from_secs(120) {
+            self.cluster.count("obstacles that last minutes");
+        }
+        thread::sleep(time);
+    }
+
+    fn state(&self, client: usize) -> Option<TransactionState> {
+        let coordinator = self.node(self.cluster.assignment(&coordinator_of(STATE, client)).leader);
+        let described = with_timeout(coordinator.broker.describe_transaction(name_of(client).as_bytes()))?;
+        Some(described.ok()?.state())
+    }
+
+    fn require_commit(&self, when: &str, client: usize) -> Checked {
+        self.require_promptly(&format!("a commit {when}"), || self.state(client) == Some(CompleteCommit))
+    }
+
+    fn require_promptly(&self, what: &str, is_done: impl Fn() -> bool) -> Checked {
+        // A marker and the final record each wait for a sync, and a follower backs off when its leader changes.
+        let limit = PROMPT + 2 * self.cluster.plan.sync_delay() + RETRY_BACKOFF;
+        let started = self.scheduler.waited();
+        for _ in 0..POLLS_MAX {
+            if is_done() {
+                return Ok(());
+            }
+            if self.scheduler.waited() - started > limit {
+                break;
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+        Err(Invariant::Progress.violated(format!("{what} takes longer than {limit:?}")))
+    }
+}
