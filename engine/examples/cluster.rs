@@ -1,5 +1,6 @@
 //! Three brokers in one process, with a transaction's coordinator on one and its partitions on the other two. The
-//! coordinator dies after it has logged PrepareCommit. A replica is elected, loads the log, and completes the commit.
+//! coordinator dies after it has logged PrepareCommit. A replica is elected, loads the log, and completes the commit,
+//! although one of the transaction's topics has been deleted.
 //!
 //! `cargo run --example cluster`
 
@@ -14,8 +15,8 @@ use redrive::batch::BatchBuilder;
 use redrive::coordinator::{MarkerResponse, MarkerSender, PartitionLeader, ProducerIds};
 use redrive::{
     Broker, Clock, EndedTransaction, FollowerFetch, InitProducerIdRequest, NewRecord, Offset, Partition,
-    ProducerId, Store, StoreOptions, SystemClock, TopicConfig, TopicPartition, TransactionVersion::V2, Uuid,
-    VerificationRequest, VerificationResponse, VerificationSender,
+    PartitionSet, ProducerId, Store, StoreOptions, SystemClock, TopicConfig, TopicPartition,
+    TransactionVersion::V2, Uuid, VerificationRequest, VerificationResponse, VerificationSender,
 };
 use tokio::{runtime::Handle, task::block_in_place, time::sleep};
 
@@ -33,6 +34,8 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(5);
 pub(crate) struct Cluster {
     runtime: Handle,
     stores: Mutex<BTreeMap<i32, Store>>,
+    /// The topics that every store has, besides `__transaction_state`. Stores read this, like `leaders`.
+    topics: Mutex<BTreeMap<&'static str, TopicConfig>>,
     /// Each partition's leader and its epoch. Stores read this, so the lock is never held during a call to one.
     leaders: Mutex<BTreeMap<TopicPartition, (i32, i32)>>,
     /// The lock also keeps an election from overlapping `set_high_watermark`.
@@ -52,9 +55,16 @@ pub(crate) struct InSync {
 
 impl Cluster {
     pub(crate) fn new() -> Arc<Self> {
+        // A real controller draws a random id for each topic.
+        let topics = BTreeMap::from([
+            ("__consumer_offsets", TopicConfig::consumer_offsets(BROKERS).id(Uuid([1; 16]))),
+            ("orders", TopicConfig::partitions(BROKERS).id(Uuid([2; 16]))),
+            ("drafts", TopicConfig::partitions(BROKERS).id(Uuid([3; 16]))),
+        ]);
         Arc::new(Self {
             runtime: Handle::current(),
             stores: Mutex::default(),
+            topics: Mutex::new(topics),
             leaders: Mutex::default(),
             in_sync: Mutex::default(),
             next_producer_id: AtomicI64::new(0),
@@ -75,9 +85,10 @@ impl Cluster {
             .markers(self.clone())
             .verifications(self.clone())
             .open(dir)?;
-        // A real controller draws a random id for each topic, and tells all brokers.
-        store.topic("__consumer_offsets", TopicConfig::consumer_offsets(BROKERS).id(Uuid([1; 16])))?;
-        store.topic("orders", TopicConfig::partitions(BROKERS).id(Uuid([2; 16])))?;
+        let topics = self.topics.lock().clone();
+        for (name, config) in topics {
+            store.topic(name, config)?;
+        }
         self.stores.lock().insert(node, store.clone());
 
         for partition in store.broker().partitions() {
@@ -113,9 +124,20 @@ impl Cluster {
         Ok(())
     }
 
-    /// Replicates a partition until it is elected or its store stops.
+    /// Deletes a topic from the metadata, and then from every store that runs.
+    fn delete_topic(&self, topic: &str) -> Result {
+        self.topics.lock().remove(topic);
+        self.leaders.lock().retain(|name, _| name.topic != topic);
+        self.in_sync.lock().retain(|name, _| name.topic != topic);
+        let stores = self.stores.lock().clone();
+        Ok(stores.values().try_for_each(|store| store.delete_topic(topic))?)
+    }
+
+    /// Replicates a partition until it is elected or deleted, or its store stops.
     async fn follow(self: Arc<Self>, node: i32, store: Store, partition: Partition) {
-        while partition.leader_epoch().is_none() {
+        while partition.leader_epoch().is_none()
+            && self.leader(partition.topic_partition()) != PartitionLeader::Deleted
+        {
             tokio::select! {
                 _ = store.failed() => return,
                 // Errors are usual during an election. A real broker logs them.
@@ -144,7 +166,7 @@ impl Cluster {
         let name = &request.partition;
         let mut all = self.in_sync.lock();
         let partition = leader.leader_partition(&name.topic, name.partition, request.current_leader_epoch)?;
-        let (_, epoch) = self.leaders.lock()[name];
+        let (_, epoch) = *self.leaders.lock().get(name).ok_or("no leader")?;
         if epoch != request.current_leader_epoch || self.broker(follower).is_err() {
             return Err("the controller has given up the leader or the follower".into());
         }
@@ -170,6 +192,10 @@ impl ProducerIds for Cluster {
 /// WriteTxnMarkers, from a coordinator to a partition's leader. A dropped `response` makes the coordinator retry.
 impl MarkerSender for Cluster {
     fn leader(&self, name: &TopicPartition) -> PartitionLeader {
+        // A deleted partition needs no marker. Without this answer, its transactions could wait for a leader forever.
+        if !Broker::is_internal(&name.topic) && !self.topics.lock().contains_key(name.topic.as_str()) {
+            return PartitionLeader::Deleted;
+        }
         let leaders = self.leaders.lock();
         leaders.get(name).map_or(PartitionLeader::Unknown, |(node, _)| PartitionLeader::Broker(*node))
     }
@@ -228,6 +254,10 @@ pub(crate) async fn main() -> Result {
         ack.await?;
         say(format!("broker {node} has asked the coordinator, and replicated a record of orders-{node}"));
     }
+
+    doomed.broker().add_partitions(ID, producer, &PartitionSet::from_iter([("drafts", 0)]), V2).await?;
+    cluster.delete_topic("drafts")?;
+    say("the transaction has added drafts-0, and that topic is deleted".to_owned());
 
     cluster.loses_markers.store(true, SeqCst);
     let committed = true;
