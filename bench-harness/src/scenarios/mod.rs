@@ -17,6 +17,7 @@ mod arrivals;
 mod as_used;
 mod binaries;
 pub(crate) mod checkpoints;
+mod cluster;
 mod cold_get;
 mod cold_scan;
 mod commits;
@@ -102,6 +103,7 @@ pub const PUBLISHED: &[&str] = &[
     "cold-get",
     "cold-scan",
     "standby",
+    "cluster",
     "failover",
     "server",
     "kafka-model",
@@ -154,6 +156,7 @@ registry! {
     reopen,
     turnover,
     standby,
+    cluster,
     failover,
     server,
     mirror,

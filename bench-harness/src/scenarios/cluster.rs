@@ -1,0 +1,357 @@
+//! Times marker re-drive in a cluster of three stores, from the election of a coordinator to its last marker.
+//!
+//! The network is a function call, and each follower has one thread for each leader. `b.size` picks a value for a smoke,
+//! default or full run.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::task::{Context, Poll, Waker};
+use std::thread::{self, Scope};
+use std::time::{Duration, Instant};
+
+use redrive::batch::BatchBuilder;
+use redrive::coordinator::{MarkerResponse, MarkerSender, PartitionLeader};
+use redrive::{
+    Ack, Broker, Clock, EndedTransaction, FollowerFetch, InitProducerIdRequest, NewRecord, Offset, Partition,
+    PartitionSet, ProducerIdAndEpoch, Store, StoreError, SystemClock, TopicConfig, TopicPartition,
+    TransactionVersion::V2, Uuid, block_on,
+};
+
+use super::coordinator::counter;
+use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "cluster",
+    "Marker re-drive in a cluster",
+    "Three stores with default options replicate every partition. One dies with all transactions decided and no marker \
+     sent, and a third of the partitions get a new leader. Each transaction has two partitions.",
+    run,
+);
+
+const STORES: i32 = 3;
+/// The store that first coordinates every id.
+const DOOMED: i32 = 0;
+const SUCCESSOR: i32 = 1;
+const ORDERS: &str = "orders";
+const STATE: &str = "__transaction_state";
+const WAIT_LIMIT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_micros(500);
+
+/// The controller and the network.
+struct Cluster {
+    /// The stores that run.
+    brokers: Mutex<BTreeMap<i32, Broker>>,
+    partitions: HashMap<TopicPartition, Replicas>,
+    delivers_markers: AtomicBool,
+    first_request: OnceLock<Instant>,
+    requests: AtomicU32,
+}
+
+struct Replicas {
+    leader: AtomicI32,
+    /// The log end offset that each follower has reported to the leader.
+    followers: Mutex<BTreeMap<i32, Offset>>,
+}
+
+impl MarkerSender for Cluster {
+    fn leader(&self, name: &TopicPartition) -> PartitionLeader {
+        PartitionLeader::Broker(self.partitions[name].leader.load(SeqCst))
+    }
+
+    fn send(&self, node: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
+        let Some(broker) = self.broker(node).filter(|_| self.delivers_markers.load(SeqCst)) else { return };
+        self.first_request.get_or_init(Instant::now);
+        self.requests.fetch_add(1, SeqCst);
+        let transactions = transactions.to_vec();
+        thread::spawn(move || response.answer(block_on(broker.write_markers(&transactions))));
+    }
+}
+
+impl Cluster {
+    fn broker(&self, node: i32) -> Option<Broker> {
+        self.brokers.lock().expect("no panic").get(&node).cloned()
+    }
+
+    /// The partition on its leader.
+    fn led(&self, name: &TopicPartition) -> Outcome<Partition> {
+        let leader = self.broker(self.partitions[name].leader.load(SeqCst)).ok_or("the leader is dead")?;
+        Ok(leader.partition(&name.topic, name.partition)?)
+    }
+
+    /// Elects a store for some partitions, and lets each of the other stores that run follow them.
+    fn elect<'s>(
+        &'s self,
+        scope: &'s Scope<'s, '_>,
+        stores: &'s [Store],
+        leader: i32,
+        epoch: i32,
+        names: &[TopicPartition],
+    ) -> Outcome {
+        let followers =
+            Vec::from_iter((0..STORES).filter(|node| *node != leader && self.broker(*node).is_some()));
+        let broker = stores[leader as usize].broker();
+        for name in names {
+            let replicas = &self.partitions[name];
+            *replicas.followers.lock().expect("no panic") =
+                followers.iter().map(|node| (*node, Offset(0))).collect();
+            broker.partition(&name.topic, name.partition)?.become_leader(epoch)?;
+            replicas.leader.store(leader, SeqCst);
+        }
+        for node in followers {
+            let broker = broker.clone();
+            let names = names.to_vec();
+            scope.spawn(move || self.follow(node, &stores[node as usize], &broker, epoch, &names));
+        }
+        Ok(())
+    }
+
+    /// Replicates partitions until one of the two stores is closed.
+    fn follow(
+        &self,
+        node: i32,
+        store: &Store,
+        leader: &Broker,
+        epoch: i32,
+        names: &[TopicPartition],
+    ) -> Result<(), StoreError> {
+        let own = names.iter().map(|name| store.broker().partition(&name.topic, name.partition));
+        let partitions = own.collect::<Result<Vec<_>, _>>()?;
+        let on_progress = |request: &FollowerFetch| {
+            let name = &request.partition;
+            let mut followers = self.partitions[name].followers.lock().expect("no panic");
+            followers.entry(node).and_modify(|offset| *offset = request.fetch_offset);
+            let replicated = followers.values().copied().min().unwrap_or_default();
+            // If the leader is closed, the fetch fails too.
+            let _ = leader
+                .partition(&name.topic, name.partition)
+                .and_then(|led| led.set_high_watermark(replicated));
+        };
+        loop {
+            let requests =
+                partitions.iter().map(|one| one.next_fetch(epoch)).collect::<Result<Vec<_>, _>>()?;
+            let max_wait = async { drop(store.failed().await) };
+            let fetched = block_on(leader.fetch_for_follower(&requests, 10 << 20, max_wait, on_progress));
+            for ((partition, request), fetched) in partitions.iter().zip(&requests).zip(fetched) {
+                partition.apply_fetch(request, &fetched?)?;
+            }
+        }
+    }
+}
+
+fn run(b: &mut Bench) -> Outcome {
+    let transactions = b.size(60, 10_000, 10_000);
+    let partitions = b.size(6, 1000, 1000);
+    for _ in b.rounds_up_to(5) {
+        let dir = b.temp_dir()?;
+        let mut names = Vec::from_iter((0..partitions).map(|number| TopicPartition::new(ORDERS, number)));
+        names.push(TopicPartition::new(STATE, 0));
+        let replicas = || Replicas { leader: AtomicI32::new(DOOMED), followers: Mutex::default() };
+        let cluster = Arc::new(Cluster {
+            brokers: Mutex::default(),
+            partitions: names.iter().map(|name| (name.clone(), replicas())).collect(),
+            delivers_markers: AtomicBool::new(false),
+            first_request: OnceLock::new(),
+            requests: AtomicU32::new(0),
+        });
+
+        let options = Store::options().replicated().markers(cluster.clone()).producer_ids(counter());
+        let mut stores = Vec::new();
+        for node in 0..STORES {
+            let store = options.clone().open(dir.path().join(node.to_string()))?;
+            store.topic(ORDERS, TopicConfig::partitions(partitions).id(Uuid([1; 16])))?;
+            cluster.brokers.lock().expect("no panic").insert(node, store.broker());
+            stores.push(store);
+        }
+
+        thread::scope(|scope| {
+            let mut round = || {
+                for node in 0..STORES {
+                    cluster.elect(scope, &stores, node, 0, &first_led_by(node, &names))?;
+                }
+                decide(&cluster, transactions, partitions)?;
+                wait_until_quiet(&stores, dir.path(), &names)?;
+                fail_over(b, &cluster, scope, &stores, &names, transactions)
+            };
+            let measured = round();
+            // This ends the followers' threads, also after a failure.
+            cluster.brokers.lock().expect("no panic").clear();
+            let closed = Vec::from_iter(stores.iter().map(Store::close));
+            measured.and_then(|()| Ok(closed.into_iter().collect::<Result<(), _>>()?))
+        })?;
+    }
+    b.note(format!(
+        "{transactions} transactions over {partitions} partitions. The load ends with the first marker request, the markers \
+         with the last append on a leader, and the syncs when every high watermark has passed its markers."
+    ));
+    Ok(())
+}
+
+fn first_led_by(node: i32, names: &[TopicPartition]) -> Vec<TopicPartition> {
+    names.iter().filter(|name| name.partition % STORES == node).cloned().collect()
+}
+
+/// Commits the transactions, whose markers are lost.
+fn decide(cluster: &Cluster, transactions: i32, partitions: i32) -> Outcome {
+    let coordinator = cluster.broker(DOOMED).ok_or("no coordinator")?;
+    let commit = async |number: i32| -> Outcome {
+        let id = format!("billing-{number}").into_bytes();
+        let request = InitProducerIdRequest::new(WAIT_LIMIT.as_millis() as i32);
+        let producer = coordinator.init_producer_id(Some(&id), &request).await?;
+        let written = [number, number + 1].map(|number| (ORDERS, number % partitions));
+        coordinator.add_partitions(&id, producer, &PartitionSet::from_iter(written), V2).await?;
+        for (topic, number) in written {
+            append(&cluster.led(&TopicPartition::new(topic, number))?, producer)?.await?;
+        }
+        let committed = true;
+        coordinator.end_transaction(&id, producer, committed, V2).await?;
+        Ok(())
+    };
+
+    // The transactions run concurrently, so that they share their syncs.
+    let mut running = Vec::from_iter((0..transactions).map(|number| Box::pin(commit(number))));
+    let mut result = Ok(());
+    wait_until("the decisions", || {
+        running.retain_mut(|commit| match commit.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Pending => true,
+            Poll::Ready(Ok(())) => false,
+            Poll::Ready(failed) => {
+                result = failed;
+                false
+            }
+        });
+        running.is_empty()
+    })?;
+    result
+}
+
+/// Appends a transaction's only record in a partition, which the coordinator has added.
+fn append(partition: &Partition, producer: ProducerIdAndEpoch) -> Outcome<Ack> {
+    let ProducerIdAndEpoch { producer_id, producer_epoch } = producer;
+    let timestamp = SystemClock.now_ms();
+    let sequence = 0;
+    let is_v2 = true;
+    let guard =
+        partition.log().start_verification(producer_id, sequence, producer_epoch, is_v2, timestamp)?;
+    let mut batch = BatchBuilder::new(Offset(0));
+    batch.producer(producer_id, producer_epoch, sequence).transactional();
+    batch.push(&NewRecord { timestamp, value: Some(b"12 apples"), ..NewRecord::default() })?;
+    Ok(partition.append(&mut batch.build()?, guard)?)
+}
+
+/// Waits until the followers have caught up, and the stores have written their first leader epochs in the background.
+fn wait_until_quiet(stores: &[Store], dir: &Path, names: &[TopicPartition]) -> Outcome {
+    const WITHOUT_EPOCHS: &str = "0\n0\n";
+    for (node, store) in stores.iter().enumerate() {
+        for name in names {
+            let partition = store.broker().partition(&name.topic, name.partition)?;
+            let epochs = dir.join(format!("{node}/{name}/leader-epoch-checkpoint"));
+            wait_until("the followers", || {
+                let offsets = partition.offsets();
+                offsets.high_watermark == offsets.log_end_offset
+                    && fs::read_to_string(&epochs).is_ok_and(|text| text != WITHOUT_EPOCHS)
+            })?;
+        }
+    }
+    Ok(())
+}
+
+fn fail_over<'s>(
+    b: &mut Bench,
+    cluster: &'s Cluster,
+    scope: &'s Scope<'s, '_>,
+    stores: &'s [Store],
+    names: &[TopicPartition],
+    transactions: i32,
+) -> Outcome {
+    cluster.brokers.lock().expect("no panic").remove(&DOOMED);
+    stores[DOOMED as usize].close()?;
+    for replicas in cluster.partitions.values() {
+        replicas.followers.lock().expect("no panic").remove(&DOOMED);
+    }
+    cluster.delivers_markers.store(true, SeqCst);
+
+    // Each record belongs to another transaction, so its marker doubles the length of its log.
+    let successor = stores[SUCCESSOR as usize].broker();
+    let orders = Vec::from_iter(names.iter().filter(|name| name.topic == ORDERS));
+    let end_of = |name: &&TopicPartition| {
+        Ok(Offset(2 * successor.partition(ORDERS, name.partition)?.offsets().log_end_offset.0))
+    };
+    let ends = orders.iter().map(end_of).collect::<Outcome<Vec<_>>>()?;
+    let replicas =
+        Vec::from_iter(stores[SUCCESSOR as usize..].iter().flat_map(|store| store.broker().partitions()));
+    let syncs = || replicas.iter().map(|replica| replica.log().syncs()).sum::<u64>();
+    let syncs_before = syncs();
+
+    let elected = Instant::now();
+    cluster.elect(scope, stores, SUCCESSOR, 1, &first_led_by(DOOMED, names))?;
+    let leaders = orders.iter().map(|name| cluster.led(name)).collect::<Outcome<Vec<_>>>()?;
+    for (leader, end) in leaders.iter().zip(&ends) {
+        wait_until("the markers", || leader.offsets().log_end_offset >= *end)?;
+    }
+    let appended = Instant::now();
+    for (leader, end) in leaders.iter().zip(&ends) {
+        wait_until("the syncs", || leader.offsets().last_stable_offset >= *end)?;
+    }
+    let visible = Instant::now();
+    let sync_count = syncs() - syncs_before;
+    for number in 0..transactions {
+        let describe = || block_on(successor.describe_transaction(format!("billing-{number}").as_bytes()));
+        wait_until("the completions", || {
+            describe().is_ok_and(|found| found.state().name() == "CompleteCommit")
+        })?;
+    }
+    let completed = Instant::now();
+
+    let mut records = 0;
+    for store in &stores[SUCCESSOR as usize..] {
+        let topic = store.get_topic(ORDERS).ok_or("no topic")?;
+        for (name, end) in orders.iter().zip(&ends) {
+            let replica = topic.partition(name.partition)?;
+            wait_until("the followers", || replica.offsets().last_stable_offset >= *end)?;
+            b.same_answer("one marker for each record", replica.offsets().log_end_offset, *end)?;
+            records += topic.read_committed(name.partition, ..)?.collect::<Result<Vec<_>, _>>()?.len();
+        }
+    }
+    b.same_answer("committed records on both replicas", records, 4 * transactions as usize)?;
+
+    let loaded = *cluster.first_request.get().ok_or("no marker was sent")?;
+    for (case, from, to) in [
+        ("election to last marker", elected, visible),
+        ("load", elected, loaded),
+        ("markers", loaded, appended),
+        ("syncs", appended, visible),
+        ("election to last CompleteCommit", elected, completed),
+    ] {
+        b.record(case, Unit::Seconds, (to - from).as_secs_f64());
+    }
+    b.record("marker requests", Unit::Count, cluster.requests.load(SeqCst).into());
+    b.record("segment syncs", Unit::Count, sync_count as f64);
+    let serial_seconds = sync_serially(b, sync_count)?;
+    b.record("as many syncs, one after another", Unit::Seconds, serial_seconds);
+    Ok(())
+}
+
+/// Returns the seconds that `count` synced appends of a marker's size take.
+fn sync_serially(b: &Bench, count: u64) -> Outcome<f64> {
+    let dir = b.temp_dir()?;
+    let mut file = File::create(dir.path().join("log"))?;
+    let (synced, seconds) =
+        timed(|| (0..count).try_for_each(|_| file.write_all(&[0; 78]).and_then(|()| file.sync_data())));
+    synced?;
+    Ok(seconds)
+}
+
+fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) -> Outcome {
+    let started = Instant::now();
+    while !is_done() {
+        if started.elapsed() > WAIT_LIMIT {
+            return Err(format!("{what} have taken more than {WAIT_LIMIT:?}").into());
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
