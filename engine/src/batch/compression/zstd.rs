@@ -1,7 +1,9 @@
 //! Concatenated zstd frames. Trailing bytes or a truncated stream are errors.
 
 use std::fmt;
+use std::io::{self, ErrorKind, Read};
 
+use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode::ZSTD_error_memory_allocation;
 use zstd::zstd_safe::{DCtx, find_frame_compressed_size};
 
 use super::{Compression, CompressionError, Limits, read_bounded};
@@ -20,20 +22,38 @@ const KEPT_BYTES_MAX: usize = 3 << 20;
 /// The space for the output that a frame gets at least, when it is decoded in one call.
 const ONE_CALL_BYTES_MIN: usize = 64 << 10;
 
-/// The start of the library's message for `ZSTD_error_memory_allocation`.
-const ALLOCATION_ERROR: &str = "Allocation error";
-
-fn damaged(reason: impl ToString) -> CompressionError {
-    CompressionError::Damaged { codec: Compression::Zstd, reason: reason.to_string() }
+/// The library allocates its window with `malloc`, and reports a failure like corrupt data. This tells the two apart by
+/// the error code, because any crate in a program can strip the library's messages with the feature `thin`.
+fn is_out_of_memory(error: &io::Error) -> bool {
+    let reported = error.get_ref().and_then(|inner| inner.downcast_ref::<zstd::Error>());
+    reported.is_some_and(|reported| reported.is(ZSTD_error_memory_allocation))
 }
 
-/// The library allocates its window with `malloc`, and reports a failure like corrupt data. This tells the two apart.
-fn detect_out_of_memory(error: CompressionError) -> CompressionError {
-    if !error.to_string().contains(ALLOCATION_ERROR) {
-        return error;
-    }
+fn out_of_memory() -> CompressionError {
     refuse_if_bounded();
     CompressionError::OutOfMemory(Compression::Zstd)
+}
+
+fn convert(error: io::Error) -> CompressionError {
+    if is_out_of_memory(&error) {
+        return out_of_memory();
+    }
+    CompressionError::Damaged { codec: Compression::Zstd, reason: error.to_string() }
+}
+
+/// A decoder whose failed allocations have the kind [`ErrorKind::OutOfMemory`], which [`read_bounded`] looks for.
+struct CheckedDecoder<R>(R);
+
+impl<R: Read> Read for CheckedDecoder<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self.0.read(buffer) {
+            Err(error) if is_out_of_memory(&error) => {
+                refuse_if_bounded();
+                Err(ErrorKind::OutOfMemory.into())
+            }
+            result => result,
+        }
+    }
 }
 
 /// The decoder's state between batches. Setting it up costs as much as decoding a small batch.
@@ -53,25 +73,21 @@ impl ZstdContext {
         out: &mut Vec<u8>,
         limits: &Limits,
     ) -> Result<(), CompressionError> {
-        self.decode(stored, out, limits).map_err(detect_out_of_memory)
-    }
-
-    pub(super) fn memory_bytes(&self) -> usize {
-        self.0.as_ref().map_or(0, DCtx::sizeof)
-    }
-
-    fn decode(&mut self, stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionError> {
         // After an error the context may be in the middle of a frame, so it is put back only on success.
-        let mut context = self.0.take().or_else(DCtx::try_create).ok_or_else(|| damaged(ALLOCATION_ERROR))?;
+        let mut context = self.0.take().or_else(DCtx::try_create).ok_or_else(out_of_memory)?;
         if !decode_in_one_call(&mut context, stored, out, limits) {
             out.clear();
             let mut decoder = zstd::stream::read::Decoder::with_context(stored, &mut context);
-            decoder.window_log_max(WINDOW_LOG_MAX).map_err(damaged)?;
-            read_bounded(Compression::Zstd, &mut decoder, out, limits)?;
+            decoder.window_log_max(WINDOW_LOG_MAX).map_err(convert)?;
+            read_bounded(Compression::Zstd, &mut CheckedDecoder(decoder), out, limits)?;
         }
         // Keep the context for the next batch, unless a large window has made it grow.
         self.0 = (context.sizeof() <= KEPT_BYTES_MAX).then_some(context);
         Ok(())
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.0.as_ref().map_or(0, DCtx::sizeof)
     }
 }
 
@@ -107,8 +123,7 @@ pub(super) fn compress(
     out: &mut Vec<u8>,
 ) -> Result<(), CompressionError> {
     zstd::stream::copy_encode(records, out, level.map_or(LEVEL, |level| level.clamp(LEVEL_MIN, LEVEL_MAX)))
-        .map_err(damaged)
-        .map_err(detect_out_of_memory)
+        .map_err(convert)
 }
 
 #[cfg(test)]
