@@ -6,12 +6,13 @@
 //!
 //! That is safe only while the command has had no lasting effect. Whatever is about to have one calls [`forbid`] first.
 
-use std::env;
 use std::io::{self, Write};
 use std::num::NonZero;
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::{env, fs};
 
 use parking_lot::Mutex;
 use redrive::internals::lift_memory_bound;
@@ -29,11 +30,19 @@ static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 /// Allows a restart of this process, whose memory must already be bounded.
 pub(crate) fn allow() {
-    let Ok(program) = env::current_exe() else { return };
+    let Some(program) = own_executable() else { return };
     let mut command = Command::new(program);
     command.args(env::args_os().skip(1)).env(RESTARTED, "1");
     lift_memory_bound(&mut command);
     *NEW_RUN.lock() = Some(command);
+}
+
+/// The file that starts this program again. Under `ld.so PROGRAM` there is none, because the process's executable is the
+/// loader. The kernel's copy of the command line then has more arguments than the program was given.
+fn own_executable() -> Option<PathBuf> {
+    let command_line = fs::read("/proc/self/cmdline").ok()?;
+    let arguments = command_line.iter().filter(|byte| **byte == 0).count();
+    env::current_exe().ok().filter(|_| arguments == env::args_os().len())
 }
 
 /// Rules out a restart from now on. If one has already begun, this blocks until the process is replaced.

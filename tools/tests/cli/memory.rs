@@ -303,3 +303,16 @@ fn a_command_that_lacks_memory_restarts_once_and_only_if_that_is_safe_and_can_he
     assert_eq!(restarts(&run("recover data --in-place --threads=2")), 0);
     assert_eq!(restarts(&run("profile logs --threads=2")), 1);
 }
+
+#[test]
+#[cfg(not(target_feature = "crt-static"))]
+fn a_command_that_the_dynamic_loader_has_started_does_not_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    write_large_batches(&dir.path().join("logs"), 1, 60 << 20);
+    let maps = fs::read_to_string("/proc/self/maps").unwrap();
+    let loader = maps.split_whitespace().find(|word| word.contains("/ld-")).unwrap();
+
+    let mut command = std::process::Command::new(loader);
+    command.args([env!("CARGO_BIN_EXE_redrive"), "replay", "logs", "--threads=2", "--memory=20M"]);
+    assert_eq!(restarts(&crate::common::finish(command.current_dir(&dir)).expect(3)), 0);
+}
