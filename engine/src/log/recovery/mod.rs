@@ -6,7 +6,8 @@
 //!
 //! Start with `open`, and then `loader`, which has the steps. The steps use `temporary_files`, `split` and `overlap` for the
 //! segment files, `first_epochs` for the leader epochs, and `producer_state` and `cleaned_transactions` for the producers.
-//! `recovery_checkpoint` and `checkpoint_source` let a recovery skip most of the active segment.
+//! `recovery_checkpoint` and `checkpoint_source` let a recovery skip most of the active segment. `running_broker` is for a
+//! read-only copy of a log that is in use.
 
 mod checkpoint_source;
 mod cleaned_transactions;
@@ -18,6 +19,7 @@ mod overlap;
 mod producer_state;
 mod recovery_checkpoint;
 mod report;
+mod running_broker;
 mod split;
 mod temporary_files;
 

@@ -133,7 +133,7 @@ pub(crate) fn producers_at(
 }
 
 /// Loads the first readable snapshot of the candidates.
-fn load(
+pub(super) fn load(
     storage: &dyn Storage,
     directory: &Path,
     producers: &mut ProducerStateManager,
@@ -158,7 +158,7 @@ fn load(
 ///
 /// It calls `before_segment` for each segment that starts above the first replayed offset. The arguments are the state,
 /// the segment's base offset, and whether compaction has removed any record from the range replayed so far.
-fn replay(
+pub(super) fn replay(
     producers: &mut ProducerStateManager,
     segments: &[Arc<Segment>],
     extent: Extent,

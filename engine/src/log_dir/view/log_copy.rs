@@ -33,7 +33,9 @@ impl LogDir {
     /// memory, and checkpoints are optional. Use [`Log::check_transaction_indexes`] to detect missing transaction
     /// indexes, and [`check_complete`](Self::check_complete) to detect missing segments.
     ///
-    /// The whole log counts as replicated, as it does with a single replica.
+    /// The whole log counts as replicated, as it does with a single replica. If the directory is
+    /// [held](Self::is_held), the open transactions are those of the running broker. Otherwise they are those that a
+    /// startup would find, which after a crash can lack one that began below the log start offset.
     ///
     /// Cost: as [`Log::open`]. Without a recovery point, CRCs are checked only in the last segment and in segments
     /// without an index.
@@ -60,7 +62,12 @@ impl LogDir {
     ) -> Result<LogCopy, Error> {
         retry_if_changed(|| {
             let pinned = self.pin(partition)?;
-            self.open_log_at(&Overlay::new(pinned.storage), partition, &pinned.snapshot, high_watermark)
+            let changes = Overlay::new(Arc::clone(&pinned.storage));
+            let copy = self.open_log_at(&changes, partition, &pinned.snapshot, high_watermark)?;
+            if self.is_held() {
+                copy.log.adopt_running_brokers_producers(&*pinned.storage)?;
+            }
+            Ok(copy)
         })
     }
 
