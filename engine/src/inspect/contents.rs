@@ -21,7 +21,7 @@ const READ_MAX: usize = 1_000_000;
 const GROUPS_MAX: usize = 20;
 
 /// Whether a coordinator committed this transaction, as opposed to an earlier one of the same producer. `None` if
-/// that depends on a part of the log that cannot be read.
+/// that depends on a part of the log that is deleted or cannot be read.
 pub(super) fn was_committed(
     name: &TopicPartition,
     open: &OngoingTransaction,
@@ -49,37 +49,74 @@ pub(super) fn was_committed(
     is_own_commit(log?, open, commit_ms, limits)
 }
 
-/// Whether the producer's commit at `commit_ms` was that of its open transaction. `None` if the log cannot be read.
+/// The result of a search for the marker of a commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum MarkerSearch {
+    Found,
+    /// The log has every offset that the marker could have.
+    NeverWritten,
+    /// Retention, DeleteRecords or compaction has removed offsets that the marker could have had.
+    MaybeDeleted,
+}
+
+/// Whether the producer's commit at `commit_ms` was that of its open transaction. `None` if the log does not show it.
 ///
 /// A marker between that commit and this transaction's start shows that the commit was an earlier transaction's.
 fn is_own_commit(log: &Log, open: &OngoingTransaction, commit_ms: i64, limits: &Limits) -> Option<bool> {
-    let is_earlier_commit = has_marker(log, open, commit_ms, limits).ok()?;
-    Some(!is_earlier_commit)
+    match find_marker(log, open, commit_ms, limits).ok()? {
+        MarkerSearch::Found => Some(false),
+        MarkerSearch::NeverWritten => Some(true),
+        // A commit covers no record that was created after it. An older record may still have arrived late.
+        MarkerSearch::MaybeDeleted => (open.last_timestamp > commit_ms).then_some(false),
+    }
 }
 
-/// Whether the producer has a marker between `since_ms` and the start of its open transaction.
-fn has_marker(log: &Log, open: &OngoingTransaction, since_ms: i64, limits: &Limits) -> Result<bool, Error> {
+/// Searches for a marker of the producer between `since_ms` and the start of its open transaction.
+fn find_marker(
+    log: &Log,
+    open: &OngoingTransaction,
+    since_ms: i64,
+    limits: &Limits,
+) -> Result<MarkerSearch, Error> {
     let log = log.view();
-    let Some(first) = log.find_by_timestamp(since_ms, ReadUpTo::LogEnd, limits)? else { return Ok(false) };
-    let first_segment = log.segment_number(first.offset);
+    let first_newer = log.find_by_timestamp(since_ms, ReadUpTo::LogEnd, limits)?;
+    let earliest = first_newer.map_or(open.first_offset, |first| first.offset.min(open.first_offset));
+    // The search starts one segment earlier, because a removed marker may have been at the end of that one.
+    // The lookup has skipped the records below the log start offset, so a segment with those need not be older.
+    let was_searched =
+        |number: &usize| log.pinned_segments()[*number].base_offset() >= log.offsets().log_start_offset;
+    let older_segment = log.segment_number(earliest).checked_sub(1).filter(was_searched);
+    let segments = &log.pinned_segments()[older_segment.unwrap_or(0)..];
 
-    let mut found = false;
-    let mut is_done = false;
-    for segment in &log.pinned_segments()[first_segment..] {
-        segment.visit_from(first.offset, |at| {
-            segment.check_crc(at)?;
-            let Frame::Batch(batch) = &at.frame else { return Ok(ControlFlow::Continue(())) };
-            found = batch.is_control()
-                && batch.producer_id() == open.producer_id
-                && batch.max_timestamp() >= since_ms;
-            is_done = found || batch.base_offset() >= open.first_offset;
-            Ok(if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-        })?;
-        if is_done {
+    // `is_intact` says that no offset is missing since a point that precedes the commit. Such a point is offset 0, an
+    // older segment, or an older marker. A single older record is none, because its producer chooses its timestamp.
+    let mut next = segments[0].base_offset();
+    let mut is_intact = older_segment.is_some() || next == Offset(0);
+    let mut is_found = false;
+    for segment in segments {
+        if is_found || next >= open.first_offset {
             break;
         }
+        segment.visit_from(segment.base_offset(), |at| {
+            segment.check_crc(at)?;
+            if let Frame::Batch(batch) = &at.frame {
+                is_intact &= batch.base_offset() <= next;
+                if batch.is_control() && batch.base_offset() < open.first_offset {
+                    let is_older = batch.max_timestamp() < since_ms;
+                    is_intact |= is_older;
+                    is_found = !is_older && batch.producer_id() == open.producer_id;
+                }
+            }
+            next = at.frame.last_offset().next();
+            let is_done = is_found || next >= open.first_offset;
+            Ok(if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        })?;
     }
-    Ok(found)
+    Ok(match (is_found, is_intact) {
+        (true, _) => MarkerSearch::Found,
+        (false, true) => MarkerSearch::NeverWritten,
+        (false, false) => MarkerSearch::MaybeDeleted,
+    })
 }
 
 /// Counts a transaction's records up to offset `last`, and collects the consumer groups whose offsets it commits.

@@ -70,12 +70,13 @@ pub struct Diagnosis {
     /// The transactional id that has the producer id, or had it before its last rotation.
     pub owner: Option<Arc<IdState>>,
     /// The transaction log shows that this transaction was committed, but its marker is missing. Aborting it would
-    /// discard committed records. `false` proves nothing, since compaction may have removed the decision.
+    /// discard committed records. `false` proves nothing, since compaction may have removed the decision. It is `false`
+    /// once all of the transaction's records in this partition are deleted.
     ///
     /// It is also set with [`is_commit_in_doubt`](Self::is_commit_in_doubt).
     pub committed: bool,
     /// The producer has a commit, but the part of the partition that shows whether it ended this transaction or an
-    /// earlier one is unreadable.
+    /// earlier one is deleted or unreadable.
     pub is_commit_in_doubt: bool,
     /// Number of its records in this partition, if they were counted. Coordinated transactions usually are not.
     pub records: Option<u64>,
@@ -202,17 +203,18 @@ impl Inspector {
                 continue;
             }
 
-            if !is_coordinated {
+            *records = opened.as_ref().and_then(|(state, log)| {
+                let last_offset = state.entry(transaction.producer_id)?.to_snapshot().last_batch?.last_offset;
+                count_records(log, transaction, last_offset, groups)
+            });
+            // Once retention has deleted all of its records, an abort loses nothing.
+            if !is_coordinated && *records != Some(0) {
                 let log = opened.as_ref().map(|(_, log)| log);
                 let is_committed = was_committed(name, transaction, coordinators, log, &self.limits);
                 // In doubt, warn: an abort of a committed transaction cannot be undone.
                 *committed = is_committed.unwrap_or(true);
                 *is_commit_in_doubt = is_committed.is_none();
             }
-            *records = opened.as_ref().and_then(|(state, log)| {
-                let last_offset = state.entry(transaction.producer_id)?.to_snapshot().last_batch?.last_offset;
-                count_records(log, transaction, last_offset, groups)
-            });
         }
     }
 

@@ -36,6 +36,7 @@ mod dump;
 mod dump_corpus;
 mod dump_vectors;
 mod find_hanging;
+mod find_hanging_retention;
 mod generate;
 mod generator;
 mod generator_into;

@@ -53,7 +53,7 @@ pub(super) enum Refusal {
         subject(partition, transaction)
     )]
     Undecided { partition: TopicPartition, transaction: OngoingTransaction, reason: String },
-    /// The transaction log shows that the transaction was committed, or damage hides whether it was.
+    /// The transaction log shows that the transaction was committed, or a missing part hides whether it was.
     #[error(
         "{} was not aborted: {reason}; pass --even-if-committed to accept that loss",
         subject(partition, transaction)

@@ -162,7 +162,9 @@ pub(crate) fn commit_warning(open: &Diagnosis) -> Option<String> {
 
     let partition = &open.partition.topic_partition;
     let evidence = if open.is_commit_in_doubt {
-        format!("may have been committed, but the part of {partition} that would show this is unreadable")
+        format!(
+            "may have been committed, but the part of {partition} that would show this is deleted or unreadable"
+        )
     } else {
         format!("was committed, but its marker is missing from {partition}")
     };
@@ -189,9 +191,8 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
         steps.push(Step::new(format!("it holds up the offsets of consumer group {}", groups.join(", "))));
     }
     if let Some(warning) = commit_warning(open) {
-        let read = CommandLine::new("read")
-            .path(&partition.path)
-            .option("--from", transaction.first_offset.to_string());
+        let first_kept = transaction.first_offset.max(open.offsets.log_start_offset);
+        let read = CommandLine::new("read").path(&partition.path).option("--from", first_kept.to_string());
         let filter = format!("grep '\"producerId\":{},'", transaction.producer_id);
         steps.push(Step::new(warning));
         let condition = if open.is_commit_in_doubt { " if it was committed" } else { "" };

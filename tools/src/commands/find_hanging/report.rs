@@ -68,7 +68,7 @@ pub(super) struct TransactionFinding {
     /// Set if the id's coordinator is going to end the transaction.
     pub(super) deadline: Option<Deadline>,
     pub(super) reason: String,
-    /// Whether the transaction log shows that the transaction was committed, or damage hides whether it was.
+    /// Whether the transaction log shows that the transaction was committed, or a missing part hides whether it was.
     pub(super) committed: bool,
     pub(super) records: Option<u64>,
     /// The consumer groups whose offsets the transaction holds up.

@@ -1,5 +1,6 @@
 //! `find-hanging --bootstrap-server`, against a scripted broker and, in deep runs, a real one.
 
+use std::fs;
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::num::NonZero;
@@ -12,6 +13,8 @@ use kafka_protocol::protocol::{Request, decode_request_header_from_buffer};
 use parking_lot::Mutex;
 use redrive::transaction_log::partition_for;
 use redrive_kafka::{Kafka, QUIET};
+use redrive_tests::logs::BatchSpec;
+use redrive_tools::text::now_ms;
 use redrive_wire::{Client, Producer, Protocol};
 use serde_json::{Value, json};
 
@@ -479,7 +482,7 @@ fn the_printed_command_unblocks_a_real_partition() {
     late.send("orders", &[0], b"committed").unwrap();
     late.end(true).unwrap();
     wait_for("the commit", || client().transaction_state("late").unwrap() == "CompleteCommit");
-    send_late_record(&broker.address(), late.producer_id());
+    produce(&broker.address(), "orders", &late_record(late.producer_id()));
 
     // Neither an ordinary open transaction nor one that the late record blocks may be reported.
     let mut open = Producer::init(client(), "open", Protocol::V2).unwrap();
@@ -488,7 +491,7 @@ fn the_printed_command_unblocks_a_real_partition() {
     busy.send("orders", &[0], b"blocked").unwrap();
     busy.end(true).unwrap();
     wait_for("the commit", || client().transaction_state("busy").unwrap() == "CompleteCommit");
-    assert_eq!(last_stable_offset(&broker.address()), 2);
+    assert_eq!(last_stable_offset(&broker.address(), "orders"), 2);
 
     let findings = session.run("find-hanging @ --format ndjson").expect(1).lines();
     let [finding] = &findings[..] else { panic!("{findings:?}") };
@@ -507,7 +510,7 @@ fn the_printed_command_unblocks_a_real_partition() {
     let mut tool = kafka.java(&[]);
     tool.arg("org.apache.kafka.tools.TransactionsCommand").args(abort.split(' ').skip(1));
     redrive_kafka::output(tool.current_dir(session.path(""))).unwrap();
-    assert_eq!(last_stable_offset(&broker.address()), 6);
+    assert_eq!(last_stable_offset(&broker.address(), "orders"), 6);
     assert_eq!(client().read_committed("orders", 0).unwrap(), ["committed", "blocked"]);
 
     // Transactions that complete during a check are not reported.
@@ -520,30 +523,155 @@ fn the_printed_command_unblocks_a_real_partition() {
     });
 }
 
+#[test]
+#[ignore = "is slow and needs Java; run by .ci/deep cluster"]
+fn a_running_brokers_directory_agrees_with_it_after_retention_delete_records_and_compaction() {
+    let kafka = Kafka::for_test();
+    let mut session = Session::without_cluster();
+    let settings = [
+        "transaction.partition.verification.enable=false",
+        "transaction.state.log.num.partitions=1",
+        "log.initial.task.delay.ms=100",
+        "log.retention.check.interval.ms=200",
+        "log.flush.start.offset.checkpoint.interval.ms=100",
+        "log.cleaner.backoff.ms=100",
+    ];
+    let mut broker = kafka.start(&session.path("broker"), &[&QUIET[..], &settings].concat()).unwrap();
+    let address = broker.address();
+    session.bootstrap = address.clone();
+    let dir = broker.log_dir();
+    let client = || Client::new(&[address.parse().unwrap()]);
+
+    // Each topic gets a record and its marker, a late record at offset 2, and three plain records. In segments of 120
+    // bytes, each batch has its own. The last number is the last stable offset once the topic has lost records.
+    let topics = [
+        ("expired", "1048576", 6),
+        ("one-segment", "120", 5),
+        ("two-segments", "120", 4),
+        ("inside-a-segment", "1048576", 4),
+        ("to-the-end", "1048576", 6),
+        ("without-marker", "120", 2),
+        ("compacted", "120", 2),
+    ];
+    let plain = || BatchSpec { base_timestamp: now_ms(), ..BatchSpec::single(0, b"key".to_vec(), None) };
+    for (topic, segment_bytes, _) in topics {
+        client().create_topic(topic, 1, 1, &[("internal.segment.bytes", segment_bytes)]).unwrap();
+        let mut late = Producer::init(client(), topic, Protocol::V1).unwrap();
+        late.send(topic, &[0], b"committed").unwrap();
+        late.end(true).unwrap();
+        wait_for("the commit", || client().transaction_state(topic).unwrap() == "CompleteCommit");
+        produce(&address, topic, &late_record(late.producer_id()));
+        (0..3).for_each(|_| produce(&address, topic, &plain()));
+    }
+    configure(&address, "expired", &[("retention.ms", "1")]);
+    configure(&address, "one-segment", &[("retention.bytes", "1")]);
+    configure(&address, "two-segments", &[("retention.bytes", "100")]);
+    configure(&address, "compacted", &[("cleanup.policy", "compact"), ("min.cleanable.dirty.ratio", "0")]);
+    for (topic, before) in [("inside-a-segment", 4), ("to-the-end", 6), ("without-marker", 2)] {
+        delete_records(&address, topic, before);
+    }
+    let has_line = |file, line| fs::read_to_string(dir.join(file)).is_ok_and(|text| text.contains(line));
+    for (topic, _, stable) in topics {
+        wait_for(topic, || last_stable_offset(&address, topic) == stable);
+    }
+    wait_for("the marker's deletion", || !dir.join(format!("without-marker-0/{:020}.log", 1)).exists());
+    wait_for("the checkpoint", || has_line("log-start-offset-checkpoint", "to-the-end 0 6"));
+    wait_for("the compaction", || has_line("cleaner-offset-checkpoint", "compacted 0 2"));
+
+    // Returns the number of hanging transactions.
+    let compare = || {
+        let hanging = |input: &str| {
+            let findings = session.run(&format!("find-hanging {input} --format ndjson")).lines();
+            let facts = ["kind", "topic", "producerId", "startOffset", "lastStableOffset"];
+            Vec::from_iter(findings.iter().map(|finding| facts.map(|key| finding[key].clone())))
+        };
+        let live = hanging("@");
+        assert_eq!(hanging(&dir.display().to_string()), live);
+        for (topic, ..) in topics {
+            let read = session.run(&format!("read {} {topic}-0 --format json", dir.display())).json();
+            assert_eq!(read["lastStableOffset"], last_stable_offset(&address, topic), "{topic}");
+        }
+        live.len()
+    };
+    assert_eq!(compare(), 7);
+
+    // No late record is called committed, and the printed abort works although its start offset is deleted.
+    let found = session.run(&format!("find-hanging {} --format ndjson", dir.display())).expect(1);
+    assert!(!found.text().contains("this transaction was committed"), "{}", found.text());
+    let finding = found.lines().into_iter().find(|finding| finding["topic"] == "one-segment").unwrap();
+    let abort = finding["remedy"][0]["command"].as_str().unwrap().replace("HOST:PORT", &address);
+    let mut tool = kafka.java(&[]);
+    redrive_kafka::output(
+        tool.arg("org.apache.kafka.tools.TransactionsCommand").args(abort.split(' ').skip(1)),
+    )
+    .unwrap();
+    assert_eq!(last_stable_offset(&address, "one-segment"), 7);
+    wait_for("retention", || !dir.join(format!("one-segment-0/{:020}.log", 5)).exists());
+    assert_eq!(compare(), 6);
+
+    // A startup forgets some of the transactions, and more of them after a crash.
+    broker.stop().unwrap();
+    broker.restart().unwrap();
+    let after_shutdown = compare();
+    // If a log is empty from its start offset on, crash recovery leaves no snapshot to show what it has forgotten.
+    produce(&address, "to-the-end", &plain());
+    broker.kill();
+    broker.restart().unwrap();
+    assert!((1..=after_shutdown).contains(&compare()));
+}
+
 fn call<R: Request>(address: &str, request: &R, version: i16) -> R::Response {
     let connection = redrive_wire::Connection::connect(address, std::time::Duration::from_secs(60));
     connection.unwrap().call_at(request, version).unwrap()
 }
 
-fn last_stable_offset(address: &str) -> i64 {
+fn last_stable_offset(address: &str, topic: &'static str) -> i64 {
     use list_offsets_request::*;
     let latest = ListOffsetsPartition::default().with_timestamp(LATEST);
-    let topic =
-        ListOffsetsTopic::default().with_name(TopicName("orders".into())).with_partitions(vec![latest]);
+    let topic = ListOffsetsTopic::default().with_name(TopicName(topic.into())).with_partitions(vec![latest]);
     let request = ListOffsetsRequest::default()
         .with_replica_id(CONSUMER_REPLICA_ID.into())
         .with_isolation_level(READ_COMMITTED);
     call(address, &request.with_topics(vec![topic]), LIST_OFFSETS_VERSION).topics[0].partitions[0].offset
 }
 
-fn send_late_record(address: &str, producer_id: i64) {
+/// The second record of a producer, which it has created before its commit.
+fn late_record(producer_id: i64) -> BatchSpec {
+    BatchSpec {
+        base_sequence: 1,
+        base_timestamp: now_ms() - 60_000,
+        ..crate::common::data(0, producer_id, &["late"])
+    }
+}
+
+fn configure(address: &str, topic: &'static str, settings: &[(&'static str, &'static str)]) {
+    use incremental_alter_configs_request::*;
+    const TOPIC_RESOURCE: i8 = 2;
+    let config = |&(name, value): &(&'static str, &'static str)| {
+        AlterableConfig::default().with_name(name.into()).with_value(Some(value.into()))
+    };
+    let resource = AlterConfigsResource::default()
+        .with_resource_type(TOPIC_RESOURCE)
+        .with_resource_name(topic.into())
+        .with_configs(settings.iter().map(config).collect());
+    let request = IncrementalAlterConfigsRequest::default().with_resources(vec![resource]);
+    assert_eq!(call(address, &request, 1).responses[0].error_code, NO_ERROR);
+}
+
+fn delete_records(address: &str, topic: &'static str, before: i64) {
+    use delete_records_request::*;
+    let partition = DeleteRecordsPartition::default().with_offset(before);
+    let topic =
+        DeleteRecordsTopic::default().with_name(TopicName(topic.into())).with_partitions(vec![partition]);
+    let request = DeleteRecordsRequest::default().with_topics(vec![topic]).with_timeout_ms(30_000);
+    assert_eq!(call(address, &request, 2).topics[0].partitions[0].error_code, NO_ERROR);
+}
+
+fn produce(address: &str, topic: &'static str, batch: &BatchSpec) {
     use produce_request::*;
-    let batch =
-        redrive_tests::logs::BatchSpec { base_sequence: 1, ..crate::common::data(0, producer_id, &["late"]) };
     let partition = PartitionProduceData::default().with_records(Some(batch.encode().into()));
-    let topic = TopicProduceData::default()
-        .with_name(TopicName("orders".into()))
-        .with_partition_data(vec![partition]);
+    let topic =
+        TopicProduceData::default().with_name(TopicName(topic.into())).with_partition_data(vec![partition]);
     let request = ProduceRequest::default()
         .with_transactional_id(Some(TransactionalId("late".into())))
         .with_acks(-1)
