@@ -207,13 +207,19 @@ fn no_time_left_is_given_without_the_sizes_or_without_the_elections() {
     let log = broker_log(&[2000; 10], 2, 13_000);
     let text = unwrapped(&profile(dir.path(), &log, 13_000, "").expect(0));
     assert!(text.contains("6 of 10 partitions ready after 13 s; the time left is unknown"), "{text}");
-    assert!(text.contains("knows the sizes: redrive probe") && text.contains("was at least 13 s"), "{text}");
+    assert!(
+        text.contains("knows the sizes: redrive probe") && text.contains("window is at least 13 s"),
+        "{text}"
+    );
 
     write_partitions(dir.path());
     // The first ten lines are the elections.
     let tail: String = log.split_inclusive('\n').skip(10).collect();
     let text = unwrapped(&profile(dir.path(), &tail, 13_000, "data").expect(0));
-    assert!(text.contains("the time left is unknown. More partitions may be queued"), "{text}");
+    assert!(
+        text.contains("the time left is unknown; over ") && text.contains("More partitions may be queued"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -288,7 +294,7 @@ fn the_first_message_has_the_sizes_and_the_window_has_the_time_so_far() {
     let _lock = hold(&dir.path().join("data"));
     let run = profile(dir.path(), &log, 90_000, "data --format=json --runs=0").expect(0);
     let first = run.stderr.lines().next().unwrap();
-    assert!(first.contains(" left (") && first.contains("__transaction_state-7 ("), "{first}");
+    assert!(first.contains(" left (") && first.contains("the most in __transaction_state-7 ("), "{first}");
     assert_eq!(run.json()["loadsInProgress"][0]["dominantPartition"]["partition"], 7);
     assert!(ends(&run.json()["kafka"]).0 >= 90.0, "{}", run.text());
 }
@@ -301,6 +307,72 @@ fn a_log_that_is_quiet_or_in_another_zone_may_still_be_loading() {
         let text = unwrapped(&profile(dir.path(), &log, after_ms, "").expect(0));
         assert!(text.starts_with("The transaction coordinator on broker 1 may still be loading"), "{text}");
         assert!(text.contains("begins the load again. To find out: redrive probe"), "{text}");
+    }
+}
+
+/// A load of one partition by the group coordinator, which takes the first 20 ms.
+fn group_load() -> String {
+    let source = "of metadata from __consumer_offsets-0 with epoch 2";
+    let result = "in 20ms where 0ms was spent in the scheduler. Loaded 2 records which total to 196 bytes.";
+    line(0, &format!("[GroupCoordinator id=1] Scheduling loading {source}"))
+        + &line(20, &format!("[GroupCoordinator id=1] Finished loading {source} {result}"))
+}
+
+#[test]
+fn after_a_load_the_first_line_says_when_it_ended_and_no_sentence_is_repeated() {
+    let dir = scratch_dir().unwrap();
+    let log = startup() + &group_load() + &broker_log(&[2000; 10], 1, 20_000);
+    let ended = "The last load in the broker log ended at 2026-11-30 19:30:20.000 on broker 1";
+    for (case, after_ms, first_line) in [
+        ("the log shows the present", 50_000, format!("Neither coordinator is loading. {ended}, 30 s ago.")),
+        ("the log is old", 72 * HOUR_MS, format!("{ended}.")),
+    ] {
+        let text = unwrapped(&profile(dir.path(), &log, after_ms, "").expect(0));
+        assert!(text.starts_with(&first_line), "{case}: {text}");
+        assert_eq!(text.matches("The broker log shows 1 window.").count(), 1, "{case}: {text}");
+    }
+}
+
+#[test]
+fn a_fault_of_the_cleaner_is_named_once_with_any_other_input() {
+    let dir = scratch_dir().unwrap();
+    write_partitions(dir.path());
+    let loads = startup() + &group_load() + &broker_log(&[10; 10], 1, 1000);
+    let given_up = |name| format!("Unexpected exception. Marking its partition ({name}) as uncleanable");
+    for (message, expected) in [
+        ("Error due to".to_owned(), "A log cleaner thread has died"),
+        (given_up("__transaction_state-7"), "has marked __transaction_state-7 as uncleanable"),
+        (given_up("orders-3"), "has marked orders-3 as uncleanable"),
+    ] {
+        let fault = line(2000, &format!("[kafka-log-cleaner-thread-0]: {message}"));
+        let log = loads.clone() + &fault;
+        for args in ["", "--details", "data"] {
+            let text = unwrapped(&profile(dir.path(), &log, 3000, args).expect(0));
+            assert!(text.contains(expected), "{args}: {text}");
+            assert!(args == "--details" || text.matches(expected).count() == 1, "{args}: {text}");
+        }
+        let verdict = profile(dir.path(), &log, 3000, "--format=json").expect(0).json()["verdict"].take();
+        assert_eq!(verdict["level"], "warning");
+        assert_contains(verdict["detail"].as_str().unwrap(), expected);
+        assert_contains(&profile(dir.path(), &fault, 3000, "").expect(3).stderr, expected);
+    }
+}
+
+#[test]
+fn a_limit_between_the_estimate_and_its_upper_end_passes_with_a_warning() {
+    let dir = scratch_dir().unwrap();
+    write_partitions(dir.path());
+    // The window is about 35 ms, and at most 70 ms.
+    for (limit, code, level) in [("20ms", 1, "bad"), ("50ms", 0, "warning"), ("100ms", 0, "good")] {
+        let args = ["profile", "data", "--format=json", "--runs=0", "--max-window", limit];
+        let run = finish(command().current_dir(dir.path()).args(args)).expect(code);
+        assert_eq!(run.json()["verdict"]["level"], level, "{limit}");
+        assert_eq!(
+            run.stderr.contains("but its upper end of 70 ms is not"),
+            level == "warning",
+            "{}",
+            run.stderr
+        );
     }
 }
 

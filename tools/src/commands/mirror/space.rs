@@ -41,7 +41,7 @@ impl TemporarySpace {
         );
         match bytes {
             Some(bytes) => format!("copying {} to {place}", size(bytes)),
-            None => format!("copying to {place}; the size is unknown, and needs DESCRIBE on the cluster"),
+            None => format!("copying to {place}; the size is unknown"),
         }
     }
 

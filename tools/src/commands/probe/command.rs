@@ -20,7 +20,7 @@ use serde::Serialize;
 
 use super::discovery::Discovery;
 use super::gate::{Gate, Goal};
-use super::loading::{LoadProgress, RESTART_WARNING};
+use super::loading::{LoadProgress, RESTART_WARNING, outlook};
 use super::names::Names;
 use super::poller::{LinkId, PollSettings, Poller, PollerState};
 use super::question::DEFAULT_ID_PREFIX;
@@ -151,7 +151,7 @@ struct Update {
     is_locked_out: bool,
     /// The description of the cluster, if the gate's state is reached.
     outcome: Option<String>,
-    slowest_load: Option<LoadProgress>,
+    loads: Vec<LoadProgress>,
     /// See [`Gate::wait_left`].
     wait_left: Option<Duration>,
     /// The report, if the files in `--out` are due.
@@ -163,6 +163,8 @@ struct WaitingMessages {
     said_at: Instant,
     /// The obstacle in the last message.
     obstacle: String,
+    /// The number of loads whose sizes the last message had.
+    sized_loads: usize,
     has_warned_about_restart: bool,
 }
 
@@ -293,6 +295,7 @@ impl Probe<'_> {
         let mut messages = WaitingMessages {
             said_at: polling_since,
             obstacle: String::new(),
+            sized_loads: 0,
             has_warned_about_restart: false,
         };
 
@@ -395,7 +398,7 @@ impl Probe<'_> {
             has_answers: report.has_answers(),
             is_locked_out: !self.has_covered && state.links.values().any(|link| link.lacks_credentials),
             outcome,
-            slowest_load: state.slowest_load(),
+            loads: state.loads(),
             wait_left: self.gate.as_ref().and_then(|gate| gate.wait_left),
             warnings: mem::take(&mut state.warnings),
             report_to_save: is_save_due.then(|| state.snapshot()),
@@ -444,9 +447,11 @@ impl Probe<'_> {
 
 impl WaitingMessages {
     fn say(&mut self, obstacle: &str, update: &Update, console: &mut Console) {
-        let load = update.slowest_load.as_ref();
+        let load = update.loads.iter().max_by_key(|load| load.rank());
         let silence = self.said_at.elapsed();
-        let has_new_obstacle = obstacle != self.obstacle && silence >= GATE_INTERVAL;
+        let sized_loads = update.loads.iter().filter(|load| load.bytes.is_some()).count();
+        let has_changed = obstacle != self.obstacle || sized_loads != self.sized_loads;
+        let has_new_obstacle = has_changed && silence >= GATE_INTERVAL;
         let has_time_left = load.is_some() || update.wait_left.is_some();
         let has_new_estimate = has_time_left && silence >= TIME_LEFT_INTERVAL;
         if !has_new_obstacle && !has_new_estimate {
@@ -461,6 +466,7 @@ impl WaitingMessages {
         }
         console.say(Style::Dim, format!("waiting: {}", update.with_time_left(obstacle)));
         self.said_at = Instant::now();
+        self.sized_loads = sized_loads;
         obstacle.clone_into(&mut self.obstacle);
     }
 }
@@ -472,12 +478,10 @@ impl Update {
             let whole_seconds = Duration::from_secs(left.as_secs_f64().ceil() as u64);
             return format!("{obstacle}, so the state must last {} longer", duration(whole_seconds));
         }
-        let Some(load) = &self.slowest_load else { return obstacle.to_owned() };
-        let text = format!("{obstacle}; {}", load.time_left());
-        match load.dominant_clause() {
-            Some(clause) => format!("{text}; {clause}"),
-            None if load.bytes.is_none() => format!("{text}, which need DESCRIBE on the cluster"),
-            None => text,
+        if self.loads.is_empty() {
+            obstacle.to_owned()
+        } else {
+            format!("{obstacle}; {}", outlook(&self.loads))
         }
     }
 }

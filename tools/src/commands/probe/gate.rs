@@ -157,7 +157,7 @@ impl Gate {
             return Some(format!(
                 "no coordinator for {}, such as {} ({})",
                 counted(unavailable.len() as u64, state.report.noun()),
-                first.subject.describe(first.topic),
+                first.subject.describe_fully(first.topic),
                 phase.map_or("not probed yet", |phase| phase.cause.name())
             ));
         }
@@ -217,7 +217,7 @@ fn failing_writes(state: &PollerState) -> Option<String> {
     });
     let (first, _) = failing.next()?;
     let all = counted(1 + failing.count() as u64, state.report.noun());
-    let example = first.subject.describe(first.topic);
+    let example = first.subject.describe_fully(first.topic);
     Some(match first.min_isr {
         Some(min_isr) => format!(
             "writes fail for {all}, such as {example}: fewer replicas than min.insync.replicas={min_isr} are in sync and \

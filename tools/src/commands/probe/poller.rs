@@ -490,12 +490,12 @@ impl PollerState {
         self.report.snapshot(self.now_ms())
     }
 
-    /// The load that is expected to end last, if a coordinator that answers is loading.
-    pub(super) fn slowest_load(&self) -> Option<LoadProgress> {
+    /// The loads of the coordinators that answer.
+    pub(super) fn loads(&self) -> Vec<LoadProgress> {
         let now_ms = self.now_ms();
         let answering = self.links.iter().filter(|(_, link)| link.answered_ms.is_some());
         let loads = answering.filter_map(|(&(broker, of), link)| link.load.open_load(broker, of, now_ms));
-        loads.map(|load| load.progress()).max_by(|a, b| a.seconds_left().total_cmp(&b.seconds_left()))
+        loads.map(|load| load.progress()).collect()
     }
 
     /// Records the brokers that leave a request unanswered.

@@ -142,6 +142,14 @@ impl Subject {
         let noun = if matches!(self, Self::Name(_)) { topic.id_noun() } else { "partition" };
         format!("{noun} {}", self.label(topic))
     }
+
+    /// Like [`describe`](Self::describe), but a partition always has its topic.
+    pub(super) fn describe_fully(&self, topic: Coordinator) -> String {
+        match self {
+            Self::Partition(number) => format!("partition {}-{number}", topic.topic()),
+            Self::Name(_) => self.describe(topic),
+        }
+    }
 }
 
 impl Cause {

@@ -75,7 +75,22 @@ pub(crate) fn run_with(
         Some(dir) => Some(Out::prepare(dir, &args.directories)?),
         None => None,
     };
-    let mut logs = broker_log::read(&flags.broker_log)?;
+    let logs = broker_log::read(&flags.broker_log)?;
+    // A profile names the cleaner's faults itself. They must not be lost if there is none, as for a log without loads.
+    let cleaner_faults = logs[0].cleaner.sentences();
+    profile(args, flags, selected, logs, out, console)
+        .inspect_err(|_| cleaner_faults.iter().for_each(|fault| console.say(Style::Warning, fault)))
+}
+
+/// Profiles the input, once the options are checked and the broker logs are read.
+fn profile(
+    args: &ProfileArgs,
+    flags: &ProfileFlags,
+    selected: Option<&'static [Coordinator]>,
+    mut logs: ByCoordinator<BrokerLog>,
+    out: Option<Out>,
+    console: &mut Console,
+) -> Result<Status, Failure> {
     let is_live = flags.cluster.bootstrap_server.is_some();
     let has_only_broker_logs = !is_live && args.directories.is_empty() && !flags.broker_log.is_empty();
     if flags.metrics_file.is_some() && has_only_broker_logs {
@@ -299,6 +314,7 @@ impl Profiler<'_> {
         };
         Situation::new(&Evidence {
             survey,
+            coordinators: &in_question,
             logs: in_question.iter().map(|of| &self.logs[*of as usize]).collect(),
             logged: self.logged_loads.iter().flatten().collect(),
             read_ms: self.read_ms,
@@ -327,6 +343,7 @@ impl Profiler<'_> {
         let mut sections = Vec::new();
         for ((of, report), log) in Coordinator::ALL.into_iter().zip(reports).zip(self.logs) {
             if covered.contains(&of) {
+                // The loads are sorted, so this is one without a time left if there is any.
                 let current = situation.loads().iter().find(|load| load.coordinator == of);
                 let open = OpenLoads { windows: &open_windows[of as usize], current };
                 sections.push(Section::new(of, report, log, &open, max_window));
@@ -493,7 +510,9 @@ fn print(
         if format == Format::Ndjson {
             verdict.log_warnings.iter().for_each(|warning| console.say(Style::Warning, warning));
         }
-        if verdict.max_window_exceeded {
+        if let Some(warning) = &verdict.narrow_pass {
+            console.say(Style::Warning, format!("{}: {warning}", coordinator.topic()));
+        } else if verdict.max_window_exceeded {
             console.say(Style::Bad, format!("--max-window is exceeded: {}", verdict.headline));
         } else if verdict.is_undecided {
             let is_loading = profile.situation.loads().iter().any(|load| load.coordinator == *coordinator);

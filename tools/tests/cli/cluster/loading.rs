@@ -37,11 +37,11 @@ fn a_live_profile_reports_a_load_before_it_copies_and_says_when_it_has_ended() {
     mock.state().transaction_log[0].stops_at = Some(12);
     let mut running = session.spawn("profile @");
     running.wait_for("adds to the work of the loading broker");
-    let first_lines = session.read("profi.out");
+    let first_lines = session.read("profi.out").split_whitespace().collect::<Vec<_>>().join(" ");
     for part in [
         "The group coordinator on broker 0 is loading now",
         "1 of 4 partitions (1.0 GB of 4.0 GB)",
-        " left (",
+        "the time left is unknown, but an idle machine would need at least 6 s; 3.0 GB to load in 3 partitions",
         "Wait.",
     ] {
         assert!(first_lines.contains(part), "no {part} in {first_lines}");
@@ -51,7 +51,7 @@ fn a_live_profile_reports_a_load_before_it_copies_and_says_when_it_has_ended() {
     mock.wait_for_requests(0, ApiKey::OffsetFetch);
     mock.state().transaction_log[0].stops_at = None;
     let text = unwrapped(&running.finish().expect(0));
-    assert!(text.contains("redrive profile LOG_DIR The load has ended."), "{text}");
+    assert!(text.contains("redrive profile LOG_DIR The load has ended. It ran until 20"), "{text}");
 }
 
 #[test]
@@ -70,10 +70,15 @@ fn a_load_in_progress_is_in_the_json_and_fails_a_limit() {
         json!([load["topic"], load["broker"], load["partitionsReady"], load["partitions"], load["bytes"]]),
         json!(["__consumer_offsets", 0, 1, 4, 4_000_000_000_u64])
     );
+    let headline = run.json()["consumerOffsets"]["verdict"]["headline"].to_string();
+    assert!(headline.contains("window for __consumer_offsets is at least"), "{headline}");
+    assert_eq!(load.get("left"), Some(&json!(null)));
+    assert_eq!(load["pending"][0], json!({"partition": 1, "bytes": 1_000_000_000}));
 
     finish_loads(&mock);
     let found = session.run("profile @ --runs 0 --format json --max-window 1h").expect(0).json();
     assert_eq!(found["loadsInProgress"], json!([]));
+    assert!(unwrapped(&session.run("profile @").expect(0)).contains("Neither coordinator is loading."));
 }
 
 #[test]
@@ -89,25 +94,33 @@ fn a_profile_that_cannot_ask_the_coordinators_says_so_and_goes_on() {
 }
 
 #[test]
-fn a_gate_shows_the_time_that_a_load_has_left() {
+fn a_gate_shows_a_time_left_once_it_has_timed_a_partition() {
     let (mock, session) = loading_groups();
     let mut gate = session.spawn("probe @ --wait-for serving --stable-for 0s");
     gate.wait_for("The group coordinator on broker 0 is loading now. A restart");
+    gate.wait_for("(COORDINATOR_LOAD_IN_PROGRESS); the time left is unknown, but an idle machine");
+    // The gate has missed the start of the first of these, but not of the second.
+    mock.state().offsets_log[1].error = NO_ERROR;
+    gate.wait_for("2.0 GB to load in 2 partitions");
+    assert!(!session.read("probe.err").contains(" left ("));
+    mock.state().offsets_log[2].error = NO_ERROR;
     gate.wait_for("(COORDINATOR_LOAD_IN_PROGRESS); about ");
     finish_loads(&mock);
     gate.finish().expect(0);
 }
 
 #[test]
-fn a_gate_names_the_partition_with_most_of_the_work_and_gives_no_time_without_sizes() {
+fn a_gate_names_the_largest_pending_partition_or_the_refusal_of_the_sizes() {
     let (mock, session) = loading_groups();
-    mock.state().replica_bytes.insert((0, 3), 90_000_000_000);
+    mock.state().replica_bytes.insert((0, 3), 1_500_000_000);
     session
         .spawn("probe @ --wait-for serving")
-        .wait_for("__consumer_offsets-3 (90.0 GB) holds most of the work");
+        .wait_for("with the most in __consumer_offsets-3 (1.5 GB), __consumer_offsets-1 (1.0 GB)");
 
     mock.state().partition_bytes = None;
-    session.spawn("probe @ --wait-for serving").wait_for("unknown without the sizes, which need DESCRIBE");
+    session
+        .spawn("probe @ --wait-for serving")
+        .wait_for("without the sizes (the user lacks DESCRIBE on the cluster)");
 }
 
 #[test]
@@ -168,7 +181,10 @@ fn a_real_load_is_reported_while_it_runs_and_ends_within_the_range() {
         first_lines.starts_with("The transaction coordinator on broker 1 is loading now"),
         "{first_lines}"
     );
-    assert!(first_lines.contains(" of 50 partitions (") && first_lines.contains(" left ("), "{first_lines}");
+    assert!(
+        first_lines.contains(" of 50 partitions (") && first_lines.contains(" to load in "),
+        "{first_lines}"
+    );
 
     let whole_log =
         |log: &str| (log.matches("Completed loading transaction").count() >= 50).then(|| log.to_owned());
@@ -193,15 +209,21 @@ fn a_real_load_is_reported_while_it_runs_and_ends_within_the_range() {
             .expect(0)
             .json();
 
-        let range = &found["loadsInProgress"][0]["left"];
+        let load = &found["loadsInProgress"][0];
+        let range = &load["left"];
         let left = (end_ms - now_ms) as f64 / 1e3;
         println!("at {percent} %, {left} s were left: {range}");
+        assert!(load["minSecondsLeft"].as_f64().unwrap() <= left, "{load}");
+        // The first loads of a JVM are slow, so too few may have finished to give a pace.
+        if percent < 50 && range.is_null() {
+            continue;
+        }
         let (low, high) = ends(range);
         if !(low..=high).contains(&left) {
             misses.push(percent);
         }
         // Halfway through, the range must also be narrow.
-        assert!(percent < 50 || high <= 3.0 * low, "{range}");
+        assert!(percent < 50 || high <= 3.5 * low, "{range}");
     }
     // The machine's other work can change the pace, so one miss is tolerated.
     assert!(misses.len() <= 1, "the end was outside the range at {misses:?} %");

@@ -286,7 +286,7 @@ fn the_gate_opens_after_the_load_the_isr_and_the_failback() {
     mock.state().lagging = Some(1);
     let mut gate = session.spawn(&format!("{GATE} balanced"));
     gate.wait_for(
-        "waiting: no coordinator for 1 partition, such as partition 1 (COORDINATOR_LOAD_IN_PROGRESS)",
+        "waiting: no coordinator for 1 partition, such as partition __transaction_state-1 (COORDINATOR_LOAD_IN_PROGRESS)",
     );
 
     mock.state().transaction_log[1].error = NO_ERROR;

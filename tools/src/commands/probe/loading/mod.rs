@@ -12,7 +12,7 @@ mod survey;
 mod watch;
 
 pub(crate) use pace::{Remaining, Sample, TimeRange, pace};
-pub(crate) use progress::{Age, FinishedLoad, LoadProgress, OpenLoad, RESTART_WARNING};
+pub(crate) use progress::{Age, FinishedLoad, LoadProgress, OpenLoad, RESTART_WARNING, outlook, rounded};
 pub(crate) use sizes::{LARGE_BYTES, Sizes};
 pub(crate) use survey::{NO_TRANSACTION_LOG, Survey, SurveyResult};
 pub(super) use watch::LoadWatch;

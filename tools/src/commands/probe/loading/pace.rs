@@ -17,6 +17,8 @@ const NARROWEST: TimeRange = TimeRange { seconds: 1.0, low_seconds: 1.0 / 1.65, 
 const ENOUGH_LOADS: f64 = 4.0;
 /// The finished loads replace the assumed pace once they are this share of the work.
 const ENOUGH_SHARE: f64 = 0.07;
+/// Below this [weight](weight_by_size), the finished loads are too small to give a pace of their own.
+const EVIDENCE_WEIGHT_MIN: f64 = 0.5;
 /// A finished load says how fast a partition of up to this many times its size will load. A far larger one has other
 /// records, and its time does not depend on the fixed costs that dominate a small load.
 const SIMILAR_SIZE_FACTOR: f64 = 2.0;
@@ -96,11 +98,7 @@ pub(crate) struct Remaining {
 /// `loads` is the number of loads that have finished. `samples` has the most recent of them, oldest first. `assumed` is
 /// the pace before any load has finished.
 pub(crate) fn pace(samples: &[Sample], loads: usize, remaining: Remaining, assumed: TimeRange) -> TimeRange {
-    let Some(measured) = recent_pace(samples) else { return assumed };
-    // The JVM keeps warming up. After one load, the remaining ones are expected to take half of the measured time per
-    // unit of size. After two loads they take two thirds, and so on.
-    let expected = measured * loads as f64 / (loads as f64 + 1.0);
-
+    let Some(expected) = expected_pace(samples, loads) else { return assumed };
     let narrowest = NARROWEST.map(|factor| factor * expected);
     let mut widest = WIDEST.map(|factor| factor * expected).including(assumed);
     // After a single load, the estimate is the geometric mean of the expected and the assumed pace.
@@ -110,8 +108,23 @@ pub(crate) fn pace(samples: &[Sample], loads: usize, remaining: Remaining, assum
     assumed.towards(observed, weight_by_size(samples, remaining))
 }
 
-/// The pace of the newest loads, or `None` if they took no measurable time.
-fn recent_pace(samples: &[Sample]) -> Option<f64> {
+/// Like [`pace`], but it assumes nothing about the broker. Returns `None` unless the samples resemble the remaining loads.
+pub(super) fn seen_pace(samples: &[Sample], loads: usize, remaining: Remaining) -> Option<TimeRange> {
+    let expected = expected_pace(samples, loads)?;
+    let factors = WIDEST.towards(NARROWEST, weight_by_count(samples));
+    (weight_by_size(samples, remaining) >= EVIDENCE_WEIGHT_MIN)
+        .then(|| factors.map(|factor| factor * expected))
+}
+
+/// The worst pace of the samples that are large enough to say something about a partition of this size, or else 0.
+pub(super) fn slowest_pace(samples: &[Sample], size: f64) -> f64 {
+    let similar =
+        samples.iter().filter(|sample| SIMILAR_SIZE_FACTOR * sample.size >= EVIDENCE_WEIGHT_MIN * size);
+    similar.map(|sample| sample.seconds / sample.size).fold(0.0, f64::max)
+}
+
+/// The pace that the newest loads predict, or `None` if they took no measurable time.
+fn expected_pace(samples: &[Sample], loads: usize) -> Option<f64> {
     let finished: f64 = samples.iter().map(|sample| sample.size).sum();
     let mut size = 0.0;
     let mut seconds = 0.0;
@@ -122,7 +135,9 @@ fn recent_pace(samples: &[Sample]) -> Option<f64> {
             break;
         }
     }
-    (seconds > 0.0).then(|| seconds / size)
+    // The JVM keeps warming up. After one load, the remaining ones are expected to take half of the measured time per
+    // unit of size. After two loads they take two thirds, and so on.
+    (seconds > 0.0).then(|| seconds / size * loads as f64 / (loads as f64 + 1.0))
 }
 
 /// How well the samples' own pace is known: 0 for a single one, and 1 if more would not narrow the range.

@@ -6,7 +6,7 @@ use redrive::log_dir::LogDir;
 
 use super::excerpt::Excerpt;
 use super::pace::TimeRange;
-use crate::cluster::{Broker, StoredReplica};
+use crate::cluster::{Broker, ClusterError, StoredReplica};
 use crate::input::coordinator::Coordinator;
 use crate::load_model::{Loader, PARTITION_SECONDS};
 
@@ -17,8 +17,8 @@ const BYTES_PER_SECOND: f64 = 100e6;
 /// The weight of the model against that rate, on a logarithmic scale. The model is fitted to loads of seconds. In loads
 /// of a minute, cheap records took longer than it says, and costly ones less time.
 const MODEL_WEIGHT: f64 = 2.0 / 3.0;
-/// The real time for each modelled second, before any load has finished. The upper end allows for a slow machine, or
-/// one that is busy with the rest of a startup.
+/// The real time for each modelled second, from a fast and idle machine to a slow one. A machine with more work than
+/// cores exceeds the upper end by any amount, so this gives no time left.
 const USUAL_PACE: TimeRange = TimeRange { seconds: 1.2, low_seconds: 0.4, high_seconds: 3.5 };
 /// Replaces [`USUAL_PACE`] for offsets without an [`Excerpt`].
 const PACE_OF_UNKNOWN_OFFSETS: TimeRange = TimeRange { seconds: 2.0, low_seconds: 0.3, high_seconds: 18.0 };
@@ -31,13 +31,19 @@ pub(crate) struct Sizes {
     pub(crate) counted_seconds: BTreeMap<i32, f64>,
     /// Records of the largest partition, which stand for those that were not counted.
     excerpt: Option<Excerpt>,
+    /// Why the broker has refused to tell the sizes. A late answer is no refusal.
+    pub(super) refusal: Option<String>,
 }
 
 impl Sizes {
     /// Asks the leader of these partitions. The result is empty if the user lacks DESCRIBE on the cluster.
     pub(crate) fn fetch(leader: &mut Broker<'_>, of: Coordinator, partitions: &[i32]) -> Self {
-        let replicas = leader.stored_replicas(of.topic(), partitions).unwrap_or_default();
-        let mut sizes = Self { replicas, ..Self::default() };
+        let mut sizes = Self::default();
+        match leader.stored_replicas(of.topic(), partitions) {
+            Ok(replicas) => sizes.replicas = replicas,
+            Err(ClusterError::Fatal(reason)) => sizes.refusal = Some(reason),
+            Err(_) => {}
+        }
         sizes.excerpt = sizes.partition_for_excerpt(of).and_then(|number| Excerpt::fetch(leader, number));
         sizes
     }
@@ -90,7 +96,7 @@ impl Sizes {
         Some(by_model.powf(MODEL_WEIGHT) * by_rate.powf(1.0 - MODEL_WEIGHT))
     }
 
-    /// The real time for each modelled second, before any load has finished.
+    /// The real time for each modelled second on a machine that is not overloaded.
     pub(crate) fn assumed_pace(&self, of: Coordinator) -> TimeRange {
         let has_only_bytes = self.excerpt.is_none() && self.counted_seconds.is_empty();
         if of == Coordinator::Group && has_only_bytes { PACE_OF_UNKNOWN_OFFSETS } else { USUAL_PACE }

@@ -54,7 +54,8 @@ struct Answers {
     errors: BTreeMap<CoordinatorId, ClusterError>,
     /// The brokers whose first requests have not ended.
     awaited: BTreeSet<i32>,
-    has_seen_load: bool,
+    /// The Unix time in ms of the last answer that reported a load.
+    last_load_ms: Option<u64>,
     sizes: BTreeMap<CoordinatorId, Sizes>,
     /// The partitions whose sizes were last asked for.
     sized_partitions: BTreeMap<CoordinatorId, Vec<i32>>,
@@ -64,8 +65,8 @@ struct Answers {
 /// What a survey knows at one moment.
 pub(crate) struct SurveyResult {
     pub(crate) loads: Vec<OpenLoad>,
-    /// Whether any answer so far has reported a load.
-    pub(crate) has_seen_load: bool,
+    /// The Unix time in ms of the last answer that reported a load, if any has.
+    pub(crate) last_load_ms: Option<u64>,
     /// Why some coordinator's state is unknown.
     pub(crate) obstacle: Option<String>,
     /// The sizes of the partitions that each broker leads.
@@ -140,7 +141,7 @@ impl<'a> Survey<'a> {
         let elapsed = self.started.elapsed();
         if self.client.cancel.is_cancelled() {
             true
-        } else if answers.has_seen_load {
+        } else if answers.last_load_ms.is_some() {
             elapsed >= TIMING_PERIOD
         } else {
             let mut largest = answers.sizes.values().filter_map(Sizes::largest);
@@ -160,7 +161,7 @@ impl<'a> Survey<'a> {
         let silence = answers.awaited.first().map(|id| format!("broker {id} has not answered"));
         SurveyResult {
             loads: loads.collect(),
-            has_seen_load: answers.has_seen_load,
+            last_load_ms: answers.last_load_ms,
             obstacle: error.or(silence),
             sizes: answers.sizes.clone(),
             watched_seconds: answers.watched_seconds.clone(),
@@ -184,7 +185,7 @@ impl<'a> Survey<'a> {
             if self.client.cancel.is_cancelled() {
                 return;
             }
-            let has_seen_load = self.answers.lock().has_seen_load;
+            let has_seen_load = self.answers.lock().last_load_ms.is_some();
             if has_seen_load {
                 let broker = broker.get_or_insert_with(|| self.client.broker(address));
                 let known_topology = None;
@@ -260,11 +261,11 @@ impl<'a> Survey<'a> {
         if let Some(load) = watch.open_load(id, of, now_ms) {
             let longest = answers.watched_seconds.entry((id, of)).or_default();
             *longest = longest.max(load.age.min_seconds);
+            answers.last_load_ms = Some(now_ms);
         }
         if !has_new_partitions {
             return Ok(());
         }
-        answers.has_seen_load = true;
         let sizes = answers.sizes.get(&(id, of)).cloned().unwrap_or_default();
         answers.watches.entry((id, of)).or_default().sizes = sizes;
         drop(answers);

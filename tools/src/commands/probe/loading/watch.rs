@@ -59,15 +59,15 @@ impl LoadWatch {
         if self.first_seen_ms.is_none() && !self.is_loading {
             return false;
         }
-        self.first_seen_ms.get_or_insert(now_ms);
+        let first_seen_ms = *self.first_seen_ms.get_or_insert(now_ms);
 
         let newly_ready: Vec<_> = self.pending.intersection(&ready).copied().collect();
         if !newly_ready.is_empty() {
-            // The first partition's load may have begun long before the first answer, so it has no time.
-            if let Some(previous_ms) = self.last_ready_ms {
-                self.finished
-                    .push(FinishedLoad { partitions: newly_ready, seconds: seconds(previous_ms, now_ms) });
-            }
+            self.finished.push(FinishedLoad {
+                partitions: newly_ready,
+                seconds: seconds(self.last_ready_ms.unwrap_or(first_seen_ms), now_ms),
+                has_missed_start: self.last_ready_ms.is_none(),
+            });
             self.last_ready_ms = Some(now_ms);
         }
         let has_new_partitions = !pending.is_subset(&self.pending);
@@ -129,14 +129,14 @@ mod tests {
         watch.open_load(1, Coordinator::Group, now_ms)
     }
 
-    fn timed(load: &OpenLoad) -> Vec<(Vec<i32>, f64)> {
-        load.finished.iter().map(|finished| (finished.partitions.clone(), finished.seconds)).collect()
+    fn timed(load: &OpenLoad) -> Vec<(Vec<i32>, f64, bool)> {
+        load.finished.iter().map(|one| (one.partitions.clone(), one.seconds, one.has_missed_start)).collect()
     }
 
     #[test]
-    fn a_partition_is_timed_only_if_the_start_of_its_load_was_seen() {
+    fn each_partition_is_timed_and_the_first_has_missed_its_start() {
         let load = load_after(&["llll", "rlll", "rlll", "rrrl", "rrrl"]).unwrap();
-        assert_eq!(timed(&load), [(vec![1, 2], 2.0)]);
+        assert_eq!(timed(&load), [(vec![0], 1.0, true), (vec![1, 2], 2.0, false)]);
         assert_eq!((load.age.min_seconds, load.current_seconds), (4.0, 1.0));
     }
 
@@ -145,7 +145,7 @@ mod tests {
         assert!(load_after(&["rnn"]).is_none());
         assert!(load_after(&["lnn", "rnn"]).is_none());
         let load = load_after(&["lnn", "rnn", "rln", "rrl"]).unwrap();
-        assert_eq!(timed(&load), [(vec![1], 2.0)]);
+        assert_eq!(timed(&load), [(vec![0], 1.0, true), (vec![1], 2.0, false)]);
         assert_eq!(load_after(&["rln"]).unwrap().pending.len(), 2);
     }
 

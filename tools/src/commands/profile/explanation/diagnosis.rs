@@ -261,7 +261,7 @@ impl Diagnosis<'_> {
     /// Whether the cleaner is down, held back or overdue in this partition.
     fn is_stalled(&self, scan: &Scan) -> bool {
         let is_down = !self.advisor.settings.brokers_without_cleaner().is_empty() || self.cleaner.is_dead;
-        let is_given_up = self.cleaner.uncleanable.contains(&scan.partition);
+        let is_given_up = self.cleaner.uncleanable_of(self.advisor.coordinator).contains(&scan.partition);
         let is_overdue = self.overdue(scan).is_some();
         (is_down || is_given_up || is_overdue || self.restriction().is_some()) && !self.is_cleaner_repaired
     }
@@ -310,7 +310,7 @@ impl Diagnosis<'_> {
                 "The broker log shows that a cleaner thread ended with an error, and no later start.";
             return Some(("The log cleaner has died", evidence.to_owned()));
         }
-        let partitions = &self.cleaner.uncleanable;
+        let partitions = &self.cleaner.uncleanable_of(self.advisor.coordinator);
         if partitions.is_empty() {
             return None;
         }

@@ -8,13 +8,16 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 use std::{env, fs};
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
 use super::broker_log::{BrokerLog, ObservedLoad, Outcome, Window};
+use super::estimate::broker_name;
 use crate::commands::probe::loading::{Age, FinishedLoad, OpenLoad};
+use crate::output::text::{duration, utc};
 
 /// The largest offset of a time zone from UTC.
 pub(super) const ZONE_MS_MAX: i64 = 14 * 3_600_000;
@@ -106,6 +109,26 @@ pub(crate) fn shows_the_present(log: &BrokerLog, now_ms: i64) -> bool {
     log.coverage.shows_the_present(|ms| recent_time(ms, now_ms).is_some())
 }
 
+/// The sentence about the load that ended last. Returns `None` unless that load is dated and has succeeded.
+pub(crate) fn last_end(logs: &[&BrokerLog], now_ms: i64) -> Option<String> {
+    let end_ms =
+        |window: &Window| Some(window.start_ms?.saturating_add((window.seconds * 1e3).round() as i64));
+    let last = logs.iter().flat_map(|log| &log.windows).max_by_key(|window| end_ms(window))?;
+    let has_failed = last.partitions.iter().any(|load| load.failed);
+    if has_failed || last.was_interrupted() || last.unfinished().next().is_some() {
+        return None;
+    }
+
+    let end_ms = end_ms(last)?;
+    let age_seconds = recent_time(end_ms, now_ms).map(|ms| now_ms.saturating_sub(ms) / 1000);
+    let age = match age_seconds {
+        Some(seconds @ 1..) => format!(", {} ago", duration(Duration::from_secs(seconds.unsigned_abs()))),
+        _ => String::new(),
+    };
+    let broker = broker_name(last.broker);
+    Some(format!("The last load in the broker log ended at {} on {broker}{age}.", utc(end_ms)))
+}
+
 /// The state of a window at the log's last line. Returns `None` if its loads had ended by then, or if the broker's
 /// process had.
 fn open_load(window: &Window, last_line_ms: i64) -> Option<OpenLoad> {
@@ -119,8 +142,11 @@ fn open_load(window: &Window, last_line_ms: i64) -> Option<OpenLoad> {
     let finished: Vec<_> =
         window.partitions.iter().filter(|load| load.outcome == Outcome::Finished && !load.failed).collect();
     let last_end = finished.iter().map(|load| end(load)).fold(0.0, f64::max);
-    let timed =
-        |load: &&ObservedLoad| FinishedLoad { partitions: vec![load.partition], seconds: load.seconds };
+    let timed = |load: &&ObservedLoad| FinishedLoad {
+        partitions: vec![load.partition],
+        seconds: load.seconds,
+        has_missed_start: false,
+    };
 
     Some(OpenLoad {
         coordinator: window.topic,

@@ -1,6 +1,6 @@
 //! What the sizes of a live cluster's partitions show before any copy: the largest one, its load, and the next step.
 
-use super::verdict::about;
+use super::verdict::{about, time};
 use crate::cluster::StoredReplica;
 use crate::commands::probe::loading::{LARGE_BYTES, LoadProgress, SurveyResult, TimeRange};
 use crate::input::coordinator::Coordinator;
@@ -13,7 +13,10 @@ pub(crate) struct LargestPartition {
     partition: i32,
     broker: i32,
     replica: StoredReplica,
+    /// The time for a whole load of it, on a machine that is not overloaded.
     load: TimeRange,
+    /// Whether its coordinator is loading now. A range would then be taken for the time left.
+    is_loading: bool,
 }
 
 impl LargestPartition {
@@ -23,16 +26,10 @@ impl LargestPartition {
             let (partition, replica) = sizes.largest()?;
             let seconds = sizes.seconds(partition)?;
             let load = sizes.assumed_pace(coordinator).map(|pace| pace * seconds);
-            Some(Self { coordinator, partition, broker, replica: replica.clone(), load })
+            let is_loading = loads.iter().any(|load| load.coordinator == coordinator);
+            Some(Self { coordinator, partition, broker, replica: replica.clone(), load, is_loading })
         });
-        let mut largest = candidates.max_by_key(|candidate| candidate.replica.bytes)?;
-
-        for load in loads.iter().filter(|load| load.coordinator == largest.coordinator) {
-            if load.dominant_partition.is_some_and(|dominant| dominant.partition == largest.partition) {
-                largest.load = largest.load.at_least(load.window());
-            }
-        }
-        Some(largest)
+        candidates.max_by_key(|candidate| candidate.replica.bytes)
     }
 
     /// Whether the copy takes long enough for an earlier answer to be of use.
@@ -43,12 +40,16 @@ impl LargestPartition {
     /// The sentences that introduce [`Self::command`].
     pub(crate) fn describe(&self) -> String {
         let Self { partition, broker, .. } = self;
+        let least = time(self.load.low_seconds);
+        let load = match self.is_loading {
+            true => format!("a whole load of it takes an idle machine {least} or more"),
+            false => format!("a load of it takes {}", about(self.load)),
+        };
         format!(
-            "The largest partition is {}-{partition}, with {} on broker {broker}. By its size, a load of it takes {}. To \
+            "The largest partition is {}-{partition}, with {} on broker {broker}. By its size, {load}. To \
              find the cause without a copy, run this on broker {broker}:",
             self.coordinator.topic(),
             size(self.replica.bytes),
-            about(self.load)
         )
     }
 

@@ -161,20 +161,27 @@ impl ScreenLines {
 /// Joins the details of all verdicts, starting with `main`. Omits what other lines of the screen already say.
 fn detail(profile: &Profile, main: &Section, shows_first_cause: bool) -> String {
     let others = profile.sections.iter().filter(|section| section.coordinator != main.coordinator);
-    let mut sentences = Vec::from_iter(profile.comparison.clone());
+    let mut details = Vec::new();
     for section in [main].into_iter().chain(others) {
-        let text = if shows_first_cause && section.coordinator == main.coordinator {
-            section.detail_without_load_and_cause()
-        } else {
-            section.detail_without_load()
-        };
-        if profile.sections.len() > 1 && !text.is_empty() {
-            sentences.push(format!("{}:", section.coordinator.topic()));
+        let with_cause = !shows_first_cause || section.coordinator != main.coordinator;
+        details.push((section.coordinator.topic(), section.detail_without_load(with_cause)));
+    }
+
+    // A sentence that holds for both coordinators is printed once, after those that hold for only one.
+    if let [(_, first), (_, second)] = &mut details[..] {
+        let shared: Vec<_> = first.extract_if(.., |sentence| second.contains(sentence)).collect();
+        second.retain(|sentence| !shared.contains(sentence));
+        details.push(("Each coordinator", shared));
+    }
+
+    let mut sentences = Vec::from_iter(profile.comparison.clone());
+    for (label, detail) in details {
+        if profile.sections.len() > 1 && !detail.is_empty() {
+            sentences.push(format!("{label}:"));
         }
-        sentences.push(text);
+        sentences.extend(detail);
     }
     sentences.extend(profile.uncovered.clone());
-    sentences.retain(|sentence| !sentence.is_empty());
     sentences.join(" ")
 }
 

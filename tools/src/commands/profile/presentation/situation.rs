@@ -3,7 +3,9 @@
 //! Two sources can show a load in progress. A survey asks the brokers of a live cluster. A broker log, such as
 //! `server.log`, shows one if it ends before that load has finished.
 
+use std::cmp::Reverse;
 use std::io::{self, Write};
+use std::slice;
 
 use redrive::internals::ColdSort;
 
@@ -11,10 +13,11 @@ use super::log_evidence::fencing;
 use super::report::Report;
 use super::verdict::time;
 use crate::cluster::StoredReplica;
-use crate::commands::probe::loading::{Age, LoadProgress, OpenLoad, RESTART_WARNING, SurveyResult};
+use crate::commands::probe::loading::{self, Age, LoadProgress, OpenLoad, RESTART_WARNING, SurveyResult};
 use crate::commands::profile::explanation::broker_log::{BrokerLog, OutOfMemory};
 use crate::commands::profile::explanation::estimate::broker_name;
-use crate::commands::profile::explanation::logged_load::{LoggedLoad, shows_the_present};
+use crate::commands::profile::explanation::logged_load::{LoggedLoad, last_end, shows_the_present};
+use crate::input::coordinator::Coordinator;
 use crate::output::console::{Paint, Style};
 use crate::output::html::{Page, Tone};
 use crate::output::text::{count, counted, cut, sanitize, size, utc};
@@ -29,7 +32,8 @@ const STALE_MS: i64 = 5000;
 pub(crate) struct Evidence<'a> {
     /// The answers of a live cluster.
     pub(crate) survey: Option<&'a SurveyResult>,
-    /// What the broker logs say about each coordinator that may be loading.
+    /// The coordinators that may be loading, and what the broker logs say about each.
+    pub(crate) coordinators: &'a [Coordinator],
     pub(crate) logs: Vec<&'a BrokerLog>,
     /// The loads of both coordinators that are still in progress at the end of the broker logs.
     pub(crate) logged: Vec<&'a LoggedLoad>,
@@ -54,7 +58,7 @@ pub(crate) struct Situation {
     advice: Vec<String>,
     /// The command that the last of those sentences introduces.
     command: Option<String>,
-    /// Sentences about earlier incidents in the broker log.
+    /// Sentences about earlier incidents in the broker log, and about faults of its cleaner.
     history: Vec<String>,
 }
 
@@ -79,7 +83,17 @@ impl Evidence<'_> {
         let ended =
             self.logs.iter().flat_map(|log| &log.out_of_memory).filter(|error| error.has_loaded_again);
         let last_error = ended.max_by_key(|error| &error.time).map(OutOfMemory::retrospect);
-        last_error.into_iter().chain(fencing(self.logs.iter().copied())).collect()
+        // Every coordinator's log has the same faults of the cleaner.
+        let cleaner = self.logs.first().map(|log| log.cleaner.sentences()).unwrap_or_default();
+        last_error.into_iter().chain(fencing(self.logs.iter().copied())).chain(cleaner).collect()
+    }
+
+    /// Says that the evidence rules out a load.
+    fn no_load(&self) -> String {
+        match self.coordinators {
+            [only] => format!("The {} coordinator is not loading.", only.name()),
+            _ => "Neither coordinator is loading.".to_owned(),
+        }
     }
 
     /// Says that the broker logs end in a load, or lack a part that could have one.
@@ -145,6 +159,9 @@ impl Evidence<'_> {
             let last_line = utc(logged.last_line_ms);
             sentences.push(format!("This is as of {last_line}, when the broker log ends."));
         }
+        if let Some(obstacle) = self.survey.and_then(|survey| survey.obstacle.as_ref()) {
+            sentences.push(format!("There may be other loads: {}.", sanitize(&cut(obstacle, 200))));
+        }
         let delay_ms = self.now_ms.saturating_sub(self.read_ms);
         if is_from_broker_log && delay_ms >= STALE_MS {
             sentences
@@ -188,10 +205,11 @@ impl Situation {
             let mut progress = load.progress();
             if evidence.memory_errors().any(|error| error.broker == load.broker) {
                 progress.left = None;
+                progress.min_seconds_left = None;
             }
             loads.push(progress);
         }
-        loads.cold_sort_by(|a, b| b.seconds_left().total_cmp(&a.seconds_left()));
+        loads.cold_sort_by_key(|load| Reverse(load.rank()));
 
         if loads.is_empty() {
             return Self::without_loads(evidence);
@@ -216,14 +234,21 @@ impl Situation {
             alarm: evidence.alarm(),
             history: evidence.history(),
         };
+        let last_end = last_end(&evidence.logs, evidence.now_ms);
         if let Some(survey) = evidence.survey {
             if let Some(obstacle) = &survey.obstacle {
                 let reason = sanitize(&cut(obstacle, 200));
                 situation.advice.push(format!("An open load window could not be ruled out: {reason}."));
             } else {
                 situation.loads = Some(Vec::new());
-                if survey.has_seen_load || evidence.current_logged().next().is_some() {
-                    situation.advice.push("The load has ended.".to_owned());
+                if let Some(ms) = survey.last_load_ms {
+                    let end = utc(ms.cast_signed());
+                    situation.advice.push(format!("The load has ended. It ran until {end} UTC."));
+                } else if evidence.current_logged().next().is_some() {
+                    situation.advice.push("The load has ended since the broker log's last line.".to_owned());
+                } else {
+                    situation.advice.push(evidence.no_load());
+                    situation.advice.extend(last_end);
                 }
             }
         } else if let Some(doubt) = evidence.doubt() {
@@ -235,10 +260,15 @@ impl Situation {
             situation.command = Some(evidence.probe_command.to_owned());
         } else if evidence.logs.iter().all(|log| shows_the_present(log, evidence.read_ms)) {
             situation.loads = Some(Vec::new());
-        } else if evidence.has_running_broker {
-            let sentence = "A running broker's directory does not show an open load window. This does:";
-            situation.advice.push(sentence.to_owned());
-            situation.command = Some(evidence.probe_command.to_owned());
+            situation.advice.push(evidence.no_load());
+            situation.advice.extend(last_end);
+        } else {
+            situation.advice.extend(last_end);
+            if evidence.has_running_broker {
+                let sentence = "A running broker's directory does not show an open load window. This does:";
+                situation.advice.push(sentence.to_owned());
+                situation.command = Some(evidence.probe_command.to_owned());
+            }
         }
         situation
     }
@@ -307,7 +337,8 @@ impl Situation {
             page.verdict(Tone::Bad, headline, remedy);
         }
         for load in self.loads() {
-            let (left, range) = load.rounded_time_left().unwrap_or(("unknown".to_owned(), String::new()));
+            let (left, range) =
+                load.left.map(loading::rounded).unwrap_or(("unknown".to_owned(), String::new()));
             let partitions = format!("{} of {}", count(load.partitions_ready), count(load.partitions));
             page.verdict(Tone::Bad, &load.headline(), &figures(load))
                 .figure("Time left", &left, &range)
@@ -331,12 +362,11 @@ impl Situation {
 /// its time left.
 fn figures(load: &LoadProgress) -> String {
     format!(
-        "{}{} ready after {}; {}.{}",
+        "{}{} ready after {}; {}.",
         ready_partitions(load),
         bytes(load).map(|bytes| format!(" ({bytes})")).unwrap_or_default(),
         age(load.elapsed),
-        load.time_left(),
-        load.dominant_clause().map(|clause| format!(" {clause}.")).unwrap_or_default(),
+        loading::outlook(slice::from_ref(load)),
     )
 }
 
@@ -355,7 +385,7 @@ fn age(age: Age) -> String {
     let min = time(age.min_seconds);
     match age.max_seconds {
         Some(max) if max <= age.min_seconds => min,
-        Some(max) => format!("at least {min} and at most {}", time(max)),
+        Some(max) => format!("at most {}", time(max)),
         None => format!("at least {min}"),
     }
 }

@@ -82,8 +82,9 @@ impl Profile {
     /// The text below the headline in `--details` and the HTML report. With two sections it is only their comparison,
     /// because those outputs print each section's own verdict further down.
     pub(crate) fn lead(&self) -> String {
+        let with_cause = true;
         let own = match &self.sections[..] {
-            [only] => Some(only.detail_without_load()),
+            [only] => Some(only.detail_without_load(with_cause).join(" ")),
             _ => self.comparison.clone(),
         };
         [own.as_slice(), self.uncovered.as_slice()].concat().join(" ")
@@ -129,11 +130,11 @@ fn combine(sections: [&Section; 2]) -> (Verdict, Option<String>) {
     let at_risk = longer_first.into_iter().find(|section| section.is_state_at_risk);
     let faulty = longer_first.into_iter().find(|section| section.has_fault);
     let bad = longer_first.into_iter().find(|section| section.verdict.is_bad());
-    let open_ended = sections.into_iter().find(|section| section.is_open_ended);
+    let open_ended = longer_first.into_iter().find(|section| section.is_open_ended || section.is_lower_bound);
     let worst_failure = at_risk.or(faulty).or(bad).or(open_ended);
 
     // If the shorter window is open-ended, it may in fact be the longer one.
-    let can_compare = !shorter.is_open_ended;
+    let can_compare = !shorter.is_open_ended && !shorter.is_lower_bound;
     let mut comparison_sentence = None;
     let headline = if first.is_state_at_risk && second.is_state_at_risk {
         // The first headline ends with the state that a restart can lose, so the second one's state can follow it.
@@ -174,6 +175,8 @@ fn window(section: &Section) -> String {
     };
     if section.seconds.is_infinite() {
         "a load that runs out of heap".to_owned()
+    } else if section.is_lower_bound {
+        format!("at least {}", time(report.analysis.kafka.window.low_seconds))
     } else if report.is_complete {
         about(report.analysis.kafka.window)
     } else {

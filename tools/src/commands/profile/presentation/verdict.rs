@@ -8,6 +8,7 @@
 //! of a group coordinator's partition until the next load that succeeds.
 
 use std::collections::BTreeSet;
+use std::slice;
 use std::time::Duration;
 
 use redrive::internals::ColdCollect;
@@ -17,7 +18,7 @@ use super::content::{AbandonedGroups, LogContent};
 use super::log_evidence::{fencing, missing_parts, periods};
 use super::report::Report;
 use crate::commands::facts::{Unchecked, broker_names};
-use crate::commands::probe::loading::{LoadProgress, TimeRange};
+use crate::commands::probe::loading::{LoadProgress, TimeRange, outlook};
 use crate::commands::profile::explanation::analysis::{Analysis, is_long};
 use crate::commands::profile::explanation::broker_log::{
     BrokerLog, EarlyAnswers, FAILURE, GROUP_FAILURES, IGNORED_LOAD, Lockout, Size, Window, longest,
@@ -50,6 +51,9 @@ pub(crate) struct Section {
     /// coordinator's log is missing, or if the broker log does not show the end of a load.
     #[serde(skip)]
     pub(crate) is_open_ended: bool,
+    /// Whether a load is in progress whose time left is unknown.
+    #[serde(skip)]
+    pub(crate) is_lower_bound: bool,
     /// Whether the window is open-ended only because of redrive's own memory limit.
     #[serde(skip)]
     pub(crate) is_inconclusive: bool,
@@ -88,6 +92,9 @@ pub(crate) struct Verdict {
     /// Whether it is unknown if `--max-window` is met, because a load is in progress or the broker log is incomplete.
     #[serde(skip)]
     pub(crate) is_undecided: bool,
+    /// The sentence of `detail` which says that `--max-window` is met by the estimate, but not by its upper end.
+    #[serde(skip)]
+    pub(crate) narrow_pass: Option<String>,
     /// The sentences of `detail` about faults in the broker log.
     #[serde(skip)]
     pub(crate) log_warnings: Vec<String>,
@@ -138,7 +145,6 @@ struct Remarks {
     longest_observed: Option<String>,
     /// Whether that window was long enough to be worth shortening.
     was_long: bool,
-    dead_cleaner: Option<String>,
     no_loads: Option<String>,
     replica_warnings: Vec<String>,
 }
@@ -204,27 +210,19 @@ impl Remarks {
             Some(_) => closed.iter().max_by(|a, b| a.seconds.total_cmp(&b.seconds)),
             None => None,
         };
-        // With an analysis, a dead cleaner is already among the causes.
-        let mentions_dead_cleaner = analysis.is_none() && log.cleaner.is_dead;
         let lacks_loads = log.is_given && log.windows.is_empty();
         Self {
             longest_observed: longest_window
                 .and(longest_length(log))
                 .map(|length| format!("The longest window in the broker log was {length}.")),
             was_long: longest_window.is_some_and(|window| is_long(window.seconds, max_window)),
-            dead_cleaner: mentions_dead_cleaner.then(|| {
-                "A log cleaner thread has died, so the log grows until that broker restarts.".to_owned()
-            }),
             no_loads: lacks_loads.then(|| "The broker log shows no load.".to_owned()),
             replica_warnings: analysis.map(|analysis| analysis.replica_warnings.clone()).unwrap_or_default(),
         }
     }
 
     fn has_warning(&self) -> bool {
-        self.was_long
-            || self.dead_cleaner.is_some()
-            || self.no_loads.is_some()
-            || !self.replica_warnings.is_empty()
+        self.was_long || self.no_loads.is_some() || !self.replica_warnings.is_empty()
     }
 }
 
@@ -265,6 +263,18 @@ fn max_window_sentence(
     }
 }
 
+/// The warning for an estimate whose upper end exceeds `--max-window`.
+fn narrow_pass(window: TimeRange, max_window: Option<Duration>) -> Option<String> {
+    let max = duration(max_window?);
+    is_over(window.high_seconds, max_window).then(|| {
+        format!(
+            "The estimate is within --max-window ({max}), but its upper end of {} is not, and Kafka is often slower than \
+             estimated.",
+            time(window.high_seconds)
+        )
+    })
+}
+
 impl Section {
     /// Builds the verdict. It starts from the assessment of the window alone. What the broker log shows, and then
     /// `--max-window`, can make the level worse and add sentences.
@@ -281,6 +291,17 @@ impl Section {
             None => observed(coordinator, &log, max_window),
         };
 
+        // An estimate covers the rest of a load in progress only if that load has a time left.
+        let lacks_estimate = !open.windows.is_empty() && report.is_none();
+        let is_lower_bound = lacks_estimate || open.current.is_some_and(|load| load.left.is_none());
+        if is_lower_bound && level != Tone::Bad {
+            let least = match analysis {
+                Some(analysis) => analysis.kafka.window.low_seconds,
+                None => open.windows.iter().map(|index| log.windows[*index].seconds).fold(0.0, f64::max),
+            };
+            headline = format!("Kafka's load window{} is at least {}", subject(coordinator), time(least));
+        }
+
         let closed = open.closed_windows(&log);
         let faults = LogFaults::find(coordinator, &log, &closed, max_window);
         let remarks = Remarks::find(analysis, &log, &closed, max_window);
@@ -296,14 +317,13 @@ impl Section {
         }
         let has_fault = has_partition_fault(report.as_ref(), &log, &faults);
 
-        // An estimate covers the rest of a load in progress. Without one, the window so far is only a lower bound.
-        let is_lower_bound = !open.windows.is_empty() && report.is_none();
-        let is_open_ended = level == Tone::Bad || !faults.unknown_ends.is_empty() || is_lower_bound;
+        let is_open_ended = level == Tone::Bad || !faults.unknown_ends.is_empty() || lacks_estimate;
         let log_lacks_an_end = !log.coverage.is_complete() || !faults.unknown_ends.is_empty();
         let is_inconclusive = !log_lacks_an_end && report.as_ref().is_some_and(Report::is_inconclusive);
 
         let has_unended_load = log_lacks_an_end || open.current.is_some();
-        let has_incident = !log.fencings.is_empty() || !log.out_of_memory.is_empty();
+        let has_incident =
+            !log.fencings.is_empty() || !log.out_of_memory.is_empty() || !log.cleaner.sentences().is_empty();
         let has_warning =
             has_unended_load || has_incident || faults.minor_failure.is_some() || remarks.has_warning();
         if level == Tone::Good && has_warning {
@@ -321,10 +341,16 @@ impl Section {
 
         let max_window_exceeded = is_over(seconds, max_window);
         let is_undecided = max_window.is_some() && has_unended_load;
-        before_cause.extend(max_window_sentence(max_window, max_window_exceeded, is_undecided, level));
+        let limit_sentence = max_window_sentence(max_window, max_window_exceeded, is_undecided, level);
         if max_window_exceeded || is_undecided {
             level = Tone::Bad;
         }
+        let passing = analysis.filter(|_| level != Tone::Bad);
+        let narrow_pass = passing.and_then(|analysis| narrow_pass(analysis.kafka.window, max_window));
+        if narrow_pass.is_some() {
+            level = Tone::Warning;
+        }
+        before_cause.extend(narrow_pass.clone().or(limit_sentence));
 
         let log_warnings =
             early_answers.iter().chain(&faults.unknown_ends).chain(&faults.minor_failure).cloned().collect();
@@ -342,6 +368,7 @@ impl Section {
             not_checked: analysis.map(|analysis| not_checked(&analysis.unchecked)).unwrap_or_default(),
             longer_window: None,
             is_undecided,
+            narrow_pass,
             log_warnings,
         };
         let is_state_at_risk = analysis.is_some_and(Analysis::is_state_at_risk);
@@ -349,6 +376,7 @@ impl Section {
             coordinator,
             seconds,
             is_open_ended,
+            is_lower_bound,
             is_inconclusive,
             has_fault,
             is_state_at_risk,
@@ -359,16 +387,12 @@ impl Section {
         }
     }
 
-    /// The verdict's detail for an output that has already shown any load in progress.
-    pub(crate) fn detail_without_load(&self) -> String {
+    /// The sentences of the verdict's detail, for an output that has already shown any load in progress. The first cause
+    /// is left out unless `with_cause` is set.
+    pub(crate) fn detail_without_load(&self, with_cause: bool) -> Vec<String> {
         let Sentences { before_cause, first_cause, after_cause, .. } = &self.sentences;
-        [before_cause.as_slice(), first_cause.as_slice(), after_cause.as_slice()].concat().join(" ")
-    }
-
-    /// The verdict's detail for an output that shows both the load in progress and the first cause elsewhere.
-    pub(crate) fn detail_without_load_and_cause(&self) -> String {
-        let Sentences { before_cause, after_cause, .. } = &self.sentences;
-        [before_cause.as_slice(), after_cause.as_slice()].concat().join(" ")
+        let first_cause = if with_cause { first_cause.as_slice() } else { &[] };
+        [before_cause, first_cause, after_cause].concat()
     }
 }
 
@@ -383,8 +407,8 @@ impl Sentences {
             true => error.retrospect(),
             false => format!("{}. {}", error.headline(), error.remedy(None)),
         });
-        let load = load.map(|load| format!("{}: {}.", load.headline(), load.time_left()));
-        let situation = errors.chain(load).chain(fencing([log])).collect();
+        let load = load.map(|load| format!("{}: {}.", load.headline(), outlook(slice::from_ref(load))));
+        let situation = errors.chain(load).chain(fencing([log])).chain(log.cleaner.sentences()).collect();
         Self { situation, before_cause, first_cause, after_cause: Vec::new() }
     }
 
@@ -402,7 +426,6 @@ impl Sentences {
         if is_healthy {
             self.before_cause.push("The log is healthy.".to_owned());
         }
-        self.before_cause.extend(remarks.dead_cleaner);
         self.before_cause.extend(detail);
 
         self.after_cause.extend(analysis.and_then(|analysis| slow_takeover(&analysis.kafka)));

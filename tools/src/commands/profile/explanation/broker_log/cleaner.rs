@@ -12,25 +12,32 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redrive::types::TopicPartition;
+
 use super::events::says;
 use super::time::Time;
 use crate::input::coordinator::Coordinator;
+use crate::output::text::cut;
 
 const THREAD: &str = "[kafka-log-cleaner-thread-";
+/// The number of uncleanable partitions that a sentence names.
+const NAMED_MAX: usize = 5;
+/// Kafka's limit for the length of a topic's name.
+const TOPIC_BYTES_MAX: usize = 249;
 
 /// The faults that are still in effect, because the cleaner has not started again since.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CleanerFaults {
     pub(crate) is_dead: bool,
-    /// Partitions of one coordinator's topic.
-    pub(crate) uncleanable: BTreeSet<i32>,
+    /// Partitions of any topic.
+    uncleanable: BTreeSet<TopicPartition>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum CleanerEvent {
     Started,
     Died,
-    Uncleanable(Coordinator, i32),
+    Uncleanable(Box<TopicPartition>),
 }
 
 /// Orders the entries: first by the time in ms, if an entry has one, and then by its number among all entries.
@@ -47,6 +54,36 @@ pub(super) struct CleanerLog {
     count: u64,
 }
 
+impl CleanerFaults {
+    /// The uncleanable partitions of a coordinator's topic.
+    pub(crate) fn uncleanable_of(&self, of: Coordinator) -> BTreeSet<i32> {
+        self.uncleanable.iter().filter(|name| name.topic == of.topic()).map(|name| name.partition).collect()
+    }
+
+    /// A sentence for each kind of fault.
+    pub(crate) fn sentences(&self) -> Vec<String> {
+        let mut sentences = Vec::new();
+        if self.is_dead {
+            sentences.push(
+                "A log cleaner thread has died, so compacted topics grow until that broker restarts."
+                    .to_owned(),
+            );
+        }
+        let named = self.uncleanable.iter().take(NAMED_MAX);
+        let mut names: Vec<_> = named.map(|name| cut(&name.to_string(), 300)).collect();
+        if let more @ 1.. = self.uncleanable.len() - names.len() {
+            names.push(format!("and {more} more"));
+        }
+        if !names.is_empty() {
+            sentences.push(format!(
+                "The log cleaner has marked {} as uncleanable until that broker restarts; redrive verify shows any damage.",
+                names.join(", ")
+            ));
+        }
+        sentences
+    }
+}
+
 impl CleanerLog {
     pub(super) fn add(&mut self, event: CleanerEvent, time: Option<Time>) {
         self.count += 1;
@@ -61,14 +98,14 @@ impl CleanerLog {
         }
     }
 
-    /// Returns the faults in effect on any broker, with the uncleanable partitions of the coordinator `of`.
-    pub(super) fn faults(&self, of: Coordinator) -> CleanerFaults {
+    /// Returns the faults in effect on any broker.
+    pub(super) fn faults(&self) -> CleanerFaults {
         let starts: Vec<_> =
             self.by_broker.iter().filter(|((_, event), _)| *event == CleanerEvent::Started).collect();
         let mut faults = CleanerFaults::default();
-        for (&(broker, event), position) in &self.by_broker {
+        for ((broker, event), position) in &self.by_broker {
             // A later start on the same broker ends a fault. An unknown broker may be any broker.
-            let may_be_same = |other: Option<i32>| broker.is_none() || other.is_none() || broker == other;
+            let may_be_same = |other: Option<i32>| broker.is_none() || other.is_none() || *broker == other;
             let has_restarted =
                 starts.iter().any(|((other, _), start)| may_be_same(*other) && *start > position);
             if has_restarted {
@@ -76,10 +113,10 @@ impl CleanerLog {
             }
             match event {
                 CleanerEvent::Died => faults.is_dead = true,
-                CleanerEvent::Uncleanable(topic, partition) if topic == of => {
-                    faults.uncleanable.insert(partition);
+                CleanerEvent::Uncleanable(partition) => {
+                    faults.uncleanable.insert(TopicPartition::clone(partition));
                 }
-                _ => {}
+                CleanerEvent::Started => {}
             }
         }
         faults
@@ -99,8 +136,7 @@ impl CleanerEvent {
         }
         let (_, rest) = text.split_once("Marking its partition (")?;
         let (name, _) = rest.split_once(") as uncleanable")?;
-        let (topic, partition) = name.rsplit_once('-')?;
-        let coordinator = Coordinator::ALL.into_iter().find(|of| of.topic() == topic)?;
-        Some(Self::Uncleanable(coordinator, partition.parse().ok()?))
+        let (topic, partition) = name.rsplit_once('-').filter(|(topic, _)| topic.len() <= TOPIC_BYTES_MAX)?;
+        Some(Self::Uncleanable(Box::new(TopicPartition::new(topic, partition.parse().ok()?))))
     }
 }

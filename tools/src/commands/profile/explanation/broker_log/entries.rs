@@ -35,7 +35,7 @@ const BROKER_PREFIXES: [&str; 4] =
 const FETCHER_PREFIX: &str = "[ReplicaFetcherManager on broker ";
 
 /// What a line says.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Message {
     /// An early line of a process. Log recovery can take long before a coordinator starts.
     ProcessStart,
@@ -75,7 +75,7 @@ enum TimeSource {
     EarlierLine,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct LogEntry {
     pub(super) message: Message,
     /// The node that the line names as its source.
@@ -261,7 +261,7 @@ impl Entries {
                 && sources.contains(&TimeSource::Record);
             // `dedup_by` always removes `later`, so the copy to keep is moved into `earlier`.
             if is_copy && later.source == TimeSource::Text {
-                *earlier = *later;
+                *earlier = later.clone();
             }
             is_copy
         });
@@ -298,7 +298,7 @@ fn was_clock_set_back(entries: &[LogEntry]) -> bool {
     let mut elections = HashMap::new();
     let mut ends = HashMap::new();
     for entry in entries {
-        let (Message::Coordinator { of, event }, Some(time)) = (entry.message, entry.stamp.time) else {
+        let (&Message::Coordinator { of, event }, Some(time)) = (&entry.message, entry.stamp.time) else {
             continue;
         };
         let (times, partition, epoch) = match event {

@@ -320,7 +320,7 @@ impl Reader {
             log.coverage.finish(&log.windows);
             log.has_memory_error =
                 incidents.iter().any(|logged| matches!(logged.incident, Incident::OutOfMemory { .. }));
-            log.cleaner = self.cleaner.faults(of);
+            log.cleaner = self.cleaner.faults();
             log.coverage.shortfall = self.pages.shortfall();
             if log.coverage.shortfall.is_some() {
                 log.coverage.gaps.insert(Gap::Pages);
