@@ -71,20 +71,20 @@ impl Log {
     pub(crate) fn coordinator_epoch(&self, producer_id: ProducerId) -> i32 {
         let producers = &mut self.lock().producers;
         // If the read fails, so does the producer's next append.
-        let entry = producers.read_idle(producer_id).ok().and_then(|()| producers.entry(producer_id));
-        entry.map_or(-1, |entry| entry.coordinator_epoch())
+        let entry =
+            producers.read_idle(producer_id).ok().and_then(|()| producers.snapshot_entry(producer_id));
+        entry.map_or(-1, |entry| entry.coordinator_epoch)
     }
 
     /// The first offset of a producer's open transaction.
     pub(crate) fn transaction_start(&self, producer_id: ProducerId) -> Option<Offset> {
-        self.lock().producers.entry(producer_id)?.current_txn_first_offset()
+        self.lock().producers.transaction_start(producer_id)
     }
 
     /// Whether a producer has an open transaction, or a guard with which it could open one.
     pub(crate) fn has_begun_transaction(&self, producer_id: ProducerId) -> bool {
         let producers = &self.lock().producers;
-        let is_open =
-            producers.entry(producer_id).is_some_and(|entry| entry.current_txn_first_offset().is_some());
+        let is_open = producers.transaction_start(producer_id).is_some();
         is_open || producers.pending_verification(producer_id).is_some()
     }
 

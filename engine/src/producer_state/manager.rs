@@ -126,6 +126,12 @@ impl ProducerStateManager {
         })
     }
 
+    /// The first offset of a producer's open transaction. Such a producer is always active, so this decodes no page,
+    /// and works while idle producers are unread.
+    pub(crate) fn transaction_start(&self, producer_id: ProducerId) -> Option<Offset> {
+        self.producers.active(producer_id)?.current_txn_first_offset()
+    }
+
     /// Whether the oldest open transaction is [late](OngoingTransaction::is_late). Like Kafka, checks no
     /// others.
     pub fn has_late_transaction(&self, now_ms: i64, max_transaction_timeout_ms: i64) -> bool {
