@@ -94,7 +94,7 @@ fn a_running_brokers_open_transactions_are_those_of_its_newest_snapshot() {
         ("the broker has then crashed and forgotten it", 6, &["ppp"], 6, &[(8, false)], None),
         ("a marker has ended it since", 6, &["pmp"], 6, &[(6, true)], None),
         ("DeleteRecords has passed it in the first segment", 0, &["pppplpppp"], 7, &[], Some(7)),
-        ("the broker has then crashed and forgotten that", 0, &["pppplpppp"], 7, &[(8, false)], None),
+        ("a later snapshot shows that it was forgotten", 0, &["pppplpppp"], 7, &[(8, false)], None),
         ("the broker has kept it although it was compacted", 0, &["pppp--", "ppp"], 0, &[(6, true)], Some(4)),
     ];
     for (case, first_base, segments, log_start, snapshots, stable) in cases {

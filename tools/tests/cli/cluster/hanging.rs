@@ -609,15 +609,16 @@ fn a_running_brokers_directory_agrees_with_it_after_retention_delete_records_and
     wait_for("retention", || !dir.join(format!("one-segment-0/{:020}.log", 5)).exists());
     assert_eq!(compare(), 6);
 
-    // A startup forgets some of the transactions, and more of them after a crash.
+    // A startup forgets the transactions of logs that are empty from their start offset on.
     broker.stop().unwrap();
     broker.restart().unwrap();
-    let after_shutdown = compare();
+    assert_eq!(compare(), 4);
     // If a log is empty from its start offset on, crash recovery leaves no snapshot to show what it has forgotten.
     produce(&address, "to-the-end", &plain());
     broker.kill();
     broker.restart().unwrap();
-    assert!((1..=after_shutdown).contains(&compare()));
+    // Recovery reads the active segment from its first batch, which can bring a forgotten transaction back.
+    assert!(compare() >= 4);
 }
 
 fn call<R: Request>(address: &str, request: &R, version: i16) -> R::Response {
