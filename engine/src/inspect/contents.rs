@@ -66,8 +66,8 @@ fn is_own_commit(log: &Log, open: &OngoingTransaction, commit_ms: i64, limits: &
     match find_marker(log, open, commit_ms, limits).ok()? {
         MarkerSearch::Found => Some(false),
         MarkerSearch::NeverWritten => Some(true),
-        // A commit covers no record that was created after it. An older record may still have arrived late.
-        MarkerSearch::MaybeDeleted => (open.last_timestamp > commit_ms).then_some(false),
+        // The records' timestamps cannot decide it, because their producer chooses them.
+        MarkerSearch::MaybeDeleted => None,
     }
 }
 

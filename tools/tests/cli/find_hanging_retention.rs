@@ -115,6 +115,18 @@ fn a_running_brokers_open_transactions_are_those_of_its_newest_snapshot() {
 }
 
 #[test]
+fn a_running_brokers_only_snapshot_that_is_damaged_gives_no_all_clear() {
+    let dir = scratch_dir().unwrap();
+    write_logs(dir.path(), 6, &["ppp"]);
+    fs::write(dir.path().join(format!("orders-0/{:020}.snapshot", 6)), "damaged").unwrap();
+    let _lock = hold(dir.path());
+
+    let found = finish(command().current_dir(dir.path()).args(["find-hanging", "."]));
+    let text = format!("{}{}", found.text(), found.stderr);
+    assert!(found.code != Some(0) && text.contains("the broker itself"), "{text}");
+}
+
+#[test]
 fn a_transaction_counts_as_committed_only_if_its_marker_cannot_have_been_deleted() {
     const CERTAIN: &str = "was committed";
     const IN_DOUBT: &str = "may have been committed";
@@ -125,8 +137,8 @@ fn a_transaction_counts_as_committed_only_if_its_marker_cannot_have_been_deleted
         ("an older segment shows that none is missing", 2, &["pp", "epppp"], Some(CERTAIN)),
         ("retention may have deleted the marker", 3, &["pepppp"], Some(IN_DOUBT)),
         ("compaction may have removed the marker", 0, &["ppp-", "epppp"], Some(IN_DOUBT)),
-        ("the record is newer than the commit", 4, &["lpppp"], None),
-        ("it is newer, and follows a gap", 0, &["ppp-lpppp"], None),
+        ("the producer's clock may be ahead", 4, &["lpppp"], Some(IN_DOUBT)),
+        ("such a record follows a gap", 0, &["ppp-lpppp"], Some(IN_DOUBT)),
         ("no record is left to lose", 6, &["pp", "p"], None),
     ];
     for (case, first_base, segments, warning) in cases {

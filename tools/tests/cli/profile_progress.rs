@@ -324,7 +324,7 @@ fn after_a_load_the_first_line_says_when_it_ended_and_no_sentence_is_repeated() 
     let log = startup() + &group_load() + &broker_log(&[2000; 10], 1, 20_000);
     let ended = "The last load in the broker log ended at 2026-11-30 19:30:20.000 on broker 1";
     for (case, after_ms, first_line) in [
-        ("the log shows the present", 50_000, format!("Neither coordinator is loading. {ended}, 30 s ago.")),
+        ("the log shows the present", 50_000, format!("{ended}, 30 s ago.")),
         ("the log is old", 72 * HOUR_MS, format!("{ended}.")),
     ] {
         let text = unwrapped(&profile(dir.path(), &log, after_ms, "").expect(0));

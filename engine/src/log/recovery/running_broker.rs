@@ -5,13 +5,17 @@
 //! nothing, and that transaction still holds back its consumers. Its state is always the newest snapshot, which it has
 //! either loaded or written, with the batches after it.
 
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
 use super::cleaned_transactions::drop_compacted_transactions;
 use super::producer_state::{Extent, load, replay};
 use crate::error::Error;
 use crate::io::Storage;
-use crate::log::state_files::list_snapshots;
+use crate::log::state_files::{list_snapshots, snapshot_path};
 use crate::log::{Log, LogOffsets};
 use crate::producer_state::ProducerStateManager;
+use crate::types::Offset;
 
 impl Log {
     /// Replaces the producer state and the last stable offset of a log that was just opened on an overlay. `files` is
@@ -32,7 +36,13 @@ impl Log {
         let candidates = newest_first.filter(|offset| (first_base..=high_watermark).contains(offset));
         // With a time of 0, no producer is dropped as expired.
         let now_ms = 0;
-        load(files, &writer.directory, &mut producers, candidates, now_ms)?;
+        let loaded = load(files, &writer.directory, &mut producers, candidates, now_ms)?;
+        if let (None, Some((offset, reason))) = (loaded.snapshot, loaded.unusable.first())
+            && first_base > Offset(0)
+        {
+            // Only a snapshot has the transactions that began before the first segment.
+            return Err(unusable_snapshot(files, &snapshot_path(&writer.directory, *offset), reason));
+        }
         // The cleaner never compacts the active segment, so only an older snapshot can have lost a marker to it.
         if producers.map_end_offset() < active_base {
             drop_compacted_transactions(&mut producers, &view.segments)?;
@@ -44,4 +54,13 @@ impl Log {
         self.store_high_watermark(&mut writer, high_watermark);
         Ok(())
     }
+}
+
+/// The error for a snapshot that cannot be used. If the broker has just deleted it, that error lets the caller retry.
+fn unusable_snapshot(files: &dyn Storage, path: &Path, reason: &str) -> Error {
+    let damaged = || {
+        let problem = format!("{reason}; ask the broker itself for its open transactions");
+        io::Error::new(ErrorKind::InvalidData, problem)
+    };
+    Error::io("read", path)(files.open(path).err().unwrap_or_else(damaged))
 }

@@ -149,13 +149,13 @@ impl OpenLoad {
         let total: f64 = pending.iter().sum();
 
         let assumed = self.sizes.assumed_pace(self.coordinator);
-        let sample = |load: &FinishedLoad| {
-            let size = load.partitions.iter().map(modelled).sum::<Option<f64>>()?;
-            // The last moments of a load say nothing about its pace, unless they alone show that the broker is slow.
-            let is_telling = !load.has_missed_start || load.seconds > assumed.high_seconds * size;
-            is_telling.then_some(Sample { size, seconds: load.seconds })
-        };
-        let samples: Vec<_> = self.finished.iter().filter_map(sample).collect();
+        let size = |load: &FinishedLoad| load.partitions.iter().map(modelled).sum::<Option<f64>>();
+        let sample = |load: &FinishedLoad| Some(Sample { size: size(load)?, seconds: load.seconds });
+        // The last moments of a load say nothing about its pace, unless they alone show that the broker is slow.
+        let is_slow = |one: &Sample| one.seconds > assumed.high_seconds * one.size;
+        let telling = |load: &FinishedLoad| sample(load).filter(|one| !load.has_missed_start || is_slow(one));
+        let samples: Vec<_> = self.finished.iter().filter_map(telling).collect();
+        let watched: Vec<_> = self.finished.iter().filter_map(sample).collect();
         // `loads` is the number of loads that have warmed the JVM up. There can be more samples than ready partitions,
         // because a partition that was timed can be pending again.
         let loads = self.ready.len().max(samples.len());
@@ -164,7 +164,7 @@ impl OpenLoad {
 
         let left = pace.map(|mut pace| {
             // Faster loads since then do not rule out another partition as slow as the slowest so far.
-            let slowest = TimeRange { high_seconds: slowest_pace(&samples, largest), ..pace };
+            let slowest = TimeRange { high_seconds: slowest_pace(&watched, largest), ..pace };
             let current = self.current_left(pace.at_least(slowest), largest);
             // A partition that is overdue may be an exception, or the first of many slow ones. The range covers both.
             pace.high_seconds *= overdue_factor.max(1.0);

@@ -260,7 +260,6 @@ impl Situation {
             situation.command = Some(evidence.probe_command.to_owned());
         } else if evidence.logs.iter().all(|log| shows_the_present(log, evidence.read_ms)) {
             situation.loads = Some(Vec::new());
-            situation.advice.push(evidence.no_load());
             situation.advice.extend(last_end);
         } else {
             situation.advice.extend(last_end);
