@@ -3,11 +3,13 @@
 //! An open log reads a block of its [recovery checkpoint](super::recovery) only when it needs one of the block's idle
 //! producers. A complete copy of the state must first read the blocks that are still unread.
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use super::log::Log;
 use crate::error::Error;
 use crate::producer_state::ProducerStateManager;
+use crate::segment::Frame;
 use crate::types::{Offset, ProducerId};
 
 /// The writer lock is unfair, so without a pause expiration would take it again before a waiting append wakes up.
@@ -76,9 +78,27 @@ impl Log {
         entry.map_or(-1, |entry| entry.coordinator_epoch)
     }
 
-    /// The first offset of a producer's open transaction.
-    pub(crate) fn transaction_start(&self, producer_id: ProducerId) -> Option<Offset> {
-        self.lock().producers.transaction_start(producer_id)
+    /// Whether a producer has ended a transaction at or after `offset`, and has since opened another.
+    ///
+    /// Cost: if its open transaction began after `offset`, a scan of the headers in between.
+    pub(crate) fn has_moved_on(&self, producer_id: ProducerId, offset: Offset) -> Result<bool, Error> {
+        let open_since = self.lock().producers.transaction_start(producer_id);
+        let Some(open_since) = open_since.filter(|open_since| *open_since > offset) else { return Ok(false) };
+
+        let view = self.view();
+        let mut has_marker = false;
+        for segment in &view.pinned_segments()[view.segment_number(offset)..] {
+            segment.visit_from(offset, |found| {
+                if found.frame.base_offset() >= open_since {
+                    return Ok(ControlFlow::Break(()));
+                }
+                if let Frame::Batch(batch) = &found.frame {
+                    has_marker |= batch.is_control() && batch.producer_id() == producer_id;
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
+        }
+        Ok(has_marker)
     }
 
     /// Whether a producer has an open transaction, or a guard with which it could open one.

@@ -16,6 +16,9 @@
 //! - the id offsets' `writer`, their `progress`, and a log's locks;
 //! - `roles` and a table's `progress`, in the check of a transaction's reads;
 //! - a table's `shared_keys` or a table partition's `maintaining`, and that partition's `progress`;
+//! - `roles`, a partition's `pending_markers`, and a log's locks;
+//! - a table partition's `unstable`, and a log's locks;
+//! - `directory` or the marker channels' `state`, and the catalog's `deleted`;
 //! - a topic's `table_files`, and `maintaining` or the store's `directory`.
 //!
 //! The scheduler's lock is taken last. The coordinator's shards are independent of each other.

@@ -197,6 +197,8 @@ impl Broker {
     /// A replicated store waits at most 80 ms, and not at all for a partition whose earlier marker is still overdue. A
     /// marker that is not replicated by then gets REQUEST_TIMED_OUT (7), and stays in the log. Repeat it after a backoff,
     /// as a coordinator does: the repetition is not appended, and succeeds once the first copy is replicated.
+    /// **Do not repeat an admin's abort,** because its producer may have begun another transaction. Wait for the high
+    /// watermark instead.
     #[must_use = "a rejected marker leaves its transaction open; check each error code"]
     pub async fn write_markers(&self, transactions: &[EndedTransaction]) -> Vec<Vec<i16>> {
         write_markers(self.engine.catalog(), transactions).await

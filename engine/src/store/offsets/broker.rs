@@ -12,7 +12,6 @@ use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit};
 use crate::store::broker::Broker;
 use crate::store::broker::verification::UnverifiedBatch;
 use crate::store::error::{Result, StoreError};
-use crate::store::topic::partition::Partition;
 use crate::types::TopicPartition;
 
 /// Committed offsets. These calls wait for as long as the group's partition loads, and check no group membership.
@@ -57,14 +56,7 @@ impl Broker {
         offsets: &[(TopicPartition, OffsetCommit)],
         transaction: Option<OffsetsTransaction>,
     ) -> Result<()> {
-        self.requests.catalog.context.check_process()?;
-        let partition = Offsets::partition_for_write(&self.requests.catalog, group)?;
-        let load = loaded(self.requests.offsets.shard(&partition)?);
-        let group_partition = match transaction {
-            Some(transaction) => within_transaction(&partition, transaction.producer, load).await?,
-            None => load.await?,
-        };
-        group_partition.commit(group, offsets, transaction)?.await.map(drop)
+        self.group_partition(group).await?.commit(group, offsets, transaction)?.await.map(drop)
     }
 
     /// Handles OffsetFetch, as [`GroupPartition::fetch`] does. It creates nothing.
@@ -134,9 +126,11 @@ impl Broker {
         let partition = Offsets::partition_for_write(&self.requests.catalog, group)?;
         partition.check_writable()?;
         let batch = UnverifiedBatch { partition: &partition, producer, base_sequence: 0 };
-        let verification = async { self.verify(id, version, &[batch]).await.remove(0) };
-        let guard = within_transaction(&partition, producer, verification).await?;
-        Ok(OffsetsTransaction { producer, guard })
+        let arrived_at = partition.log().log_end_offset();
+        let guard = self.verify(id, version, &[batch]).await.remove(0)?;
+        let transaction = OffsetsTransaction { producer, guard, arrived_at };
+        transaction.check_is_current(&partition)?;
+        Ok(transaction)
     }
 
     /// Deletes every group's offsets for a topic, in the partitions that this store leads.
@@ -183,23 +177,6 @@ impl Broker {
         self.requests.catalog.context.check_process()?;
         let partition = Offsets::partition_for_read(&self.requests.catalog, group)?;
         loaded(self.requests.offsets.shard(&partition)?).await
-    }
-}
-
-/// Awaits a step of TxnOffsetCommit, and fails if the producer opens a transaction in `partition` during that step.
-///
-/// That may be its next one, if the client has repeated the request and gone on. The log would accept the old offsets there,
-/// because an open transaction needs no guard, and they have no sequence numbers.
-async fn within_transaction<T>(
-    partition: &Partition,
-    producer: ProducerIdAndEpoch,
-    step: impl Future<Output = Result<T>>,
-) -> Result<T> {
-    let found = partition.log().transaction_start(producer.producer_id);
-    let result = step.await?;
-    match partition.log().transaction_start(producer.producer_id) {
-        Some(start) if found != Some(start) => Err(CoordinatorError::ConcurrentTransactions.into()),
-        _ => Ok(result),
     }
 }
 

@@ -55,6 +55,19 @@ pub struct GroupPartition(pub(super) Arc<OffsetsShard>);
 pub struct OffsetsTransaction {
     pub(super) producer: ProducerIdAndEpoch,
     pub(super) guard: Option<VerificationGuard>,
+    /// The log end offset of the group's partition when the request arrived.
+    pub(super) arrived_at: Offset,
+}
+
+impl OffsetsTransaction {
+    /// Fails if the producer has opened its next transaction in `partition` since the request arrived.
+    ///
+    /// A client may have repeated the request and gone on. The log would then accept the old offsets, because an open
+    /// transaction needs no guard, and they have no sequence numbers.
+    pub(super) fn check_is_current(&self, partition: &Partition) -> Result<()> {
+        let has_moved_on = partition.log().has_moved_on(self.producer.producer_id, self.arrived_at)?;
+        if has_moved_on { Err(CoordinatorError::ConcurrentTransactions.into()) } else { Ok(()) }
+    }
 }
 
 impl fmt::Debug for GroupPartition {
@@ -138,6 +151,7 @@ impl GroupPartition {
     ///
     /// # Errors
     /// [`StoreError::TooLarge`] if they exceed one batch; [`StoreError::Rejected`] if the transaction has ended;
+    /// [`CoordinatorError::ConcurrentTransactions`] if its producer has begun another;
     /// [`CoordinatorError::InvalidRequest`] for no offsets, or a string above 32,767 bytes.
     pub fn commit(
         &self,
@@ -150,6 +164,9 @@ impl GroupPartition {
         });
         // Hold the state's lock until the commit is listed as in flight, so that `expire` cannot miss it.
         let _state = self.0.lock()?;
+        if let Some(transaction) = &transaction {
+            transaction.check_is_current(self.partition())?;
+        }
         let ack = self.append(records, transaction, BatchSplitting::Forbidden)?;
         let ack = ack.ok_or(CoordinatorError::InvalidRequest)?;
         self.0.committing.lock().insert(group.to_owned(), ack.info.last_offset);

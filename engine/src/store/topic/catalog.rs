@@ -57,8 +57,8 @@ pub(crate) struct Catalog {
     pub(crate) topics: RwLock<BTreeMap<String, Arc<TopicState>>>,
     /// Held for the whole of a topic change, also while a deletion waits for commits. Taken before `directory`.
     pub(crate) changing: Mutex<()>,
-    /// With a marker transport, the topics that were deleted since the open, each with the Unix time in ms of that.
-    pub(crate) deleted: Mutex<BTreeMap<String, i64>>,
+    /// With a marker transport, the topics that were deleted since the open, by name.
+    pub(crate) deleted: Mutex<BTreeMap<String, DeletedTopic>>,
     /// `None` once the store is closed.
     pub(crate) directory: Mutex<Option<Directory>>,
 }
@@ -140,6 +140,15 @@ impl TopicState {
     }
 }
 
+/// What a store remembers of a topic that it has deleted.
+#[derive(Clone, Copy)]
+pub(crate) struct DeletedTopic {
+    /// A higher partition belongs to a later topic of the same name.
+    last_partition: i32,
+    /// The Unix time in ms of the deletion.
+    at_ms: i64,
+}
+
 impl Catalog {
     pub(crate) fn directory(&self) -> Result<MappedMutexGuard<'_, Directory>> {
         self.context.check_process()?;
@@ -161,17 +170,29 @@ impl Catalog {
 
     /// Whether a partition is missing because its topic was deleted. One that the store has never had may be elsewhere.
     pub(crate) fn has_deleted(&self, name: &TopicPartition) -> bool {
-        let was_deleted = self.deleted.lock().contains_key(&name.topic);
+        let had_partition = |deleted: &DeletedTopic| name.partition <= deleted.last_partition;
+        let deleted = self.deleted.lock().get(&name.topic).copied();
+        let was_deleted =
+            deleted.is_some_and(|deleted| had_partition(&deleted) && self.is_remembered(&deleted));
         was_deleted && self.partition(&name.topic, name.partition).is_err()
     }
 
-    /// Remembers a deletion for as long as the transactional ids that have used the topic may live.
-    fn note_deletion(&self, topic: &str) {
-        let now_ms = self.context.now_ms();
+    /// A deletion counts for as long as the transactional ids that have used the topic may live.
+    fn is_remembered(&self, deleted: &DeletedTopic) -> bool {
         let expiration_ms = self.context.settings.leadership.config.transactional_id_expiration_ms;
+        self.context.now_ms().saturating_sub(deleted.at_ms) < expiration_ms.into()
+    }
+
+    fn note_deletion(&self, topic: &TopicState) {
+        let last_partition = topic.partitions.read().keys().copied().max().unwrap_or(-1);
         let mut deleted = self.deleted.lock();
-        deleted.retain(|_, deleted_ms| now_ms.saturating_sub(*deleted_ms) < expiration_ms.into());
-        deleted.insert(topic.to_owned(), now_ms);
+        deleted.retain(|_, earlier| self.is_remembered(earlier));
+
+        // A transaction may still have a partition of an earlier, larger topic of this name.
+        let earlier = deleted.get(&topic.name).map_or(-1, |earlier| earlier.last_partition);
+        let at_ms = self.context.now_ms();
+        deleted
+            .insert(topic.name.clone(), DeletedTopic { last_partition: last_partition.max(earlier), at_ms });
     }
 
     pub(crate) fn partitions(&self) -> Vec<Partition> {
@@ -540,7 +561,7 @@ impl Catalog {
         directory.has_deleted = true;
 
         if context.options.markers.is_some() {
-            self.note_deletion(name);
+            self.note_deletion(topic);
         }
         let names = self.withdraw(topic);
         context.scheduler.forget(|job| job.is_of_topic(name));

@@ -5,7 +5,9 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kafka_protocol::ResponseError::{CoordinatorNotAvailable, InvalidRequest, RequestTimedOut};
+use kafka_protocol::ResponseError::{
+    CoordinatorNotAvailable, InvalidRequest, NotLeaderOrFollower, RequestTimedOut,
+};
 use kafka_protocol::messages::describe_producers_response::{
     PartitionResponse, ProducerState, TopicResponse,
 };
@@ -24,6 +26,7 @@ use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::coordinator::TransactionFilter;
 use redrive::log_dir::EndedTransaction;
 use redrive::producer_state::ProducerStateEntry;
+use redrive::store::Partition;
 use redrive::types::{ProducerId, TopicPartition};
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
@@ -167,20 +170,42 @@ pub(super) async fn write_markers(
     WriteTxnMarkersResponse::default().with_markers(results.collect())
 }
 
-/// Repeats the markers that the store has not seen replicated within its short wait, because an admin client does not.
+/// Writes markers, and goes on waiting for those that the store has not seen replicated within its short wait.
+///
+/// No marker is written twice. No coordinator holds its producer back, so a second copy could end the next transaction.
 async fn write_until_replicated(context: &Context, transactions: &[EndedTransaction]) -> Vec<Vec<i16>> {
-    const BACKOFF: Duration = Duration::from_millis(10);
+    let leadership = |name: &TopicPartition| {
+        let partition = context.broker.leader_partition(&name.topic, name.partition, -1).ok()?;
+        Some((partition.leader_epoch(), partition))
+    };
+    let leaderships = Vec::from_iter(transactions.iter().flat_map(|ended| &ended.partitions).map(leadership));
+
     let mut codes = context.broker.write_markers(transactions).await;
-    for (ended, codes) in transactions.iter().zip(&mut codes) {
-        for (partition, code) in ended.partitions.iter().zip(codes) {
-            while *code == RequestTimedOut.code() {
-                sleep(BACKOFF).await;
-                let again = EndedTransaction { partitions: vec![partition.clone()], ..*ended };
-                *code = context.broker.write_markers(&[again]).await[0][0];
-            }
+    for (code, leadership) in codes.iter_mut().flatten().zip(leaderships) {
+        if *code == RequestTimedOut.code()
+            && let Some((epoch, partition)) = leadership
+        {
+            *code = wait_for_log_end(&partition, epoch).await;
         }
     }
     codes
+}
+
+/// Waits until the high watermark has reached the present log end offset, and returns the error code.
+async fn wait_for_log_end(partition: &Partition, leader_epoch: Option<i32>) -> i16 {
+    const POLL_INTERVAL: Duration = Duration::from_millis(10);
+    let end = partition.offsets().log_end_offset;
+    loop {
+        // The high watermark counts only if it was read in the leadership that has appended the marker.
+        let is_replicated = partition.offsets().high_watermark >= end;
+        if partition.leader_epoch() != leader_epoch {
+            return NotLeaderOrFollower.code();
+        }
+        if is_replicated {
+            return 0;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 fn ended_transaction(request: &WritableTxnMarker) -> EndedTransaction {
