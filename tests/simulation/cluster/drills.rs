@@ -71,13 +71,14 @@ impl Drills<'_> {
         let mut blocked_client = Client::new(cluster, blocked);
         let mut healthy_client = Client::new(cluster, healthy);
         let blocked_transaction = succeeds(blocked_client.begin(&[orders(0)]))?;
-        let healthy_transaction = succeeds(healthy_client.begin(&[orders(1)]))?;
         let log_end = || self.node(leader).partition(&orders(0)).offsets().log_end_offset.0;
         let end_before = log_end();
         self.set_obstacle(Some(Obstacle::Stall(orders(0))));
         succeeds(blocked_client.finish(blocked_transaction, Ending::Commit))?;
         self.pause(&[(0, 20), (300, 10), (2000, 9), (130_000, 1)]);
 
+        // It begins only now, because the pause can outlast a transaction's timeout.
+        let healthy_transaction = succeeds(healthy_client.begin(&[orders(1)]))?;
         succeeds(healthy_client.finish(healthy_transaction, Ending::Commit))?;
         self.require_commit("beside a stalled partition", healthy)?;
         Invariant::Durability.require(self.state(blocked) != Some(CompleteCommit), || {
