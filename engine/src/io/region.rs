@@ -102,7 +102,8 @@ impl Region {
     ///
     /// - a region that is empty, or is not mapped from a file;
     /// - a file that was opened read-only, or that its log or a `FileCache` has closed since the read;
-    /// - a file system other than ext4, XFS and Btrfs.
+    /// - a file system other than ext4, XFS and Btrfs;
+    /// - a process that was forked from one that had read from a log.
     ///
     /// Cost: a search among the process's mappings. A truncation copies the segment if it would change bytes that are
     /// still in a socket.

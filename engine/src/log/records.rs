@@ -73,7 +73,7 @@ impl LogView {
 }
 
 impl LogRecords {
-    /// Sets the options. Up to 64 records are decoded ahead, and a later call does not affect those.
+    /// Sets the options. Call it before the first record, because up to 64 records are decoded ahead.
     pub fn options(mut self, options: ConsumeOptions) -> Self {
         self.reader = self.reader.map(|reader| reader.options(options.clone()));
         self.options = options;

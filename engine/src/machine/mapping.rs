@@ -42,6 +42,9 @@ static INODES: Mutex<BTreeMap<(u64, u64), Weak<SharedInode>>> = Mutex::new(BTree
 /// The mappings of writable handles, by their first address. Nothing is locked under this lock.
 static SOURCES: RwLock<BTreeMap<usize, MappingSource>> = RwLock::new(BTreeMap::new());
 
+/// The first process that has added to [`SOURCES`]. No other process sends from a file.
+static SOURCES_OWNER: OnceLock<Process> = OnceLock::new();
+
 /// The address space that all mappings take.
 static MAPPED_BYTES: AtomicU64 = AtomicU64::new(0);
 
@@ -363,6 +366,7 @@ impl MappedFile {
         let listed_by = self.descriptor.sent.is_some().then_some(self.descriptor.process);
         if listed_by.is_some() {
             let source = MappingSource { len: raw.len(), descriptor: Arc::downgrade(&self.descriptor) };
+            SOURCES_OWNER.get_or_init(Process::current);
             SOURCES.write().insert(raw.as_ptr().addr(), source);
         }
 
@@ -571,6 +575,11 @@ fn check_mapping_count() -> io::Result<()> {
 /// Only a [`MappedPart`] lends out the memory of a mapping, so the bytes are leased for as long as they are borrowed.
 pub(crate) fn source_of(bytes: &[u8]) -> Option<(Arc<Descriptor>, Range<u64>)> {
     let address = bytes.as_ptr().addr();
+    // In a forked child, the lock may be held forever by a thread that exists only in the parent. The child also keeps
+    // the entries of the mappings that it has dropped, and its parent would not know of its sends.
+    if SOURCES_OWNER.get()?.is_forked() {
+        return None;
+    }
     let sources = SOURCES.read();
     let (first_address, source) = sources.range(..=address).next_back()?;
     let start = address - first_address;
@@ -581,9 +590,7 @@ pub(crate) fn source_of(bytes: &[u8]) -> Option<(Arc<Descriptor>, Range<u64>)> {
     let descriptor = source.descriptor.upgrade()?;
     drop(sources);
 
-    // A forked child keeps the entries of the mappings that it has dropped, and its parent would not know of its sends.
-    let may_send =
-        !descriptor.process.is_forked() && descriptor.sent.as_ref()?.try_add(&descriptor.file, end as u64);
+    let may_send = descriptor.sent.as_ref()?.try_add(&descriptor.file, end as u64);
     may_send.then_some((descriptor, start as u64..end as u64))
 }
 

@@ -82,7 +82,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         Self { bytes, next_offset: reader.next_offset(), reader, run: DecodedRun::default() }
     }
 
-    /// Sets the options. Up to 64 records are decoded ahead, and a later call does not affect those.
+    /// Sets the options. Call it before the first record, because up to 64 records are decoded ahead.
     pub fn options(mut self, options: ConsumeOptions) -> Self {
         self.reader.options = options;
         self

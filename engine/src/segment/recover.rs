@@ -147,8 +147,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Removes an invalid tail in place, unless a reader holds the file. [`rebuild`](Self::rebuild) then need not copy
-    /// the file, which would fail on a full disk.
+    /// Removes an invalid tail in place, unless a reader or a socket holds the file. [`rebuild`](Self::rebuild) then
+    /// need not copy the file, which would fail on a full disk.
     pub(crate) fn truncate_tail(&self, scan: &RecoveryScan) -> Result<(), Error> {
         if scan.is_truncated() {
             self.truncate_in_place(scan.kept)?;

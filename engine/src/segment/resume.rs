@@ -133,7 +133,7 @@ impl Segment {
         if scan.is_truncated() {
             let is_truncated_in_place = self.truncate_in_place(scan.kept)?;
             if !is_truncated_in_place {
-                // A reader holds the file, so the valid batches must be copied to a new one.
+                // A reader or a socket holds the file, so the valid batches must be copied to a new one.
                 return self.rebuild(scan, RebuildFiles::AsNeeded);
             }
         }

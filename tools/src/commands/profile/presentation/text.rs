@@ -66,7 +66,7 @@ pub(crate) fn write(
             let title = format!("{}: the {} coordinator", of.coordinator.topic(), of.coordinator.name());
             writeln!(out, "\n{}", paint.style(Style::Bold, title))?;
             headline(out, &of.verdict, paint, wrap)?;
-            wrap.paragraph(out, 2, &of.verdict.detail_without_load(true).join(" "))?;
+            wrap.paragraph(out, 2, &of.detail_without_load(true).join(" "))?;
         }
         section(out, of, paint, wrap)?;
     }
