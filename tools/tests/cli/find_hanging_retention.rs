@@ -85,8 +85,9 @@ fn run(root: &Path, line: &str) -> Run {
 fn a_running_brokers_open_transactions_are_those_of_its_newest_snapshot() {
     /// The offset of each snapshot, and whether it has the transaction.
     type Snapshots = &'static [(i64, bool)];
-    // The first base offset, the segments, the log start offset, the snapshots, and the last stable offset of a hang.
-    let cases: [(&str, i64, &[&str], i64, Snapshots, Option<i64>); 9] = [
+    /// A name, the first base offset, the segments, the log start offset, the snapshots, and the last stable offset of a hang.
+    type Case = (&'static str, i64, &'static [&'static str], i64, Snapshots, Option<i64>);
+    let cases: [Case; 9] = [
         ("retention has left two segments", 6, &["pp", "p"], 6, &[(6, true), (8, true)], Some(6)),
         ("retention has left the active segment", 6, &["ppp"], 6, &[(6, true)], Some(6)),
         ("retention has left an empty segment", 9, &[""], 9, &[(9, true)], Some(9)),

@@ -50,9 +50,11 @@ const fn named(name: &'static str) -> Comparison {
 
 const SMALL: Shape = Shape::SMALL_BATCHES;
 
+type Cases = &'static [(Work, Pass, Comparison)];
+
 /// Each log with its cases. Kafka reads the transaction index from its start for every fetch. With many aborts, its time
 /// would depend mostly on the size of the segment, so it is left out.
-const LOGS: [(Shape, &[(Work, Pass, Comparison)]); 5] = [
+const LOGS: [(Shape, Cases); 5] = [
     (
         SMALL.in_transactions(0),
         &[
