@@ -18,6 +18,8 @@ use std::time::Duration;
 use nix::libc::pthread_t;
 use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
 use nix::unistd::Pid;
+use redrive::producer_state::CommittedRecords;
+use redrive::{Isolation, Offset};
 use redrive_tests::isolation::is_child;
 use redrive_tests::logs::Rng;
 
@@ -145,6 +147,8 @@ pub(crate) fn simulate<T: Send + 'static>(
         record_panics();
         interpose::keep_freed_memory();
         grow_wait_queues();
+        // The first reader of a process draws hash keys, which would shift the random numbers of only the first run.
+        drop(CommittedRecords::new([], Offset(0), Isolation::ReadCommitted, []));
     });
 
     let scheduler = Arc::new(Scheduler::new(seed, *monotonic));

@@ -676,7 +676,9 @@ fn a_run_prints_targets_only_with_the_flag_and_always_saves_them() {
     let dir = scratch_dir();
     for flags in [&["--only=markers"][..], &["--only=markers", "--targets"]] {
         let (code, output) = smoke(dir.path(), flags);
-        assert_eq!((code, output.contains("9× faster  14× faster")), (Some(0), flags.len() == 2), "{output}");
+        let has_targets =
+            output.lines().any(|line| line.contains(" 9× faster") && line.contains(" 14× faster"));
+        assert_eq!((code, has_targets), (Some(0), flags.len() == 2), "{output}");
         let saved = fs::read_to_string(dir.path().join("out/markers.json")).expect("a result");
         assert!(saved.contains(r#""required":9.0,"goal":14.0"#), "{saved}");
     }

@@ -314,7 +314,7 @@ fn an_acknowledged_transaction_has_ended_on_all_its_partitions_after_a_crash() {
 #[test]
 fn the_syncs_of_all_partitions_overlap_for_a_new_leader_epoch_and_for_the_markers() {
     /// Only a sync that no other joins waits this long.
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     for file in ["leader-epoch-checkpoint", ".log"] {
         // Each sync of this kind of file waits until every partition has started one.
@@ -329,7 +329,7 @@ fn the_syncs_of_all_partitions_overlap_for_a_new_leader_epoch_and_for_the_marker
             {
                 *so_far += 1;
                 changed.notify_all();
-                let waited = changed.wait_timeout_while(count, PATIENCE, |count| *count < Some(PARTITIONS));
+                let waited = changed.wait_timeout_while(count, TIMEOUT, |count| *count < Some(PARTITIONS));
                 assert!(
                     !waited.expect("a lock").1.timed_out(),
                     "{file} is synced for one partition at a time"

@@ -11,7 +11,7 @@ use redrive::types::Offset;
 use redrive::{FetchLimits, Isolation};
 use redrive_tests::harness::log::{every_batch, lead, on_disk, range};
 use redrive_tests::isolation::ran_in_child;
-use redrive_tests::logs::{BatchSpec, Codec};
+use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
 
 use crate::ALLOCATOR;
 
@@ -112,7 +112,8 @@ fn only_the_first_fetch_of_a_thread_creates_a_decompressor() {
     let dir = on_disk();
     let log = dir.open(&every_batch());
     let peaks = [0, 1].map(|offset| {
-        lead(&log, &BatchSpec { codec: Codec::Zstd, ..range(0, 0) });
+        let records = vec![RecordSpec::new(0, b"key".to_vec(), Some(vec![0; 20_000]))];
+        lead(&log, &BatchSpec { codec: Codec::Zstd, records, ..range(0, 0) });
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
         let fetched = log.fetch(Offset(offset), &FetchLimits::default(), Isolation::ReadCommitted);
         let fetched = fetched.expect("a fetch");

@@ -146,13 +146,13 @@ impl Pair {
         Some(block_on(self.coordinator.verify_transaction(request)))
     }
 
-    fn write_abort_marker(&self, coordinator_epoch: i32) {
+    fn write_abort_marker(&self, topic: &str, coordinator_epoch: i32) {
         let ProducerIdAndEpoch { producer_id, producer_epoch } = self.producer;
         let end = EndTransactionMarker { committed: false, coordinator_epoch };
         let marker = TransactionMarker { producer_id, producer_epoch, end };
-        let partitions = vec![TopicPartition::new("orders", 0)];
+        let partitions = vec![TopicPartition::new(topic, 0)];
         let ended = [EndedTransaction { marker, transaction_version: 0, partitions }];
-        let partition = self.leader.partition("orders", 0).expect("a partition");
+        let partition = self.leader.partition(topic, 0).expect("a partition");
         let end_before = partition.offsets().log_end_offset;
 
         // No replica acknowledges the marker, so the request has no result. The log shows that it was accepted.
@@ -278,8 +278,9 @@ fn a_verification_without_an_answer_times_out() -> Outcome {
 #[test]
 fn an_answer_that_comes_after_the_abort_starts_no_transaction() -> Outcome {
     let pair = Pair::new(in_memory())?;
-    let codes = pair
-        .run(pair.produce(PRODUCE_V9), |request| pair.ask(request).inspect(|_| pair.write_abort_marker(0)));
+    let codes = pair.run(pair.produce(PRODUCE_V9), |request| {
+        pair.ask(request).inspect(|_| pair.write_abort_marker("orders", 0))
+    });
     assert_eq!(codes[0], INVALID_TXN_STATE);
     Ok(())
 }
@@ -287,7 +288,7 @@ fn an_answer_that_comes_after_the_abort_starts_no_transaction() -> Outcome {
 #[test]
 fn a_deposed_coordinator_confirms_no_transaction_that_its_successor_has_aborted() -> Outcome {
     let pair = Pair::new(in_memory())?;
-    pair.write_abort_marker(1);
+    pair.write_abort_marker("orders", 1);
     assert_eq!(pair.run(pair.produce(PRODUCE_V9), |request| pair.ask(request)), [NOT_ENOUGH_REPLICAS; 2]);
     Ok(())
 }
@@ -312,18 +313,32 @@ fn the_leader_refuses_an_unauthorized_client_without_asking() -> Outcome {
 }
 
 #[test]
-fn offsets_whose_verification_is_overtaken_do_not_join_a_transaction_that_has_opened_since() -> Outcome {
-    let pair = Pair::new(in_memory())?;
-    let verify = || pair.leader.verify_offsets(ID, pair.producer, "group", V0);
-    let mut overtaken = pin!(verify());
-    start(overtaken.as_mut());
-    let (_, response) = pair.network.0.lock().expect("a lock").pop().expect("a request");
-    response.answer(vec![NO_ERROR]);
+fn late_offsets_join_their_own_transaction_but_not_the_next() -> Outcome {
+    for (has_ended, expected) in [(false, None), (true, Some(CONCURRENT_TRANSACTIONS))] {
+        let pair = Pair::new(in_memory())?;
+        let group = block_on(pair.leader.group_partition("group"))?;
+        let offsets = [(TopicPartition::new("orders", 0), redrive::OffsetCommit::new(1, 0))];
+        let verify = || pair.leader.verify_offsets(ID, pair.producer, "group", V0);
+        let verified = || pair.run(verify(), |_| Some(vec![NO_ERROR]));
+        let commit = |transaction| group.commit("group", &offsets, Some(transaction)).map(drop);
 
-    let transaction = pair.run(verify(), |_| Some(vec![NO_ERROR]))?;
-    let offsets = [(TopicPartition::new("orders", 0), redrive::OffsetCommit::new(1, 0))];
-    drop(block_on(pair.leader.group_partition("group"))?.commit("group", &offsets, Some(transaction))?);
-    assert_eq!(block_on(overtaken).err().map(|error| error.error_code()), Some(CONCURRENT_TRANSACTIONS));
+        // One request is held during its verification, and another after it.
+        let mut verifying = pin!(verify());
+        start(verifying.as_mut());
+        let (_, response) = pair.network.0.lock().expect("a lock").pop().expect("a request");
+        response.answer(vec![NO_ERROR]);
+        let held = verified()?;
+
+        // The client repeats its request, and may go on to its next transaction.
+        commit(verified()?)?;
+        if has_ended {
+            pair.write_abort_marker("__consumer_offsets", 1);
+            commit(verified()?)?;
+        }
+
+        assert_eq!(block_on(verifying).err().map(|error| error.error_code()), expected);
+        assert_eq!(commit(held).err().map(|error| error.error_code()), expected);
+    }
     Ok(())
 }
 

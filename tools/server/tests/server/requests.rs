@@ -210,7 +210,9 @@ pub(crate) fn fetch(offset: i64) -> FetchRequest {
 pub(crate) fn list_offsets(timestamp: i64) -> ListOffsetsRequest {
     let partition = list_offsets_request::ListOffsetsPartition::default().with_timestamp(timestamp);
     let topic = list_offsets_request::ListOffsetsTopic::default().with_name(text("orders"));
-    ListOffsetsRequest::default().with_topics(vec![topic.with_partitions(vec![partition])])
+    let consumer = BrokerId(-1);
+    let request = ListOffsetsRequest::default().with_replica_id(consumer);
+    request.with_topics(vec![topic.with_partitions(vec![partition])])
 }
 
 pub(crate) fn describe(id: &str) -> DescribeTransactionsRequest {

@@ -17,12 +17,13 @@ use redrive::internals::ColdSort;
 use serde::Serialize;
 
 use super::broker_log::{ObservedLoad, Outcome, Size, Window};
-use super::logged_load::ZONE_MS_MAX;
 use crate::commands::probe::loading::{Remaining, Sample, TimeRange, pace};
 use crate::commands::profile::statistics::scan::Scan;
 use crate::load_model::Model;
 use crate::output::text::counted;
 
+/// The largest offset of a time zone from UTC.
+pub(super) const ZONE_MS_MAX: i64 = 14 * 3_600_000;
 /// The range is the estimate divided and multiplied by this.
 const RANGE: f64 = 2.0;
 /// Replaces `RANGE` for the partitions that were loaded recently.

@@ -15,12 +15,11 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
 use super::broker_log::{BrokerLog, ObservedLoad, Outcome, Window};
+use super::calibration::ZONE_MS_MAX;
 use super::estimate::broker_name;
 use crate::commands::probe::loading::{Age, FinishedLoad, OpenLoad};
 use crate::output::text::{duration, utc};
 
-/// The largest offset of a time zone from UTC.
-pub(super) const ZONE_MS_MAX: i64 = 14 * 3_600_000;
 /// A last line is recent up to this age.
 const RECENT_MS: i64 = 300_000;
 /// How far the broker's clock may be ahead of this machine's.
