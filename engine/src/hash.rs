@@ -247,6 +247,20 @@ impl IdHasher {
     /// therefore use either this method or [`hash_prefix`](Self::hash_prefix), and never both.
     #[inline(always)]
     pub(crate) fn two_digests(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> [u64; 2] {
+        // Fast path: both digests share the loop over the blocks, and the loads in it.
+        if let Some(digest_keys) = &self.digest_keys
+            && len <= STORED_BLOCKS * BLOCK
+            && let Some(blocks) = bytes.as_chunks().0.get(..len.div_ceil(BLOCK).max(1))
+        {
+            let mut sums = [len as u128; 2];
+            for (number, block) in blocks.iter().enumerate() {
+                let len_left = len - number * BLOCK;
+                (sums[0], _) =
+                    cpu.nh(sums[0], block, len_left, &self.quick_keys.blocks[number % STORED_BLOCKS]);
+                (sums[1], _) = cpu.nh(sums[1], block, len_left, &digest_keys.blocks[number % STORED_BLOCKS]);
+            }
+            return [self.quick_keys.universal(sums[0]), digest_keys.universal(sums[1])];
+        }
         [self.quick_keys.digest(cpu, bytes, len), self.digest(cpu, bytes, len)]
     }
 

@@ -4,7 +4,10 @@
 
 use super::layout;
 use super::varint::{write_varint, write_varlong};
-use super::{CRC_START, Compression, CompressionError, EndTransactionMarker, HEADER_LEN, LOG_OVERHEAD};
+use super::{
+    CRC_START, Compression, CompressionError, Compressor, EndTransactionMarker, HEADER_LEN, LOG_OVERHEAD,
+};
+use crate::machine::crc::crc32c;
 use crate::types::{Offset, ProducerId};
 
 /// A record to be written. It borrows its key, value and headers.
@@ -260,6 +263,37 @@ impl BatchBuilder {
     /// # Errors
     /// [`BuildError`]: compression failed, or the batch is too large.
     pub fn build(&self) -> Result<Vec<u8>, BuildError> {
+        let mut out = Vec::with_capacity(HEADER_LEN + self.records.len());
+        self.encode(&mut out, |out| {
+            self.compression.compress_at(self.compression_level, &self.records, out)
+        })?;
+        Ok(out)
+    }
+
+    /// Like [`build`](Self::build), for many batches in a row. It appends the batch to `out`.
+    pub(crate) fn build_into(
+        &self,
+        compressor: &mut Compressor,
+        out: &mut Vec<u8>,
+    ) -> Result<(), BuildError> {
+        self.encode(out, |out| {
+            compressor.compress(self.compression, self.compression_level, &self.records, out)
+        })
+    }
+
+    /// Starts another batch, as [`new`](Self::new) does, and keeps the buffers.
+    pub(crate) fn restart(&mut self, base_offset: Offset) {
+        let mut records = std::mem::take(&mut self.records);
+        records.clear();
+        *self = Self { records, body: std::mem::take(&mut self.body), ..Self::new(base_offset) };
+    }
+
+    /// Appends the header to `out`, and lets `add_records` append the records in their stored form.
+    fn encode(
+        &self,
+        out: &mut Vec<u8>,
+        add_records: impl FnOnce(&mut Vec<u8>) -> Result<(), CompressionError>,
+    ) -> Result<(), BuildError> {
         let base_timestamp = self.base_timestamp();
         if self.delta_base.is_some_and(|delta_base| delta_base != base_timestamp) {
             return Err(BuildError::LateDeleteHorizon);
@@ -278,7 +312,7 @@ impl BatchBuilder {
         let last_offset_delta = i32::try_from(last_offset.saturating_sub(self.base_offset))
             .map_err(|_| self.offset_error(Offset(last_offset)))?;
 
-        let mut out = Vec::with_capacity(HEADER_LEN + self.records.len());
+        let start = out.len();
         out.extend_from_slice(&self.base_offset.to_be_bytes());
         out.extend_from_slice(&0i32.to_be_bytes()); // length, below
         out.extend_from_slice(&self.leader_epoch.to_be_bytes());
@@ -292,17 +326,18 @@ impl BatchBuilder {
         out.extend_from_slice(&self.producer_epoch.to_be_bytes());
         out.extend_from_slice(&self.base_sequence.to_be_bytes());
         out.extend_from_slice(&self.records_count.to_be_bytes());
-        debug_assert_eq!(out.len(), HEADER_LEN);
+        debug_assert_eq!(out.len() - start, HEADER_LEN);
 
         if self.records_count > 0 {
-            self.compression.compress_at(self.compression_level, &self.records, &mut out)?;
+            add_records(out)?;
         }
 
-        let length = length_field(out.len() - LOG_OVERHEAD)?;
-        out[layout::LENGTH].copy_from_slice(&length.to_be_bytes());
-        let crc = crc32c::crc32c(&out[CRC_START..]);
-        out[layout::CRC].copy_from_slice(&crc.to_be_bytes());
-        Ok(out)
+        let batch = &mut out[start..];
+        let length = length_field(batch.len() - LOG_OVERHEAD)?;
+        batch[layout::LENGTH].copy_from_slice(&length.to_be_bytes());
+        let crc = crc32c(&batch[CRC_START..]);
+        batch[layout::CRC].copy_from_slice(&crc.to_be_bytes());
+        Ok(())
     }
 
     /// The value of the header's base timestamp field.

@@ -50,6 +50,7 @@ mod tests;
 pub(crate) mod varint;
 
 pub use builder::{BatchBuilder, BuildError, NewRecord};
+pub(crate) use compression::Compressor;
 pub use compression::{Compression, CompressionError, Decompressor, Limits};
 pub use control::{ControlError, ControlRecord, ControlRecordType, EndTransactionMarker};
 pub(crate) use frame::CRC_START;

@@ -227,19 +227,6 @@ impl<'a> Records<'a> {
         records
     }
 
-    /// The key of the next record, without checking what follows it.
-    #[inline(always)]
-    pub(crate) fn peek_key(&self) -> Option<&'a [u8]> {
-        // Skip the record's length, attributes, timestamp delta and offset delta. The key's length follows.
-        let mut bytes = self.bytes;
-        read_varint(&mut bytes)?;
-        bytes = bytes.get(1..)?;
-        read_varlong(&mut bytes)?;
-        read_varint(&mut bytes)?;
-        let len = usize::try_from(read_varint(&mut bytes)?).ok()?;
-        bytes.get(..len)
-    }
-
     /// The timestamp, key and value of the next record, with the iterator that is past it. It returns `None` if the key
     /// or the value is null, and does not check the record's offset or headers.
     #[inline(always)]

@@ -1,58 +1,40 @@
 //! The sweep of a normal compaction pass, which decides by key which records to keep.
 //!
 //! The key scan has put the keys of the dirty range into the key map, and has set the [`RecordFlags`] of its records.
-//! The sweep gives the older records flags too, by looking up their keys, and then copies, rewrites or drops each
-//! batch.
-//!
-//! Flags are indexed by a record's `number`: its position among the data records of the dirty range, or among the older
-//! data records of its segment.
+//! The sweep gives the records of the clean part flags too, by looking up their keys. From the flags, it makes a
+//! [`Plan`] for each [part](super::parts), and then writes what the plan retains.
 
-use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use super::check::Check;
 use super::dirty::Dirty;
 use super::filter::{ALL_FINAL, BatchFlags, BatchVerdict, Rules};
 use super::key_map::KeyMap;
-use super::output::{Liveness, Output, SegmentSweep};
+use super::parts::PartReader;
+use super::plan::{Plan, Planner, Step};
 use super::record_flags::RecordFlags;
-use super::records::{AHEAD, RecordFields, RecordReader, SegmentBatch};
-use super::sum::Sum;
+use super::records::{Decompressed, RecordReader};
+use super::scanner::{Scanned, Scanner};
+use super::sweep::{Liveness, SegmentSweep};
 use super::transactions::{BatchRole, CleanedTransactions};
 use super::{CleaningRange, CleaningReport, Pace};
-use crate::batch::single_header;
 use crate::error::Error;
+use crate::hash::IdHasher;
 use crate::log::{LogConfig, LogView};
-use crate::machine::prefetch::prefetch_ahead;
 use crate::producer_state::AbortedTransaction;
+use crate::segment::Frame;
 use crate::segment::segment::Segment;
-use crate::segment::{Consumed, Frame};
-use crate::types::Offset;
 
 /// Decides which records are live from the keys of the dirty range.
 pub(super) struct ByKeys<'a> {
     view: &'a LogView,
     range: CleaningRange,
     dirty: &'a Dirty,
-    map: &'a mut KeyMap,
-    reader: &'a mut RecordReader,
+    hasher: &'a IdHasher,
+    map: &'a KeyMap,
     transactions: CleanedTransactions,
-    /// The transaction state at the start of the current group. `expected` reads the group again from this state, to
-    /// check the new segments before they replace it.
-    transactions_before: CleanedTransactions,
     /// Tombstones of magic 0 and 1 are kept if their segment was modified after this Unix time in ms.
     legacy_tombstones_from_ms: i64,
-    /// The byte ranges of live batches that have been prefetched, but not yet passed to the output.
-    live_ranges: Vec<Range<usize>>,
-}
-
-/// Totals for a run of single-record batches.
-#[derive(Default)]
-struct SingleBatchTotals {
-    bytes: usize,
-    records: usize,
-    /// The number of those records that are retained.
-    retained: usize,
+    are_flags_checked: bool,
 }
 
 impl<'a> ByKeys<'a> {
@@ -60,125 +42,23 @@ impl<'a> ByKeys<'a> {
         view: &'a LogView,
         range: CleaningRange,
         dirty: &'a Dirty,
-        config: &'a LogConfig,
-        map: &'a mut KeyMap,
-        reader: &'a mut RecordReader,
+        config: &LogConfig,
+        (hasher, map): (&'a IdHasher, &'a KeyMap),
     ) -> Result<Self, Error> {
         Ok(Self {
             view,
             range,
             dirty,
+            hasher,
             map,
-            reader,
             transactions: CleanedTransactions::default(),
-            transactions_before: CleanedTransactions::default(),
             legacy_tombstones_from_ms: legacy_tombstones_from_ms(view.pinned_segments(), range, config)?,
-            live_ranges: Vec::new(),
+            are_flags_checked: false,
         })
-    }
-
-    /// Flags the records below the first dirty offset that the dirty range supersedes.
-    fn flag_older(&mut self, segment: &Segment, pace: &mut Pace<'_>) -> Result<RecordFlags, Error> {
-        let mut flags = RecordFlags::default();
-        if segment.base_offset() >= self.range.first_dirty_offset {
-            return Ok(flags);
-        }
-        segment.visit_from(Offset(0), |found| {
-            if found.frame.last_offset() >= self.range.first_dirty_offset {
-                return Ok(ControlFlow::Break(()));
-            }
-            pace.spend(found.size)?;
-            let batch = self.reader.check(segment, found)?;
-            if !batch.is_control() {
-                self.reader.each(&batch, |RecordFields { key, value, .. }| {
-                    let is_dead = key.is_none();
-                    let is_tombstone = value.is_none();
-                    let number = flags.push(is_dead, is_tombstone);
-                    if let Some(key) = key {
-                        self.map.look_up(key, number, &mut flags);
-                    }
-                })?;
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
-        self.map.finish_look_ups(&mut flags);
-        Ok(flags)
-    }
-
-    /// The fast path for the consecutive single-record batches that start at byte `position`. It drops superseded
-    /// batches and keeps live ones. It stops at a live tombstone, or at a batch of another shape. `first_number` is the
-    /// first record's number in the dirty range.
-    fn sweep_singles(
-        &mut self,
-        sweep: &mut SegmentSweep<'_, '_, '_>,
-        position: usize,
-        first_number: usize,
-        rules: &Rules<'_>,
-        pace: &mut Pace<'_>,
-    ) -> Result<SingleBatchTotals, Error> {
-        let Dirty { flags, mapped_end, .. } = self.dirty;
-        let bytes = &sweep.bytes[position..];
-        let mut singles = SingleBatchTotals::default();
-        while let Some((size, offset)) = single_header(&bytes[singles.bytes..]) {
-            let number = first_number + singles.records;
-            // Only the dirty records whose keys are in the map have final flags. The batch that ends at the high
-            // watermark is left to the slow path too, because it must keep its header even if it is superseded.
-            let has_final_flags = offset >= self.range.first_dirty_offset.0 && number < *mapped_end;
-            let is_in_order = offset >= sweep.next_offset.0;
-            if !has_final_flags || !is_in_order || Offset(offset).next() == rules.high_watermark {
-                break;
-            }
-
-            if !flags.is_dead(number) {
-                if flags.is_tombstone(number) {
-                    break;
-                }
-                let start = position + singles.bytes;
-                sweep.keep(start..start + size, pace)?;
-                singles.retained += 1;
-            }
-            sweep.next_offset = Offset(offset).next();
-            singles.records += 1;
-            singles.bytes += size;
-
-            self.skip_sized(sweep.bytes, position, number + 1, &mut singles);
-            self.live_ranges.drain(..).try_for_each(|range| sweep.keep(range, pace))?;
-            prefetch_ahead(bytes, singles.bytes + AHEAD);
-        }
-        Ok(singles)
-    }
-
-    /// Advances `singles` over the following batches without reading them. That is possible as long as the key scan
-    /// has recorded their sizes. `number` is the next record's number. The live batches are prefetched and added to
-    /// `live_ranges`.
-    fn skip_sized(&mut self, bytes: &[u8], position: usize, number: usize, singles: &mut SingleBatchTotals) {
-        let Dirty { flags, sizes, .. } = self.dirty;
-        // A size of 0 means that the key scan has recorded none.
-        let sizes = sizes.get(number..).unwrap_or_default().iter().take_while(|size| **size > 0);
-        for (size, number) in sizes.zip(number..) {
-            let start = position + singles.bytes;
-            let size = usize::from(*size);
-            if !flags.is_dead(number) {
-                singles.retained += 1;
-                match self.live_ranges.last_mut() {
-                    Some(last) if last.end == start => last.end += size,
-                    _ => {
-                        prefetch_ahead(bytes, start);
-                        self.live_ranges.push(start..start + size);
-                    }
-                }
-            }
-            singles.records += 1;
-            singles.bytes += size;
-        }
     }
 }
 
 impl Liveness for ByKeys<'_> {
-    fn begin_group(&mut self) {
-        self.transactions_before = self.transactions.clone();
-    }
-
     fn deleted(&mut self) {
         // Retention has deleted the group during its sweep, which may therefore have missed markers. Forget all
         // transactions. The next segment adds those that are still open.
@@ -187,101 +67,141 @@ impl Liveness for ByKeys<'_> {
 
     fn sweep(
         &mut self,
-        segment: &Segment,
+        sweep: &mut SegmentSweep<'_, '_, '_>,
         rules: &Rules<'_>,
-        output: &mut Output<'_>,
+        parts: &mut PartReader,
         report: &mut CleaningReport,
         pace: &mut Pace<'_>,
     ) -> Result<(), Error> {
-        let base_offset = segment.base_offset();
-        self.transactions.add_aborted(aborted_in(self.view, self.range, segment)?);
-        let older_flags = self.flag_older(segment, pace)?;
-        let keeps_legacy_tombstones = segment.modified_ms()? > self.legacy_tombstones_from_ms;
-        // The next record's number in `older_flags`, and in the flags of the dirty range.
-        let mut older_number = 0;
-        let mut dirty_number = self.dirty.first_number(base_offset);
-
-        let bytes = segment.bytes()?;
-        let mut sweep = SegmentSweep::new(base_offset, &bytes, output);
-        segment.visit_runs_from(Offset(0), |found, _| {
-            let batch = SegmentBatch::checked(segment, found);
-            sweep.advance_to(&batch)?;
-            let role = batch.role(&mut self.transactions)?;
-            let count = match &batch.frame {
-                Frame::Batch(frame) => frame.records_count() as usize,
-                Frame::Legacy(_) => self.reader.count(&batch)?,
-            };
-
-            // Find the batch's flags. Control records have none, and so use up no numbers.
-            let is_data = matches!(role, BatchRole::Data | BatchRole::AbortedData);
-            let records = if batch.last_offset() < self.range.first_dirty_offset {
-                let from = older_number;
-                older_number += if is_data { count } else { 0 };
-                BatchFlags { flags: &older_flags, numbers: from..from + count, mapped_end: ALL_FINAL }
-            } else {
-                let from = dirty_number;
-                dirty_number += if is_data { count } else { 0 };
-                BatchFlags {
-                    flags: &self.dirty.flags,
-                    numbers: from..from + count,
-                    mapped_end: self.dirty.mapped_end,
-                }
-            };
-
-            report.records_before += count as u64;
-            let retained = match &batch.frame {
-                Frame::Batch(frame) => {
-                    let verdict = rules.decide(frame, role, &records);
-                    if let (BatchVerdict::Keep, BatchRole::Marker(Some(aborted))) = (verdict, role) {
-                        sweep.output.add_aborted(aborted);
-                    }
-                    if verdict == BatchVerdict::Drop && rules.drops_markers {
-                        self.transactions.discount(frame);
-                    }
-                    let is_past_horizon = rules.is_past_horizon(frame);
-                    let stays = |index| role != BatchRole::Data || records.survives(index, is_past_horizon);
-                    sweep.apply(verdict, &batch, frame, stays, (self.reader, rules.config), pace)?
-                }
-                Frame::Legacy(message) => {
-                    let stays = |index| records.survives(index, !keeps_legacy_tombstones);
-                    match self.reader.rewrite_legacy(&batch, message, stays)? {
-                        None => {
-                            sweep.keep(batch.range(), pace)?;
-                            count
-                        }
-                        Some((rewritten, retained)) => {
-                            sweep.replace(batch.range(), &rewritten, pace)?;
-                            retained
-                        }
-                    }
-                }
-            };
-
-            let singles = self.sweep_singles(&mut sweep, batch.range().end, dirty_number, rules, pace)?;
-            dirty_number += singles.records;
-            report.records_before += singles.records as u64;
-            report.records_after += (retained + singles.retained) as u64;
-            // `skip_sized` reads no offsets, so `next_offset` may be too low. That is harmless, because the key scan
-            // has already checked the offsets of the skipped batches and of the batch after them.
-            Ok(ControlFlow::Continue(Consumed { bytes: singles.bytes, end_offset: Some(sweep.next_offset) }))
-        })?;
-        sweep.end(pace)
-    }
-
-    fn expected(&mut self, group: &[Arc<Segment>], now_ms: i64, pace: &mut Pace<'_>) -> Result<Sum, Error> {
-        let Self { view, range, dirty, legacy_tombstones_from_ms, .. } = *self;
-        let check = Check { range, dirty, map: self.map, now_ms, legacy_tombstones_from_ms };
-        let mut transactions = std::mem::take(&mut self.transactions_before);
-        let mut sum = Sum::default();
-        for segment in group {
-            transactions.add_aborted(aborted_in(view, range, segment)?);
-            check.add_newest(segment, &mut transactions, self.reader, &mut sum, pace)?;
+        let Self { dirty, hasher, map, .. } = *self;
+        let segment = sweep.segment;
+        let size = sweep.bytes.len() as u64;
+        let dirty_parts = dirty.parts_of(segment.base_offset());
+        if dirty_parts.last().is_some_and(|last| last.bytes.end != size) {
+            // The segment was truncated after the key scan.
+            return Err(Error::Cancelled);
         }
-        Ok(sum)
+
+        self.transactions.add_aborted(aborted_in(self.view, self.range, segment)?);
+        let keeps_legacy_tombstones = segment.modified_ms()? > self.legacy_tombstones_from_ms;
+        let planner = Planner { segment, rules, keeps_legacy_tombstones };
+        let mut walk = segment.walk_at(sweep.bytes, 0);
+        let mut writer = PlanWriter { sweep, rules, transactions: &mut self.transactions, report, pace };
+
+        // The clean part. The scanner stops after each compressed batch, so a rewrite finds it decompressed.
+        let clean_end = dirty_parts.first().map_or(size, |first| first.bytes.start);
+        let clean_ends = parts.split(segment, 0..clean_end)?;
+        let scanner = Scanner { segment, hasher };
+        parts.read_in_order(
+            &mut walk,
+            &clean_ends,
+            |reader, walk, end| {
+                let start = walk.position();
+                let mut plan = Plan::default();
+                let mut scanned = Scanned::with_space_for(end.saturating_sub(start));
+                let mut flags = RecordFlags::default();
+                while walk.position() < end && !plan.is_full() {
+                    let mut unplanned = walk.clone();
+                    scanned.records.clear();
+                    scanned.in_transactions.clear();
+                    scanner.scan(reader, walk, end, &mut scanned)?;
+
+                    flags.clear();
+                    flags.extend(&scanned.records);
+                    map.look_up_all(&scanned.records, &mut flags);
+                    let records = BatchFlags { flags: &flags, numbers: 0..0, mapped_end: ALL_FINAL };
+                    planner.plan(
+                        reader,
+                        &mut unplanned,
+                        walk.position(),
+                        records,
+                        Decompressed::Yes,
+                        &mut plan,
+                    )?;
+                }
+                Ok((plan, walk.position() - start))
+            },
+            |reader, (plan, bytes_read)| {
+                writer.pace.spend(bytes_read)?;
+                writer.write(reader, &plan)
+            },
+        )?;
+        planner.check_position(&walk, clean_end)?;
+
+        // The dirty part, of which only the headers and the retained batches are read.
+        let dirty_ends: Vec<u64> = dirty_parts.iter().map(|part| part.bytes.end).collect();
+        parts.read_in_order(
+            &mut walk,
+            &dirty_ends,
+            |reader, walk, end| {
+                let part = &dirty_parts[dirty_ends.partition_point(|other| *other < end)];
+                assert_eq!(walk.position(), part.bytes.start, "the sweep finds the batches of the key scan");
+                let numbers = part.first_number..part.first_number;
+                let records = BatchFlags { flags: &dirty.flags, numbers, mapped_end: dirty.mapped_end };
+                let mut plan = Plan::default();
+                planner.plan(reader, walk, end, records, Decompressed::No, &mut plan)?;
+                Ok(plan)
+            },
+            |reader, plan| writer.write(reader, &plan),
+        )
     }
 
-    fn reader(&mut self) -> &mut RecordReader {
-        self.reader
+    fn contradiction(&mut self) -> Option<String> {
+        let were_checked = std::mem::replace(&mut self.are_flags_checked, true);
+        if were_checked { None } else { self.dirty.contradiction(self.map) }
+    }
+}
+
+/// Carries out the plans of one segment, in order.
+struct PlanWriter<'a, 's, 'o, 'l, 'p> {
+    sweep: &'a mut SegmentSweep<'s, 'o, 'l>,
+    rules: &'a Rules<'a>,
+    transactions: &'a mut CleanedTransactions,
+    report: &'a mut CleaningReport,
+    pace: &'a mut Pace<'p>,
+}
+
+impl PlanWriter<'_, '_, '_, '_, '_> {
+    fn write(&mut self, reader: &mut RecordReader, plan: &Plan<'_>) -> Result<(), Error> {
+        self.report.records_before += plan.records as u64;
+        for step in &plan.steps {
+            let retained = match self.write_by_role(reader, step)? {
+                Some(retained) => retained,
+                None => {
+                    self.sweep.write(step.old.clone(), &step.outcome, &plan.rewritten, self.pace)?;
+                    step.retained
+                }
+            };
+            self.report.records_after += retained as u64;
+        }
+        Ok(())
+    }
+
+    /// Decides about a marker or an aborted batch, which a plan cannot, and returns the number of records retained.
+    /// Returns `None` if the step stands.
+    fn write_by_role(&mut self, reader: &mut RecordReader, step: &Step<'_>) -> Result<Option<usize>, Error> {
+        let Some(batch) = &step.in_transaction else { return Ok(None) };
+        let Frame::Batch(frame) = &batch.frame else { return Ok(None) };
+        let role = batch.role(self.transactions)?;
+        if role == BatchRole::Data {
+            if step.outcome.is_drop() && self.rules.drops_markers {
+                self.transactions.discount(frame);
+            }
+            return Ok(None);
+        }
+
+        // The rules read no flags for these roles.
+        let numbers = 0..frame.records_count() as usize;
+        let records = BatchFlags { flags: &RecordFlags::default(), numbers, mapped_end: ALL_FINAL };
+        let verdict = self.rules.decide(frame, role, &records);
+        if let (BatchVerdict::Keep, BatchRole::Marker(Some(aborted))) = (verdict, role) {
+            self.sweep.output.add_aborted(aborted);
+        }
+        if verdict == BatchVerdict::Drop && self.rules.drops_markers {
+            self.transactions.discount(frame);
+        }
+        let filter = (reader, self.rules.config);
+        self.sweep.apply(verdict, batch, |_| true, Decompressed::No, filter, self.pace).map(Some)
     }
 }
 

@@ -7,10 +7,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::filter::{ALL_FINAL, BatchFlags, BatchVerdict, Rules};
-use super::output::{Liveness, Output, SegmentSweep};
+use super::parts::PartReader;
 use super::record_flags::RecordFlags;
-use super::records::{RecordReader, header, read_single};
-use super::sum::Sum;
+use super::records::{Decompressed, RecordReader, single_with_value};
+use super::sweep::{Liveness, SegmentSweep};
 use super::transactions::BatchRole;
 use super::types::{LivePosition, Moved};
 use super::{CleaningReport, Pace};
@@ -28,13 +28,12 @@ const AHEAD: usize = 16;
 pub(super) struct ByPositions<'a> {
     /// In ascending order.
     pub(super) live: &'a [LivePosition],
-    pub(super) reader: &'a mut RecordReader,
     /// Called after a group's swap, for each range of batches that has moved.
     pub(super) moved: &'a mut dyn FnMut(Moved),
-    /// A digest of the current group's live records, which the new segments must match.
-    pub(super) expected: Sum,
     /// The group's retained ranges, in order.
     pub(super) spans: Vec<RetainedSpan>,
+    /// The lowest offset that the segment's next batch may have.
+    pub(super) next_offset: Offset,
 }
 
 /// Where retained batches came from and where they were written: a run of copied batches, or one rewritten batch.
@@ -65,34 +64,35 @@ impl<'a> ByPositions<'a> {
     /// in the output, even if nothing of it is retained.
     fn filter_batch(
         &mut self,
-        segment: &Segment,
+        reader: &mut RecordReader,
         live: &[LivePosition],
         rules: &Rules<'_>,
         sweep: &mut SegmentSweep<'_, '_, '_>,
         report: &mut CleaningReport,
         pace: &mut Pace<'_>,
     ) -> Result<RetainedSpan, Error> {
+        let segment = sweep.segment;
         let base_offset = segment.base_offset();
         let position = u64::from(live[0].position);
         let (frame, _) = BatchFrame::parse(sweep.bytes.get(position as usize..).unwrap_or_default())
             .map_err(|fault| segment.corrupt(position, base_offset, Reason::Frame(fault)))?;
         let found = FrameAt { position, size: frame.size() as u64, frame: Frame::Batch(frame) };
-        let batch = self.reader.check(segment, &found)?;
-        sweep.advance_to(&batch)?;
+        let batch = reader.check(segment, &found)?;
+        // No CRC covers the base offset. A wrong one could become a new segment's base offset and hide later records.
+        if frame.base_offset() < self.next_offset {
+            let reason = Reason::OffsetGoesBack { expected: self.next_offset, found: frame.base_offset() };
+            return Err(batch.corrupt(reason));
+        }
+        self.next_offset = frame.last_offset().next();
 
         // Give each record its flags.
         let mut flags = RecordFlags::default();
         let mut unmatched = live.iter().peekable();
         let is_past_horizon = rules.is_past_horizon(&frame);
-        self.reader.each(&batch, |record| {
+        reader.each(&batch, |record| {
             // `flags.len()` is the index of this record in its batch.
             let is_live = unmatched.next_if(|live| live.index as usize == flags.len()).is_some();
-            let is_tombstone = record.value.is_none();
-            flags.push(!is_live, is_tombstone);
-            let is_expired_tombstone = is_past_horizon && is_tombstone;
-            if is_live && !is_expired_tombstone {
-                self.expected.add(&record);
-            }
+            flags.push(!is_live, record.value.is_none());
         })?;
         // A position that is left over names a record that the batch does not have.
         if let Some(last) = unmatched.next_back() {
@@ -106,7 +106,8 @@ impl<'a> ByPositions<'a> {
         let output_position = sweep.position();
         let verdict = rules.decide(&frame, BatchRole::Data, &records);
         let stays = |index| records.survives(index, is_past_horizon);
-        let retained = sweep.apply(verdict, &batch, &frame, stays, (self.reader, rules.config), pace)?;
+        let retained =
+            sweep.apply(verdict, &batch, stays, Decompressed::Yes, (reader, rules.config), pace)?;
         report.records_before += flags.len() as u64;
         report.records_after += retained as u64;
         let is_copied = verdict == BatchVerdict::Keep;
@@ -123,13 +124,14 @@ impl<'a> ByPositions<'a> {
     /// record. Without it, the log would end below the high watermark. `swept_end` is the byte position after the
     /// segment's last batch that has a live record.
     fn keep_last_header(
-        &self,
-        segment: &Segment,
+        reader: &mut RecordReader,
         swept_end: usize,
-        high_watermark: Offset,
+        rules: &Rules<'_>,
         sweep: &mut SegmentSweep<'_, '_, '_>,
         pace: &mut Pace<'_>,
     ) -> Result<(), Error> {
+        let segment = sweep.segment;
+        let high_watermark = rules.high_watermark;
         let Some(last) = segment.find(Offset(high_watermark.0 - 1))? else { return Ok(()) };
         let start = last.position as usize;
         if last.last_offset.next() != high_watermark || start < swept_end {
@@ -139,14 +141,10 @@ impl<'a> ByPositions<'a> {
         let Ok((frame, _)) = BatchFrame::parse(&bytes[start..]) else { return Ok(()) };
 
         let found = FrameAt { position: last.position, size: last.size, frame: Frame::Batch(frame) };
-        let batch = self.reader.check(segment, &found)?;
-        let range = start..(last.position + last.size) as usize;
-        if frame.records_count() == 0 && frame.delete_horizon_ms().is_none() {
-            // An earlier pass has already emptied this batch.
-            sweep.keep(range, pace)
-        } else {
-            sweep.replace(range, &header(&batch, &frame)?, pace)
-        }
+        let batch = reader.check(segment, &found)?;
+        let is_already_empty = frame.records_count() == 0 && frame.delete_horizon_ms().is_none();
+        let verdict = if is_already_empty { BatchVerdict::Keep } else { BatchVerdict::Empty };
+        sweep.apply(verdict, &batch, |_| false, Decompressed::No, (reader, rules.config), pace).map(drop)
     }
 
     /// Records a retained batch, and merges adjacent copies.
@@ -165,22 +163,21 @@ impl<'a> ByPositions<'a> {
 
 impl Liveness for ByPositions<'_> {
     fn begin_group(&mut self) {
-        self.expected = Sum::default();
         self.spans.clear();
     }
 
     fn sweep(
         &mut self,
-        segment: &Segment,
+        sweep: &mut SegmentSweep<'_, '_, '_>,
         rules: &Rules<'_>,
-        output: &mut Output<'_>,
+        parts: &mut PartReader,
         report: &mut CleaningReport,
         pace: &mut Pace<'_>,
     ) -> Result<(), Error> {
-        let bytes = segment.bytes()?;
-        let live = self.in_segment(segment);
-        let base_offset = segment.base_offset();
-        let mut sweep = SegmentSweep::new(base_offset, &bytes, output);
+        let bytes = sweep.bytes;
+        let live = self.in_segment(sweep.segment);
+        let base_offset = sweep.segment.base_offset();
+        self.next_offset = base_offset;
 
         let mut live_seen = 0;
         // The byte position after the last batch that was read.
@@ -188,27 +185,25 @@ impl Liveness for ByPositions<'_> {
         for of_batch in live.chunk_by(|one, next| one.position == next.position) {
             live_seen += of_batch.len();
             if let Some(upcoming) = live.get(live_seen + AHEAD) {
-                prefetch_ahead(&bytes, upcoming.position as usize);
+                prefetch_ahead(bytes, upcoming.position as usize);
             }
 
             let start = of_batch[0].position as usize;
             let retained_before = report.records_after;
             // The fast path copies a single-record batch that is not a tombstone.
             let span = if let [LivePosition { index: 0, .. }] = of_batch
-                && let Some((size, record)) = bytes.get(start..).and_then(read_single)
-                && record.value.is_some()
-                && record.offset >= sweep.next_offset
+                && let Some((size, offset)) = bytes.get(start..).and_then(single_with_value)
+                && offset >= self.next_offset
             {
                 let range = start..start + size;
                 let output_position = sweep.position();
-                self.expected.add(&record);
-                sweep.next_offset = record.offset.next();
+                self.next_offset = offset.next();
                 sweep.keep(range.clone(), pace)?;
                 report.records_before += 1;
                 report.records_after += 1;
                 RetainedSpan { base_offset, range, output_position, is_copied: true, drops_tombstones: false }
             } else {
-                self.filter_batch(segment, of_batch, rules, &mut sweep, report, pace)?
+                self.filter_batch(&mut parts.reader, of_batch, rules, sweep, report, pace)?
             };
 
             pace.spend(span.range.len() as u64)?;
@@ -218,16 +213,7 @@ impl Liveness for ByPositions<'_> {
             }
         }
 
-        self.keep_last_header(segment, swept_end, rules.high_watermark, &mut sweep, pace)?;
-        sweep.end(pace)
-    }
-
-    fn expected(&mut self, _: &[Arc<Segment>], _: i64, _: &mut Pace<'_>) -> Result<Sum, Error> {
-        Ok(self.expected)
-    }
-
-    fn reader(&mut self) -> &mut RecordReader {
-        self.reader
+        Self::keep_last_header(&mut parts.reader, swept_end, rules, sweep, pace)
     }
 
     /// Reports each retained span to `moved`, with its segment and position after the swap.

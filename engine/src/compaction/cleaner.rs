@@ -3,6 +3,7 @@
 //! After the key scan, a pass divides the segments into *groups*, each small enough to become one segment. It sweeps
 //! each group, checks the new files, and swaps them in.
 
+use std::num::NonZero;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
@@ -12,13 +13,17 @@ use super::dirty::{Dirty, find_keys};
 use super::filter::Rules;
 use super::grown_topic::kept_tombstones;
 use super::key_map::KeyMap;
-use super::output::{Liveness, Output};
+use super::output::Output;
+use super::parts::PartReader;
 use super::records::RecordReader;
 use super::sum::Sum;
+use super::sweep::{Liveness, SegmentSweep};
 use super::types::{LivePosition, Moved};
 use super::{CleanerConfig, CleaningRange, CleaningReport, Pace};
 use crate::error::{Error, Reason};
+use crate::hash::IdHasher;
 use crate::log::{KeptTombstones, Log, LogConfig, LogView};
+use crate::machine::cpu::CpuKind;
 use crate::segment::segment::Segment;
 use crate::threshold::Threshold;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -30,11 +35,15 @@ mod tests;
 /// An extra limit on the size of the key map. Only tests lower it, so that a few keys fill the map.
 const MAP_BYTES_MAX: Threshold<usize> = Threshold::new(usize::MAX, &[128, 512]);
 
+/// More threads would only wait for the one that fills the key map and writes.
+const THREADS_MAX: NonZero<usize> = NonZero::new(8).unwrap();
+
 /// Compacts one log at a time. The key map is allocated for each pass and freed afterwards.
 #[derive(Debug)]
 pub struct Cleaner {
+    hasher: IdHasher,
     map: KeyMap,
-    reader: RecordReader,
+    parts: PartReader,
     /// Whether the new segments of every topic are verified, and not only those of `__transaction_state`.
     checks_all: bool,
 }
@@ -46,7 +55,32 @@ impl Cleaner {
     /// [`Error::Config`] if the key map could not hold one key.
     pub fn new(config: &CleanerConfig) -> Result<Self, Error> {
         let map = KeyMap::new(config.dedupe_buffer_bytes.min(MAP_BYTES_MAX.get()), config.load_factor)?;
-        Ok(Self { map, reader: RecordReader::default(), checks_all: config.checks_all })
+        let has_digests = true;
+        Ok(Self {
+            hasher: IdHasher::new(has_digests, CpuKind::detect()),
+            map,
+            parts: PartReader { reader: RecordReader::default(), threads: NonZero::<usize>::MIN },
+            checks_all: config.checks_all,
+        })
+    }
+
+    /// Lets each pass check, hash and recompress batches on up to `threads` threads, at most 8, also within one
+    /// segment. The result is the same. By default, a pass runs only on the calling thread.
+    #[must_use]
+    pub fn with_threads(mut self, threads: NonZero<usize>) -> Self {
+        self.parts.threads = threads.min(THREADS_MAX);
+        self
+    }
+
+    /// Whether the key map is sure to hold all keys of a range.
+    pub(crate) fn has_room_for(&self, log: &Log, range: CleaningRange) -> bool {
+        keys_max(&log.view(), range) <= self.map.capacity() as u64
+    }
+
+    /// Sets the reader up for a pass on `log`.
+    fn prepare_reader(&mut self, log: &Log, is_checked: bool) {
+        self.parts.reader.limits = log.limits();
+        self.parts.reader.checked = is_checked.then(|| log.topic_partition().clone());
     }
 
     /// Compacts a log, concurrently with appends and reads. Only one cleaner may work on a log. `pace` is called with
@@ -56,8 +90,8 @@ impl Cleaner {
     /// After an I/O error before the first rename, the output is deleted. A failed sync of the directory, or any error
     /// from the first rename on, [poisons](Log::is_poisoned) the log.
     ///
-    /// Cost: one read of the log up to the end of the range, then a second read of batch headers and retained data.
-    /// Memory: the key map, 2 bits per dirty record and up to 20 MiB.
+    /// Cost: one read of the log up to the end of the range, and a second of the dirty range's headers and retained data.
+    /// Memory: the key map, 2 bits per dirty record and up to 20 MiB, plus a few MiB for each further thread.
     /// Disk space: the old and the new copy of one group of segments.
     ///
     /// # Errors
@@ -129,23 +163,18 @@ impl Cleaner {
         let below_end = segments.partition_point(|segment| segment.base_offset() < end);
         // The active segment is never compacted.
         let count = below_end.min(segments.len().saturating_sub(1));
-        self.reader.limits = log.limits();
+        let is_checked = true;
+        self.prepare_reader(log, is_checked);
 
-        let by_positions = ByPositions {
-            live,
-            reader: &mut self.reader,
-            moved,
-            expected: Sum::default(),
-            spans: Vec::new(),
-        };
+        let by_positions = ByPositions { live, moved, spans: Vec::new(), next_offset: Offset(0) };
         let mut compactor = GroupCompactor {
             log,
             config: &config,
             high_watermark: view.offsets().high_watermark,
             kept_tombstones: kept_tombstones(log)?,
             liveness: by_positions,
+            parts: &mut self.parts,
             is_dry_run: false,
-            is_checked: true,
             report: CleaningReport { end_offset: end, segments: count, ..CleaningReport::default() },
         };
 
@@ -178,7 +207,6 @@ impl Cleaner {
         }
 
         tracing::debug!(partition = %log.topic_partition(), ?range, "compaction started");
-        self.reader.limits = log.limits();
         let is_dry_run = mode == PassMode::DryRun;
         let input = PassInput { log, view: &view, range, now_ms, is_dry_run };
         let _running = log.compaction.enter()?;
@@ -209,12 +237,14 @@ impl Cleaner {
 
     /// Builds the key map for the dirty range.
     fn find_keys(&mut self, input: &PassInput<'_>, pace: &mut Pace<'_>) -> Result<Dirty, Error> {
+        let must_check = self.checks_all || input.log.topic_partition().topic == TRANSACTION_STATE_TOPIC;
+        self.prepare_reader(input.log, must_check && !input.is_dry_run);
         self.map.clear(keys_max(input.view, input.range)).map_err(|source| Error::Io {
             operation: "allocate the key map for",
             path: input.log.directory(),
             source,
         })?;
-        find_keys(input.view, input.range, &mut self.map, &mut self.reader, pace)
+        find_keys(input.view, input.range, (&self.hasher, &mut self.map), &mut self.parts, pace)
     }
 
     /// Compacts each group of segments, up to the end of the keys that were mapped.
@@ -228,6 +258,9 @@ impl Cleaner {
         let config = log.config();
         let segments = view.pinned_segments();
         let count = segments.partition_point(|segment| segment.base_offset() < dirty.end_offset);
+        if segments[0].base_offset() < range.first_dirty_offset {
+            self.map.prepare_look_ups();
+        }
         let report = CleaningReport {
             end_offset: dirty.end_offset,
             keys: self.map.len(),
@@ -241,9 +274,9 @@ impl Cleaner {
             config: &config,
             high_watermark: view.offsets().high_watermark,
             kept_tombstones: kept_tombstones(log)?,
-            liveness: ByKeys::new(view, range, dirty, &config, &mut self.map, &mut self.reader)?,
+            liveness: ByKeys::new(view, range, dirty, &config, (&self.hasher, &self.map))?,
+            parts: &mut self.parts,
             is_dry_run,
-            is_checked: self.checks_all || log.topic_partition().topic == TRANSACTION_STATE_TOPIC,
             report,
         };
         for group in groups(&segments[..count], range, &config)? {
@@ -372,9 +405,8 @@ struct GroupCompactor<'a, L> {
     kept_tombstones: KeptTombstones,
     /// Decides which records are live: by their keys, or by their positions.
     liveness: L,
+    parts: &'a mut PartReader,
     is_dry_run: bool,
-    /// Whether the new segments are verified before each swap.
-    is_checked: bool,
     report: CleaningReport,
 }
 
@@ -499,8 +531,14 @@ impl<L: Liveness> GroupCompactor<'_, L> {
             output.begin()?;
         }
         self.liveness.begin_group();
+        let is_checked = self.parts.reader.checked.is_some();
+        let mut expected = is_checked.then(Sum::default);
+        let retained_before = self.report.records_after;
         for segment in group {
-            self.liveness.sweep(segment, rules, output, &mut self.report, pace)?;
+            let bytes = segment.bytes()?;
+            let mut sweep = SegmentSweep::new(segment, &bytes, output, expected.as_mut());
+            self.liveness.sweep(&mut sweep, rules, self.parts, &mut self.report, pace)?;
+            sweep.end(pace)?;
         }
         pace.settle()?;
         if !output.is_begun() {
@@ -509,25 +547,19 @@ impl<L: Liveness> GroupCompactor<'_, L> {
 
         if !self.is_dry_run {
             output.finish(pace)?;
-            if self.is_checked {
-                self.verify(group, output.sealed(), rules.now_ms, pace)?;
-            }
+        }
+        if let Some(mut expected) = expected {
+            expected.records = self.report.records_after - retained_before;
+            self.verify(&expected, output.sealed(), pace)?;
         }
         Ok(GroupOutput::Written)
     }
 
-    /// Checks that the `new` segments have exactly the records that must be retained from `group`, by comparing
-    /// digests.
-    fn verify(
-        &mut self,
-        group: &[Arc<Segment>],
-        new: &[Arc<Segment>],
-        now_ms: i64,
-        pace: &mut Pace<'_>,
-    ) -> Result<(), Error> {
-        let expected = self.liveness.expected(group, now_ms, pace)?;
-        let found = Sum::of(new, self.liveness.reader(), pace)?;
-        match expected.difference(&found) {
+    /// Checks that the `new` segments have exactly the batches that the sweep has retained, and that it knew which
+    /// records are live.
+    fn verify(&mut self, expected: &Sum, new: &[Arc<Segment>], pace: &mut Pace<'_>) -> Result<(), Error> {
+        let found = Sum::of(new, self.parts, pace)?;
+        match expected.difference(&found).or_else(|| self.liveness.contradiction()) {
             Some(reason) => {
                 Err(Error::CleaningDiffers { partition: self.log.topic_partition().clone(), reason })
             }

@@ -3,38 +3,30 @@
 //! Each data record gets its [`RecordFlags`]. When a key is seen again, its earlier record is flagged as dead at once.
 //! So the sweep needs only these flags, and does not hash the dirty range's keys again.
 
-use std::ops::ControlFlow;
+use std::ops::Range;
 
-use super::key_map::{KeyMap, QUEUE, RECORDS_MAX};
+use super::key_map::KeyMap;
+use super::parts::PartReader;
 use super::record_flags::RecordFlags;
-use super::records::{AHEAD, RecordFields, RecordReader};
+use super::scanner::{Scanned, ScannedRecord, Scanner};
 use super::transactions::{BatchRole, CleanedTransactions};
 use super::{CleaningRange, Pace};
-use crate::batch::{SingleRecord, single_header_on, single_record};
 use crate::error::Error;
+use crate::hash::IdHasher;
 use crate::log::LogView;
-use crate::machine::cpu::{Cpu, Work, loops};
-use crate::machine::prefetch::{fault_ahead, prefetch_ahead};
-use crate::segment::Consumed;
+use crate::segment::SegmentWalk;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// Bytes processed on the fast path between throttle checks.
-const RUN_BYTES: Threshold<usize> = Threshold::new(64 << 10, &[200]);
-/// The number of records whose batch sizes are kept, in 16 MiB.
-const SIZES_MAX: Threshold<usize> = Threshold::new(1 << 23, &[5]);
+/// A part ends once it has this many records, which only compressed batches can give it. They take 2 MiB.
+const PART_RECORDS_MAX: Threshold<usize> = Threshold::new(1 << 16, &[3]);
 
 /// The result of scanning the dirty range.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Dirty {
     /// Flags for data records, starting at the batch with the first dirty offset.
     pub(super) flags: RecordFlags,
-    /// The size of each record's batch, by record number, which lets the sweep step over the batch without reading it.
-    /// The size is 0 if the sweep must read the batch. A batch gets a size only if it has one record that is not a
-    /// tombstone, and its two neighbours are single-record batches too.
-    pub(super) sizes: Vec<u16>,
-    /// Each segment's base offset and the number of its first record.
-    starts: Vec<(Offset, usize)>,
+    parts: Vec<DirtyPart>,
     /// The offset at which this pass ends and the next starts.
     pub(super) end_offset: Offset,
     /// The number of the first record that the scan has not put into the key map, because the map was full or the range
@@ -42,24 +34,37 @@ pub(super) struct Dirty {
     pub(super) mapped_end: usize,
     /// Records without a key.
     pub(super) invalid_records: u64,
+    /// The live records below `mapped_end` that are not in the key map: aborted ones, and those below the range.
+    live_outside_map: usize,
+}
+
+/// A [part](super::parts) of the dirty range.
+#[derive(Debug)]
+pub(super) struct DirtyPart {
+    /// The base offset of its segment.
+    base_offset: Offset,
+    pub(super) bytes: Range<u64>,
+    /// The number of its first record.
+    pub(super) first_number: usize,
 }
 
 impl Dirty {
-    /// The result before any record is scanned.
-    fn empty(first_dirty_offset: Offset) -> Self {
-        Self {
-            flags: RecordFlags::default(),
-            sizes: Vec::new(),
-            starts: Vec::new(),
-            end_offset: first_dirty_offset,
-            mapped_end: 0,
-            invalid_records: 0,
-        }
+    /// The parts of a segment, in order. The bytes before the first are clean.
+    pub(super) fn parts_of(&self, base_offset: Offset) -> &[DirtyPart] {
+        let from = self.parts.partition_point(|part| part.base_offset < base_offset);
+        let to = self.parts.partition_point(|part| part.base_offset <= base_offset);
+        &self.parts[from..to]
     }
 
-    /// The number of a segment's first dirty record.
-    pub(super) fn first_number(&self, base_offset: Offset) -> usize {
-        self.starts.binary_search_by_key(&base_offset, |(base, _)| *base).map_or(0, |at| self.starts[at].1)
+    /// Describes how the flags contradict the key map, if they do. The latest record of each key must be live, and no
+    /// other record with that key.
+    pub(super) fn contradiction(&self, map: &KeyMap) -> Option<String> {
+        if let Some(number) = map.latest_numbers().find(|number| self.flags.is_dead(*number)) {
+            return Some(format!("dirty record {number} is the latest of its key, but is flagged as dead"));
+        }
+        let expected = map.len() + self.live_outside_map + (self.flags.len() - self.mapped_end);
+        let found = self.flags.live_count();
+        (found != expected).then(|| format!("expected {expected} live dirty records, found {found}"))
     }
 }
 
@@ -67,152 +72,155 @@ impl Dirty {
 pub(super) fn find_keys(
     log: &LogView,
     range: CleaningRange,
-    map: &mut KeyMap,
-    reader: &mut RecordReader,
+    (hasher, map): (&IdHasher, &mut KeyMap),
+    parts: &mut PartReader,
     pace: &mut Pace<'_>,
 ) -> Result<Dirty, Error> {
     let CleaningRange { first_dirty_offset, first_uncleanable_offset } = range;
-    let mut dirty = Dirty::empty(first_dirty_offset);
-    let mut transactions = CleanedTransactions::default();
-    // The first batch may start below the first dirty offset. Its records below that offset supersede nothing, but may
-    // be superseded. Their keys and numbers are kept here, and looked up once the map is complete.
-    let mut older_keys = Vec::new();
+    let mut key_scan = KeyScan {
+        dirty: Dirty { end_offset: first_dirty_offset, ..Dirty::default() },
+        map,
+        transactions: CleanedTransactions::default(),
+        first_dirty_offset,
+        older: Vec::new(),
+        is_full: false,
+    };
 
     let segments = log.pinned_segments();
-    let mut is_full = false;
     for (index, segment) in segments.iter().enumerate() {
+        let base_offset = segment.base_offset();
         let next = segments.get(index + 1).map_or(first_uncleanable_offset, |next| next.base_offset());
         if next <= first_dirty_offset {
             continue;
         }
-        if segment.base_offset() >= first_uncleanable_offset || is_full {
+        if base_offset >= first_uncleanable_offset || key_scan.is_full {
             break;
         }
 
-        dirty.starts.push((segment.base_offset(), dirty.flags.len()));
-        transactions.add_aborted(log.aborted_between(segment.base_offset().max(first_dirty_offset), next)?);
-        segment.visit_runs_from(first_dirty_offset.max(segment.base_offset()), |found, after| {
-            pace.spend(found.size)?;
-            let batch = reader.check(segment, found)?;
-            let role = batch.role(&mut transactions)?;
-            match role {
-                BatchRole::Marker(_) | BatchRole::MarkerWithoutData => {}
-                // Aborted records need only their numbers, because the sweep drops their whole batch. Visit the actual
-                // records, because the header's count is not trusted.
-                BatchRole::AbortedData => reader.each(&batch, |_| {
-                    dirty.flags.push_plain();
-                })?,
-                BatchRole::Data => reader.each(&batch, |RecordFields { offset, key, value, .. }| {
-                    // A record without a key is flagged as dead at once.
-                    let is_dead = key.is_none() && !is_full;
-                    let is_tombstone = value.is_none();
-                    let number = dirty.flags.push(is_dead, is_tombstone);
-                    let Some(key) = key else {
-                        dirty.invalid_records += 1;
-                        return;
-                    };
-                    if offset < first_dirty_offset {
-                        older_keys.push((key.to_vec(), number));
-                    } else if !is_full {
-                        let is_mapped = number < RECORDS_MAX && map.put(key, number, &mut dirty.flags);
-                        is_full = !is_mapped;
-                        if is_mapped {
-                            dirty.end_offset = offset.next();
-                            dirty.mapped_end = number + 1;
-                        }
-                    }
-                })?,
-            }
-
-            if is_full {
-                return Ok(ControlFlow::Continue(Consumed::NOTHING));
-            }
-            dirty.end_offset = dirty.end_offset.max(batch.last_offset().next());
-            dirty.mapped_end = dirty.flags.len();
-
-            // Let the fast path take the single-record batches that follow.
-            let cpu = map.cpu();
-            let run_bytes = cpu.run(ScanSingles { bytes: after, map, dirty: &mut dirty });
-            pace.spend(run_bytes as u64)?;
-            Ok(ControlFlow::Continue(Consumed { bytes: run_bytes, end_offset: Some(dirty.end_offset) }))
-        })?;
-        if !is_full {
-            // Skip any offset gap at the end of the segment.
-            dirty.end_offset = next.min(first_uncleanable_offset);
-        }
-    }
-
-    map.finish_puts(&mut dirty.flags);
-    for (key, number) in older_keys {
-        map.look_up(&key, number, &mut dirty.flags);
-    }
-    map.finish_look_ups(&mut dirty.flags);
-    // The records after the point where the map became full are left to the next pass, even those without a key.
-    dirty.flags.revive_from(dirty.mapped_end);
-    Ok(dirty)
-}
-
-/// Fast path for single-record batches. Stops at any other batch or when the map is full, and returns the bytes
-/// consumed.
-struct ScanSingles<'a> {
-    bytes: &'a [u8],
-    map: &'a mut KeyMap,
-    dirty: &'a mut Dirty,
-}
-
-impl Work for ScanSingles<'_> {
-    type Output = usize;
-    type Loop = loops::ReadDirtyRecords;
-
-    #[inline(always)]
-    fn run<C: Cpu>(self, cpu: C) -> usize {
-        let Self { bytes, map, dirty } = self;
-        let mut at = 0;
-        // The entry for `Dirty::sizes` of the previous batch, or 0 if that batch gets none.
-        let mut previous_size = 0;
-        fault_ahead(bytes, 0);
-        if single_header_on(bytes, cpu).is_none() {
-            return 0;
-        }
-
-        while at < bytes.len().min(RUN_BYTES.get()) {
-            fault_ahead(bytes, at);
-            // Collect the positions and lengths of the next keys, so that the map can hash and insert them together.
-            let first_number = dirty.flags.len();
-            let mut keys = [(0, 0); QUEUE];
-            let mut count = 0;
-            let count_max = map.room(&mut dirty.flags).min(RECORDS_MAX.saturating_sub(first_number));
-            while count < count_max
-                && let Some(SingleRecord { size, offset, key, value }) = single_record(&bytes[at..], cpu)
-                && offset >= dirty.end_offset.0
-            {
-                prefetch_ahead(bytes, at + AHEAD);
-                let is_dead = false;
-                let number = dirty.flags.push(is_dead, value.is_none());
-                dirty.end_offset = Offset(offset).next();
-                let (key_position, key_len) = key;
-                keys[count] = (at + key_position, key_len);
-
-                // A batch's size is recorded only once the next batch has turned out to be a single-record batch too.
-                // The previous batch's record has `number - 1`, and any records without a size before it get a 0.
-                if previous_size > 0 && number <= SIZES_MAX.get() {
-                    if dirty.sizes.len() < number - 1 {
-                        dirty.sizes.resize(number - 1, 0);
-                    }
-                    dirty.sizes.push(previous_size);
+        key_scan.transactions.add_aborted(log.aborted_between(base_offset.max(first_dirty_offset), next)?);
+        let bytes = segment.bytes()?;
+        let mut walk = segment.walk_to(&bytes, first_dirty_offset.max(base_offset))?;
+        let ends = parts.split(segment, walk.position()..bytes.len() as u64)?;
+        let scanner = Scanner { segment, hasher };
+        parts.read_in_order(
+            &mut walk,
+            &ends,
+            |reader, walk, end| {
+                let start = walk.clone();
+                let mut scanned = Scanned::with_space_for(end.saturating_sub(start.position()));
+                while walk.position() < end && scanned.records.len() < PART_RECORDS_MAX.get() {
+                    scanner.scan(reader, walk, end, &mut scanned)?;
                 }
-                // The first batch of this run gets no size, and neither does a tombstone or a batch of 64 KiB or more.
-                previous_size = u16::try_from(size).ok().filter(|_| at > 0 && value.is_some()).unwrap_or(0);
-                at += size;
-                count += 1;
-            }
+                Ok((start, walk.position(), scanned))
+            },
+            |_, (start, end, scanned)| {
+                pace.spend(end - start.position())?;
+                let first_number = key_scan.dirty.flags.len();
+                key_scan.dirty.parts.push(DirtyPart {
+                    base_offset,
+                    bytes: start.position()..end,
+                    first_number,
+                });
+                key_scan.add(&start, &scanned)
+            },
+        )?;
 
-            if count == 0 {
-                break;
-            }
-            map.put_all(cpu, bytes, &keys[..count], first_number, &mut dirty.flags);
-            dirty.mapped_end = first_number + count;
+        if !key_scan.is_full {
+            // Skip any offset gap at the end of the segment.
+            key_scan.dirty.end_offset = next.min(first_uncleanable_offset);
         }
-        at
+    }
+    Ok(key_scan.finish())
+}
+
+/// The state of the key scan, which sees the parts in the order of the log.
+struct KeyScan<'a> {
+    dirty: Dirty,
+    map: &'a mut KeyMap,
+    transactions: CleanedTransactions,
+    first_dirty_offset: Offset,
+    /// The first batch may start below the first dirty offset. Its records below that offset supersede nothing, but may
+    /// be superseded. They are the scan's first records, and are looked up once the map is complete.
+    older: Vec<ScannedRecord>,
+    is_full: bool,
+}
+
+impl KeyScan<'_> {
+    /// Adds the next part, which begins at `start`.
+    fn add(&mut self, start: &SegmentWalk<'_>, scanned: &Scanned<'_>) -> Result<(), Error> {
+        let records = &scanned.records;
+        let first_number = self.dirty.flags.len();
+        self.dirty.flags.extend(records);
+
+        // Aborted records supersede nothing. They need no flag either, because the sweep drops their whole batch.
+        let mut next = 0;
+        for (batch, batch_records) in &scanned.in_transactions {
+            if batch.role(&mut self.transactions)? == BatchRole::AbortedData {
+                self.put(start, records, next..batch_records.start, first_number)?;
+                if !self.is_full {
+                    let aborted = &records[batch_records.clone()];
+                    self.dirty.live_outside_map += aborted.iter().filter(|record| record.has_key).count();
+                }
+                next = batch_records.end;
+            }
+        }
+        self.put(start, records, next..records.len(), first_number)
+    }
+
+    /// Puts the keys of a `range` of a part's `records` into the map, as far as they fit.
+    fn put(
+        &mut self,
+        start: &SegmentWalk<'_>,
+        records: &[ScannedRecord],
+        mut range: Range<usize>,
+        first_number: usize,
+    ) -> Result<(), Error> {
+        self.dirty.invalid_records +=
+            records[range.clone()].iter().filter(|record| !record.has_key).count() as u64;
+        if self.is_full {
+            return Ok(());
+        }
+
+        while !range.is_empty()
+            && first_number + range.start == self.older.len()
+            && records[range.start].offset < self.first_dirty_offset
+        {
+            self.older.push(records[range.start]);
+            range.start += 1;
+        }
+
+        let fitting =
+            self.map.put_all(&records[range.clone()], first_number + range.start, &mut self.dirty.flags);
+        if fitting == range.len() {
+            self.dirty.mapped_end = first_number + range.end;
+            return Ok(());
+        }
+
+        // As in Kafka, the pass ends after the last key that fitted, or after the last whole batch if that is later.
+        self.is_full = true;
+        let (fitted, [refused, ..]) = records.split_at(range.start + fitting) else {
+            unreachable!("a record has not fitted");
+        };
+        let mut walk = start.clone();
+        let mut end_offset = self.dirty.end_offset.max(walk.order().next);
+        while walk.next()?.is_some_and(|found| found.frame.last_offset() < refused.offset) {
+            end_offset = end_offset.max(walk.order().next);
+        }
+        if let Some(last_key) = fitted.iter().rfind(|record| record.has_key) {
+            end_offset = end_offset.max(last_key.offset.next());
+        }
+        let later = fitted.iter().rev().take_while(|record| record.offset >= end_offset).count();
+        self.dirty.end_offset = end_offset;
+        self.dirty.mapped_end = first_number + fitted.len() - later;
+        Ok(())
+    }
+
+    fn finish(self) -> Dirty {
+        let Self { mut dirty, map, older, .. } = self;
+        map.look_up_all(&older, &mut dirty.flags);
+        dirty.live_outside_map += (0..older.len()).filter(|number| !dirty.flags.is_dead(*number)).count();
+        // The records after the point where the map became full are left to the next pass, even those without a key.
+        dirty.flags.revive_from(dirty.mapped_end);
+        dirty
     }
 }

@@ -98,8 +98,10 @@ impl Rules<'_> {
                 (0, false)
             }
             BatchRole::Marker(_) | BatchRole::MarkerWithoutData => (count, false),
-            // The fast path: all records are live, and none is a tombstone.
-            BatchRole::Data if records.flags.are_plain(records.numbers.clone()) => (count, false),
+            // The fast path. No record is dead after the point where the key map became full.
+            BatchRole::Data if !records.flags.has_tombstone(records.numbers.clone()) => {
+                (count - records.flags.dead_count(records.numbers.clone()), false)
+            }
             BatchRole::Data => {
                 let survivors = (0..count).filter(|index| records.survives(*index, is_past_horizon));
                 survivors.fold((0, false), |(kept, has_tombstone), index| {
@@ -149,15 +151,14 @@ impl Rules<'_> {
     }
 }
 
-/// Rebuilds a batch from its retained records.
+/// Starts `builder` on a batch with the header of `frame`, and adds the retained `records`.
 pub(super) fn rewrite<'r>(
+    builder: &mut BatchBuilder,
     frame: &BatchFrame<'_>,
-    compression: Compression,
-    level: Option<i32>,
     delete_horizon_ms: Option<i64>,
     records: impl IntoIterator<Item = Record<'r>>,
-) -> Result<Vec<u8>, BuildError> {
-    let mut builder = BatchBuilder::new(frame.base_offset());
+) -> Result<(), BuildError> {
+    builder.restart(frame.base_offset());
     builder
         .leader_epoch(frame.partition_leader_epoch())
         .producer(frame.producer_id(), frame.producer_epoch(), frame.base_sequence())
@@ -188,9 +189,9 @@ pub(super) fn rewrite<'r>(
     if is_empty {
         builder.max_timestamp(frame.max_timestamp());
     } else {
-        builder.compression(compression).compression_level(level);
+        builder.compression(frame.compression().unwrap_or(Compression::None));
     }
-    builder.build()
+    Ok(())
 }
 
 /// Converts a magic 0 or 1 message to magic 2, as brokers do since 4.0.

@@ -4,9 +4,8 @@
 //! collision probability is at most 2⁻¹²⁶ per pair, and each cleaner has a new hash key, so collisions cannot be
 //! crafted. Kafka uses 24 bytes per entry and unkeyed MD5.
 //!
-//! The table uses linear probing. It grows on demand, so a small one stays in cache. Operations are queued, prefetched
-//! and then applied in order. Inserts and lookups share that queue, so the caller must finish one kind before it starts
-//! the other.
+//! The table uses linear probing. It grows on demand, so a small one stays in cache. Keys arrive in slices, so that their
+//! lines can be prefetched.
 //!
 //! A record is identified by its index, `number`. When the map finds that a record is superseded, it flags that index
 //! as dead in the caller's `RecordFlags`, a bitmap of the records.
@@ -15,16 +14,13 @@ use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 
 use crate::error::Error;
-use crate::hash::IdHasher;
-use crate::machine::cpu::{Cpu, CpuKind, loops};
 use crate::machine::lines::{Line, Lines, WORDS};
-use crate::machine::prefetch::{prefetch_at, prefetch_far};
+use crate::machine::prefetch::prefetch_at;
 use crate::threshold::Threshold;
 
 use super::record_flags::RecordFlags;
+use super::scanner::{KeyHash, ScannedRecord};
 
-/// A key's 128-bit hash. Its first half selects the line.
-type KeyHash = [u64; 2];
 /// A key's hash, and the index of its latest record plus one. A free slot has 0 there.
 type KeySlot = (KeyHash, u32);
 const FREE: KeySlot = ([0; 2], 0);
@@ -34,25 +30,23 @@ const IN_LINE: usize = 3;
 const NUMBERS_AT: usize = 2 * IN_LINE;
 const _: () = assert!(WORDS == NUMBERS_AT + IN_LINE.div_ceil(2));
 /// Upper bound on record indexes. The flags for this many take 32 MiB.
-pub(super) const RECORDS_MAX: usize = 1 << 27;
-/// Operations per prefetch batch.
-pub(super) const QUEUE: usize = 64;
-/// The typical distance in bytes between a key and the key [`QUEUE`] records later.
-const NEXT_RUN: usize = 12 << 10;
-/// The cache lines of the log that are prefetched for each key.
-const LINES_PER_KEY: usize = 3;
+const RECORDS_MAX: usize = 1 << 27;
+/// Prefetch distance in keys.
+const AHEAD: usize = 16;
+/// The keys that are inserted together, and that are looked up together.
+const PUTS: usize = 256;
+const LOOK_UPS: usize = 128;
+/// The table grows once it has less space than for this many keys.
+const ROOM_MIN: usize = 64;
+/// The keys for each word of the filter. It lets about one absent key in twenty pass.
+const KEYS_PER_FILTER_WORD: usize = 8;
 /// Initial table size.
 const SLOTS_MIN: Threshold<usize> = Threshold::new(4096, &[6]);
 /// The table grows at this load while memory allows, because probes get long above it.
 const GROWTH_LOAD: f64 = 0.7;
 
-/// The position and length of a key.
-pub(super) type KeySpan = (usize, usize);
-
 #[derive(Debug)]
 pub(super) struct KeyMap {
-    hasher: IdHasher,
-    cpu: CpuKind,
     /// Memory reserved for the largest table.
     lines: Lines,
     /// The current size of the table.
@@ -65,18 +59,15 @@ pub(super) struct KeyMap {
     /// Key capacity at the current size.
     usable: usize,
     len: usize,
-    /// Queued hashes and record indexes.
-    queue: Vec<(KeyHash, usize)>,
+    /// A Bloom filter of the keys, with two bits for each in one word. Most keys of a clean part are not in the table,
+    /// and such a search reads several lines of it. Empty until [`prepare_look_ups`](Self::prepare_look_ups).
+    filter: Vec<u64>,
 }
 
 impl KeyMap {
     /// Creates a map that may grow to `bytes`. Fails with [`Error::Config`] if it could not hold one key.
     pub(super) fn new(bytes: usize, load_factor: f64) -> Result<Self, Error> {
-        let has_digests = true;
-        let cpu = CpuKind::detect();
         let map = Self {
-            hasher: IdHasher::new(has_digests, cpu),
-            cpu,
             lines: Lines::default(),
             slots: 0,
             slots_reserved: 0,
@@ -86,7 +77,7 @@ impl KeyMap {
             load_factor,
             usable: 0,
             len: 0,
-            queue: Vec::with_capacity(QUEUE),
+            filter: Vec::new(),
         };
         if map.keys_in(map.slots_max) == 0 || !(0.0..=1.0).contains(&load_factor) {
             let reason = format!(
@@ -102,6 +93,11 @@ impl KeyMap {
     fn keys_in(&self, slots: usize) -> usize {
         // One slot stays free, so that probing terminates.
         ((slots as f64 * self.load_factor) as usize).min(slots.saturating_sub(1))
+    }
+
+    /// The most keys that the map can hold.
+    pub(super) fn capacity(&self) -> usize {
+        self.keys_in(self.slots_max).min(RECORDS_MAX)
     }
 
     /// Empties the map and reserves memory for up to `keys_max` keys. Fails only if even a minimal table cannot be
@@ -145,7 +141,7 @@ impl KeyMap {
         self.slots_reserved = 0;
         self.usable = 0;
         self.len = 0;
-        self.queue.clear();
+        self.filter = Vec::new();
     }
 
     /// Grows the table in place, up to the reservation. A key's first line rises with its hash, so the keys keep nearly
@@ -190,129 +186,128 @@ impl KeyMap {
         self.len
     }
 
-    /// The CPU path used for hashing.
-    pub(super) fn cpu(&self) -> CpuKind {
-        self.cpu
-    }
-
-    /// Inserts a key and flags its previous record as dead. Returns `false`, changing nothing, if the map is full.
-    #[inline]
-    pub(super) fn put(&mut self, key: &[u8], number: usize, flags: &mut RecordFlags) -> bool {
-        if self.len + self.queue.len() >= self.usable && !self.make_room(flags) {
-            return false;
-        }
-        let is_queue_full = self.enqueue(self.hasher.two_digests_of(key), number);
-        if is_queue_full {
-            self.finish_puts(flags);
-        }
-        true
-    }
-
-    /// How many keys [`put_all`](Self::put_all) can take now, at most [`QUEUE`]. Grows the table if necessary.
-    pub(super) fn room(&mut self, flags: &mut RecordFlags) -> usize {
-        if self.len + self.queue.len() + QUEUE > self.usable || !self.queue.is_empty() {
-            self.make_room(flags);
-        }
-        self.usable.saturating_sub(self.len).min(QUEUE)
-    }
-
-    /// Like [`put`](Self::put), for consecutive records from index `first` on, whose flags have been pushed. `cpu` must
-    /// match [`cpu`](Self::cpu).
-    #[inline(always)]
+    /// Inserts the keys of consecutive records, from number `first` on, and flags each key's previous record as dead.
+    /// Returns how many records it has taken before the map was full.
     pub(super) fn put_all(
         &mut self,
-        cpu: impl Cpu,
-        bytes: &[u8],
-        keys: &[KeySpan],
+        records: &[ScannedRecord],
+        first: usize,
+        flags: &mut RecordFlags,
+    ) -> usize {
+        let records = &records[..records.len().min(RECORDS_MAX.saturating_sub(first))];
+        records.iter().take(AHEAD).for_each(|record| prefetch(self.lines_used(), record.hash));
+        let mut taken = 0;
+        while let Some(next) = records.get(taken) {
+            self.make_room(first + taken);
+            // A record without a key needs no slot.
+            let room = (self.usable - self.len).max(usize::from(!next.has_key));
+            if room == 0 {
+                break;
+            }
+
+            let fitting = &records[taken..records.len().min(taken + room.min(PUTS))];
+            self.put_some(fitting, &records[taken..], first + taken, flags);
+            taken += fitting.len();
+        }
+        taken
+    }
+
+    /// Inserts up to [`PUTS`] records, for which there is room. `upcoming` starts with them, and is for prefetching.
+    #[inline(never)]
+    fn put_some(
+        &mut self,
+        records: &[ScannedRecord],
+        upcoming: &[ScannedRecord],
         first: usize,
         flags: &mut RecordFlags,
     ) {
-        let hashes = self.hash_all(cpu, bytes, keys);
-        self.len += cpu.call(
-            loops::FillKeyMap,
-            #[inline(always)]
-            || put(self.lines_used(), hashes.into_iter().zip(first..first + keys.len()), flags),
-        );
-    }
-
-    /// Hashes up to [`QUEUE`] keys, and prefetches their slots. `cpu` must match [`cpu`](Self::cpu).
-    #[inline(always)]
-    pub(super) fn hash_all(&self, cpu: impl Cpu, bytes: &[u8], keys: &[KeySpan]) -> [KeyHash; QUEUE] {
-        cpu.call(
-            loops::HashDirtyKeys,
-            #[inline(always)]
-            || {
-                let mut hashes = [[0; 2]; QUEUE];
-                let lines = self.lines_used();
-                for (hash, &(at, len)) in hashes.iter_mut().zip(keys) {
-                    // Pass the bytes after the key too, so that the hasher can read past its end instead of copying it.
-                    *hash = self.hasher.two_digests(cpu, &bytes[at..], len);
-                    prefetch(lines, *hash);
-                    // Hashing leaves the memory bus idle, so prefetch the log's next records.
-                    prefetch_far(bytes, at + NEXT_RUN, LINES_PER_KEY);
-                }
-                hashes
-            },
-        )
-    }
-
-    /// Queues an operation and prefetches its line. Returns whether the queue is full.
-    #[inline(always)]
-    fn enqueue(&mut self, hash: KeyHash, number: usize) -> bool {
-        prefetch(self.lines_used(), hash);
-        self.queue.push((hash, number));
-        self.queue.len() == QUEUE
-    }
-
-    /// Applies the queued inserts, and grows the table if it is nearly full. Returns whether another key fits.
-    #[cold]
-    fn make_room(&mut self, flags: &mut RecordFlags) -> bool {
-        self.finish_puts(flags);
-        if self.len + QUEUE > self.usable && self.slots < self.slots_reserved {
-            // If at least 15 of 16 records so far had a new key, many more keys are likely. Grow by a large step then,
-            // because each step moves every entry.
-            let are_most_keys_new = self.len >= flags.len() / 16 * 15;
-            let factor = if are_most_keys_new { 8 } else { 2 };
-            self.grow(factor);
-        }
-        self.len < self.usable
-    }
-
-    /// Applies the queued inserts.
-    pub(super) fn finish_puts(&mut self, flags: &mut RecordFlags) {
-        self.len += put(self.lines_used(), self.queue.iter().copied(), flags);
-        self.queue.clear();
-    }
-
-    /// Flags a record as dead if the map has its key.
-    #[inline]
-    pub(super) fn look_up(&mut self, key: &[u8], number: usize, flags: &mut RecordFlags) {
-        let is_queue_full = self.enqueue(self.hasher.two_digests_of(key), number);
-        if is_queue_full {
-            self.finish_look_ups(flags);
-        }
-    }
-
-    /// Applies the queued lookups.
-    pub(super) fn finish_look_ups(&mut self, flags: &mut RecordFlags) {
-        for (hash, number) in &self.queue {
-            if slot(&self.lines, find(self.lines_used(), *hash)) != FREE {
-                flags.kill(*number);
+        let lines = self.lines_used();
+        // Flagging each record at once would make the next search wait for this one, so collect them first.
+        let mut superseded = [0; PUTS];
+        let mut superseded_count = 0;
+        let mut keys = 0;
+        for (index, record) in records.iter().enumerate() {
+            if let Some(upcoming) = upcoming.get(index + AHEAD) {
+                prefetch(lines, upcoming.hash);
+            }
+            if record.has_key {
+                let (line, at) = find(lines, record.hash);
+                let (_, previous) = slot_in(line, at);
+                set_in(line, at, (record.hash, (first + index) as u32 + 1));
+                superseded[superseded_count % PUTS] = previous;
+                superseded_count += usize::from(previous != 0);
+                keys += 1;
             }
         }
-        self.queue.clear();
+        superseded[..superseded_count]
+            .iter()
+            .for_each(|number_plus_one| flags.kill(*number_plus_one as usize - 1));
+        self.len += keys - superseded_count;
     }
 
-    /// Returns the index of a key's latest record, without prefetching.
-    pub(super) fn newest(&self, key: &[u8]) -> Option<usize> {
-        self.newest_of(self.hasher.two_digests_of(key))
+    /// Grows the table if it is nearly full. `records` is the number of records so far.
+    fn make_room(&mut self, records: usize) {
+        if self.len + ROOM_MIN > self.usable && self.slots < self.slots_reserved {
+            // If at least 15 of 16 records so far had a new key, many more keys are likely. Grow by a large step then,
+            // because each step moves every entry.
+            let are_most_keys_new = self.len >= records / 16 * 15;
+            let factor = if are_most_keys_new { 8 } else { 4 };
+            self.grow(factor);
+        }
     }
 
-    /// Like [`newest`](Self::newest), for a result of [`hash_all`](Self::hash_all).
-    #[inline(always)]
-    pub(super) fn newest_of(&self, hash: KeyHash) -> Option<usize> {
-        number_of(slot(&self.lines, find(self.lines_used(), hash)))
+    /// Speeds up the lookups that follow. No key may be inserted afterwards.
+    pub(super) fn prepare_look_ups(&mut self) {
+        let mut filter = vec![0; self.len / KEYS_PER_FILTER_WORD + 1];
+        for (hash, _) in self.entries() {
+            let word = home(hash, filter.len());
+            filter[word] |= filter_bits(hash);
+        }
+        self.filter = filter;
     }
+
+    /// Flags each of `records`, which have the numbers from 0 on, as dead if the map has its key.
+    pub(super) fn look_up_all(&self, records: &[ScannedRecord], flags: &mut RecordFlags) {
+        let lines = self.lines_used();
+        let may_have = |hash| {
+            let word = self.filter.get(home(hash, self.filter.len()));
+            word.is_none_or(|word| word & filter_bits(hash) == filter_bits(hash))
+        };
+
+        for (block, first) in records.chunks(LOOK_UPS).zip((0..).step_by(LOOK_UPS)) {
+            // Collect the candidates without a branch, which could not be predicted.
+            let mut candidates = [0; LOOK_UPS];
+            let mut count = 0;
+            for (index, record) in block.iter().enumerate() {
+                candidates[count % LOOK_UPS] = index;
+                count += usize::from(record.has_key & may_have(record.hash));
+            }
+
+            candidates[..count].iter().for_each(|index| prefetch(lines, block[*index].hash));
+            for index in &candidates[..count] {
+                if latest(lines, block[*index].hash).is_some() {
+                    flags.kill(first + index);
+                }
+            }
+        }
+    }
+
+    /// The number of each key's latest record, in no particular order.
+    pub(super) fn latest_numbers(&self) -> impl Iterator<Item = usize> {
+        self.entries().filter_map(number_of)
+    }
+
+    fn entries(&self) -> impl Iterator<Item = KeySlot> {
+        let lines = self.lines_used().iter();
+        let slots = lines.flat_map(|line| std::array::from_fn::<_, IN_LINE, _>(|at| slot_in(line, at)));
+        slots.filter(|entry| number_of(*entry).is_some())
+    }
+}
+
+/// A key's two bits in its word of the filter.
+#[inline(always)]
+fn filter_bits(hash: KeyHash) -> u64 {
+    1 << (hash[1] % 64) | 1 << (hash[1] / 64 % 64)
 }
 
 #[inline(always)]
@@ -322,43 +317,37 @@ fn prefetch(lines: &[Line], hash: KeyHash) {
     prefetch_at(lines, home(hash, lines.len()) + 1);
 }
 
-/// Inserts hashes with their record indexes, and returns how many were new.
-#[inline(always)]
-fn put(lines: &[Line], records: impl Iterator<Item = (KeyHash, usize)>, flags: &mut RecordFlags) -> usize {
-    let mut added = 0;
-    for (hash, number) in records {
-        let at = find(lines, hash);
-        match number_of(slot(lines, at)) {
-            None => added += 1,
-            Some(superseded) => flags.kill(superseded),
-        }
-        set(lines, at, (hash, number as u32 + 1));
-    }
-    added
-}
-
 /// Stores an entry that is not in the table.
 #[inline(always)]
 fn reinsert(lines: &[Line], entry: KeySlot) {
     let (hash, _) = entry;
-    set(lines, find(lines, hash), entry);
+    let (line, at) = find(lines, hash);
+    set_in(line, at, entry);
 }
 
-/// Returns the slot with this hash, or the free slot for it. It branches once per line, which predicts well.
+/// The number of the latest record with a key.
 #[inline(always)]
-fn find(lines: &[Line], hash: KeyHash) -> usize {
+fn latest(lines: &[Line], hash: KeyHash) -> Option<usize> {
+    let (line, at) = find(lines, hash);
+    number_of(slot_in(line, at))
+}
+
+/// Returns the line and the slot in it that has this hash, or is free for it. It branches once per line, which predicts
+/// well.
+#[inline(always)]
+fn find(lines: &[Line], hash: KeyHash) -> (&Line, usize) {
     let mut line = home(hash, lines.len());
     loop {
         // Bit `at` is set if that slot of the line is free or has the hash.
         let ends_probe = |at: usize| {
-            let (stored, number) = slot(std::slice::from_ref(&lines[line]), at);
+            let (stored, number) = slot_in(&lines[line], at);
             let is_free = number == 0;
             let is_match = (stored[0] ^ hash[0]) | (stored[1] ^ hash[1]) == 0;
             u32::from(is_free | is_match) << at
         };
         let found = ends_probe(0) | ends_probe(1) | ends_probe(2);
         if found != 0 {
-            return line * IN_LINE + found.trailing_zeros() as usize;
+            return (&lines[line], (found.trailing_zeros() as usize).min(IN_LINE - 1));
         }
         line = if line + 1 == lines.len() { 0 } else { line + 1 };
     }
@@ -379,17 +368,23 @@ fn number_of((_, number_plus_one): KeySlot) -> Option<usize> {
 /// Reads the table's slot with index `at`.
 #[inline(always)]
 fn slot(lines: &[Line], at: usize) -> KeySlot {
-    let line = &lines[at / IN_LINE].0;
-    let at = at % IN_LINE;
+    slot_in(&lines[at / IN_LINE], at % IN_LINE)
+}
+
+#[inline(always)]
+fn slot_in(Line(line): &Line, at: usize) -> KeySlot {
     let numbers = line[NUMBERS_AT + at / 2].load(Relaxed);
     ([line[2 * at].load(Relaxed), line[2 * at + 1].load(Relaxed)], (numbers >> (at % 2 * 32)) as u32)
 }
 
 /// Writes the table's slot with index `at`.
 #[inline(always)]
-fn set(lines: &[Line], at: usize, (hash, number): KeySlot) {
-    let line = &lines[at / IN_LINE].0;
-    let at = at % IN_LINE;
+fn set(lines: &[Line], at: usize, entry: KeySlot) {
+    set_in(&lines[at / IN_LINE], at % IN_LINE, entry);
+}
+
+#[inline(always)]
+fn set_in(Line(line): &Line, at: usize, (hash, number): KeySlot) {
     line[2 * at].store(hash[0], Relaxed);
     line[2 * at + 1].store(hash[1], Relaxed);
     // Two slots share a word for their record indexes, so keep the other slot's half.
@@ -404,30 +399,43 @@ mod tests {
     use std::collections::HashMap;
 
     use super::*;
+    use crate::hash::IdHasher;
+    use crate::machine::cpu::CpuKind;
+    use crate::types::Offset;
 
     /// Fills the map, repeating some keys, and compares it with a `HashMap`.
     fn fill(bytes: usize, load_factor: f64, keys_max: u64) -> usize {
         let mut map = KeyMap::new(bytes, load_factor).expect("a map");
         map.clear(keys_max).expect("memory");
+        let hasher = IdHasher::new(true, CpuKind::detect());
         let mut flags = RecordFlags::default();
         let mut expected = HashMap::new();
         let mut dead = Vec::new();
         for number in 0.. {
             // Every third key is a repeat.
             let key = if number % 3 == 2 { number / 2 } else { number }.to_string();
-            flags.push(false, false);
-            if !map.put(key.as_bytes(), number, &mut flags) {
+            let hash = hasher.two_digests_of(key.as_bytes());
+            let record = [ScannedRecord {
+                hash,
+                offset: Offset(0),
+                single_size: 0,
+                has_key: true,
+                is_tombstone: false,
+            }];
+            flags.extend(&record);
+            if map.put_all(&record, number, &mut flags) == 0 {
                 break;
             }
-            dead.extend(expected.insert(key, number));
+            dead.extend(expected.insert(hash, number));
         }
-        map.finish_puts(&mut flags);
         assert_eq!(map.len(), expected.len());
+        assert_eq!(map.latest_numbers().count(), expected.len());
         assert!(map.slots * size_of::<Line>() <= bytes * IN_LINE);
-        for (key, number) in &expected {
-            assert_eq!(map.newest(key.as_bytes()), Some(*number), "{key}");
+        let latest = |hash| latest(map.lines_used(), hash);
+        for (hash, number) in &expected {
+            assert_eq!(latest(*hash), Some(*number));
         }
-        assert_eq!(map.newest(b"none"), None);
+        assert_eq!(latest(hasher.two_digests_of(b"none")), None);
         dead.sort_unstable();
         assert!((0..flags.len()).filter(|number| flags.is_dead(*number)).eq(dead));
         expected.len()

@@ -30,14 +30,13 @@
 //! A pass sees one partition. In a topic that a [`Store`](crate::Store) has grown, a tombstone may hide a value in another, so
 //! outside a store every tombstone of such a topic is kept.
 
-// Reading order for one pass: `cleaner`, then `dirty` with `key_map` and `record_flags` for the keys, `by_keys` or
-// `by_positions` with `filter` and `output` for the sweep, and `check` before the swap. For when a pass runs: `choice`,
-// then `log_cleaner` as in Kafka, or `store_cleaner` with `dead_data` for a store. Both run their passes through
-// `passes`.
+// Reading order for one pass: `cleaner`, and `parts` for how it reads. Then `dirty` with `scanner`, `key_map` and
+// `record_flags` for the keys. Then `by_keys` with `plan`, or `by_positions`, with `filter`, `sweep` and `output`, and
+// `sum` for the check before the swap. For when a pass runs: `choice`, then `log_cleaner` as in Kafka, or
+// `store_cleaner` with `dead_data` for a store. Both run their passes through `passes`.
 
 mod by_keys;
 mod by_positions;
-mod check;
 pub(crate) mod choice;
 mod cleaner;
 mod compat;
@@ -50,12 +49,16 @@ mod key_map;
 mod live_sample;
 mod log_cleaner;
 mod output;
+mod parts;
 mod passes;
+mod plan;
 mod record_flags;
 mod records;
+mod scanner;
 mod states;
 mod store_cleaner;
 mod sum;
+mod sweep;
 #[cfg(test)]
 mod tests;
 mod transactions;

@@ -1,19 +1,13 @@
 //! Writes the output of a compaction pass: the `.cleaned` segments that will replace one group of old segments.
 //!
-//! [`SegmentSweep`] collects the retained batches of one old segment into contiguous runs, and [`Output`] writes those
-//! runs. If the group is a single segment, no file is created until one of its batches changes. The sweep asks a
-//! `Liveness` which records to retain.
+//! If the group is a single segment, no file is created until one of its batches changes.
 
-use std::ops::Range;
 use std::sync::Arc;
 
-use super::filter::{BatchVerdict, Rules};
-use super::records::{RecordReader, SegmentBatch, header};
-use super::sum::Sum;
-use super::{CleaningReport, Pace};
+use super::Pace;
 use crate::batch::BatchFrame;
-use crate::error::{Error, Reason};
-use crate::log::{Log, LogConfig};
+use crate::error::Error;
+use crate::log::Log;
 use crate::producer_state::AbortedTransaction;
 use crate::segment::SegmentFileKind;
 use crate::segment::segment::Segment;
@@ -191,105 +185,6 @@ impl<'a> Output<'a> {
     }
 }
 
-/// Passes a segment's retained batches to the output in contiguous runs. Writes nothing if the segment is unchanged.
-pub(super) struct SegmentSweep<'s, 'o, 'l> {
-    /// The contents of the old segment. The ranges of batches refer to it.
-    pub(super) bytes: &'s [u8],
-    /// The retained run that is not yet written.
-    kept: Range<usize>,
-    /// Minimum offset of the next batch.
-    pub(super) next_offset: Offset,
-    pub(super) output: &'o mut Output<'l>,
-}
-
-impl<'s, 'o, 'l> SegmentSweep<'s, 'o, 'l> {
-    pub(super) fn new(base_offset: Offset, bytes: &'s [u8], output: &'o mut Output<'l>) -> Self {
-        Self { bytes, kept: 0..0, next_offset: base_offset, output }
-    }
-
-    /// Advances to the next batch and checks its base offset, which no CRC covers. A wrong offset could become a new
-    /// segment's base offset and hide later records.
-    ///
-    /// # Errors
-    /// [`Error::Corrupt`] if it overlaps the previous batch.
-    pub(super) fn advance_to(&mut self, batch: &SegmentBatch<'_>) -> Result<(), Error> {
-        let expected = self.next_offset;
-        let found = batch.frame.base_offset();
-        if found < expected {
-            return Err(batch.corrupt(Reason::OffsetGoesBack { expected, found }));
-        }
-        self.next_offset = batch.last_offset().next();
-        Ok(())
-    }
-
-    /// Returns the bytes retained so far in the whole group.
-    pub(super) fn position(&self) -> u64 {
-        self.output.bytes + self.kept.len() as u64
-    }
-
-    /// Retains a batch unchanged.
-    #[inline]
-    pub(super) fn keep(&mut self, batch: Range<usize>, pace: &mut Pace<'_>) -> Result<(), Error> {
-        if batch.start != self.kept.end {
-            self.write_pending(pace)?;
-            self.kept.start = batch.start;
-        }
-        self.kept.end = batch.end;
-        Ok(())
-    }
-
-    /// Replaces a batch with the bytes `new`.
-    pub(super) fn replace(
-        &mut self,
-        batch: Range<usize>,
-        new: &[u8],
-        pace: &mut Pace<'_>,
-    ) -> Result<(), Error> {
-        self.write_pending(pace)?;
-        self.kept = batch.end..batch.end;
-        self.output.copy(new, pace)
-    }
-
-    /// Applies a verdict, which is the filter's decision about one batch, and returns the number of records retained.
-    /// `stays` says whether the record with a given index in the batch is retained.
-    pub(super) fn apply(
-        &mut self,
-        verdict: BatchVerdict,
-        batch: &SegmentBatch<'_>,
-        frame: &BatchFrame<'_>,
-        stays: impl Fn(usize) -> bool,
-        (reader, config): (&mut RecordReader, &LogConfig),
-        pace: &mut Pace<'_>,
-    ) -> Result<usize, Error> {
-        let count = frame.records_count() as usize;
-        match verdict {
-            BatchVerdict::Keep => self.keep(batch.range(), pace).map(|()| count),
-            BatchVerdict::Drop => Ok(0),
-            BatchVerdict::Empty => self.replace(batch.range(), &header(batch, frame)?, pace).map(|()| 0),
-            BatchVerdict::Rewrite { delete_horizon_ms } => {
-                let new = reader.rewrite(batch, frame, config, delete_horizon_ms, &stays)?;
-                self.replace(batch.range(), &new, pace)?;
-                Ok((0..count).filter(|index| stays(*index)).count())
-            }
-        }
-    }
-
-    /// Finishes the segment.
-    pub(super) fn end(mut self, pace: &mut Pace<'_>) -> Result<(), Error> {
-        let is_whole = self.kept == (0..self.bytes.len());
-        if is_whole && !self.output.is_begun() {
-            // The group is this one segment, and nothing in it has changed.
-            return Ok(());
-        }
-        self.write_pending(pace)
-    }
-
-    fn write_pending(&mut self, pace: &mut Pace<'_>) -> Result<(), Error> {
-        self.output.begin()?;
-        self.output.copy(&self.bytes[self.kept.clone()], pace)
-    }
-}
-
 /// Syncs the segment if its size has just crossed a multiple of `SYNC_BYTES`, or starts writeback if it has just
 /// crossed a multiple of `WRITE_BYTES`. `written` is the number of bytes that were just appended.
 fn write_back(writer: &SegmentWriter, written: u64) -> Result<(), Error> {
@@ -311,34 +206,4 @@ fn whole_batches(batches: &[u8]) -> usize {
         end += prefix.size as usize;
     }
     end
-}
-
-/// A way to determine which records are retained.
-pub(super) trait Liveness {
-    /// Starts a group of segments.
-    fn begin_group(&mut self) {}
-
-    /// Called if retention has deleted the current group, possibly in the middle of its sweep.
-    fn deleted(&mut self) {}
-
-    /// Writes the retained records of the next segment.
-    fn sweep(
-        &mut self,
-        segment: &Segment,
-        rules: &Rules<'_>,
-        output: &mut Output<'_>,
-        report: &mut CleaningReport,
-        pace: &mut Pace<'_>,
-    ) -> Result<(), Error>;
-
-    /// Called after `new` has replaced the group.
-    fn replaced(&mut self, new: &[Arc<Segment>]) {
-        let _ = new;
-    }
-
-    /// Returns the digest that the group's output must have.
-    fn expected(&mut self, group: &[Arc<Segment>], now_ms: i64, pace: &mut Pace<'_>) -> Result<Sum, Error>;
-
-    /// The reader to use for checking the group's output.
-    fn reader(&mut self) -> &mut RecordReader;
 }

@@ -1,7 +1,14 @@
-//! Two flags per record, which say whether it is dead and whether it is a tombstone. The key scan sets them, and the
-//! sweep decides from them which records to keep.
+//! What the sweep knows about each record: whether it is dead, whether it is a tombstone, and the size of its batch.
 
 use std::ops::Range;
+
+use super::scanner::ScannedRecord;
+use crate::threshold::Threshold;
+
+/// The number of records whose batch sizes are kept, in 16 MiB.
+const SIZES_MAX: Threshold<usize> = Threshold::new(1 << 23, &[5]);
+/// The bits in a word of the bitmaps.
+const WORD: usize = u64::BITS as usize;
 
 /// The flags of a range's data records, indexed by their `number`: their position in that range.
 #[derive(Debug, Default)]
@@ -10,18 +17,24 @@ pub(super) struct RecordFlags {
     dead: Vec<u64>,
     /// Records without a value.
     tombstones: Vec<u64>,
+    /// The [`single_size`](ScannedRecord::single_size) of the first records.
+    single_sizes: Vec<u16>,
     len: usize,
 }
-
-/// The bits in a word of the bitmaps.
-const WORD: usize = u64::BITS as usize;
 
 impl RecordFlags {
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// Adds a record, and returns its number.
+    pub(super) fn clear(&mut self) {
+        self.dead.clear();
+        self.tombstones.clear();
+        self.single_sizes.clear();
+        self.len = 0;
+    }
+
+    /// Adds a record without a size, and returns its number.
     #[inline]
     pub(super) fn push(&mut self, is_dead: bool, is_tombstone: bool) -> usize {
         let number = self.len;
@@ -35,10 +48,23 @@ impl RecordFlags {
         number
     }
 
-    /// Adds a record that is neither dead nor a tombstone.
-    #[inline(always)]
-    pub(super) fn push_plain(&mut self) {
-        self.push(false, false);
+    /// Adds scanned records. Those without a key are dead at once.
+    pub(super) fn extend(&mut self, records: &[ScannedRecord]) {
+        if self.single_sizes.len() == self.len {
+            let sized = records.iter().take(SIZES_MAX.get().saturating_sub(self.len));
+            self.single_sizes.extend(sized.map(|record| record.single_size));
+        }
+
+        let first = self.len;
+        self.len += records.len();
+        self.dead.resize(self.len.div_ceil(WORD), 0);
+        self.tombstones.resize(self.len.div_ceil(WORD), 0);
+        for (record, number) in records.iter().zip(first..) {
+            if !record.has_key | record.is_tombstone {
+                self.dead[number / WORD] |= u64::from(!record.has_key) << (number % WORD);
+                self.tombstones[number / WORD] |= u64::from(record.is_tombstone) << (number % WORD);
+            }
+        }
     }
 
     /// Flags a record as dead.
@@ -64,8 +90,37 @@ impl RecordFlags {
         self.tombstones[number / WORD] >> (number % WORD) & 1 == 1
     }
 
-    /// Whether all these records are live and none is a tombstone.
-    pub(super) fn are_plain(&self, numbers: Range<usize>) -> bool {
-        numbers.into_iter().all(|number| !self.is_dead(number) && !self.is_tombstone(number))
+    /// The size of a record's batch, if the sweep may step over that batch.
+    #[inline]
+    pub(super) fn single_size(&self, number: usize) -> Option<usize> {
+        self.single_sizes.get(number).map(|size| usize::from(*size)).filter(|size| *size > 0)
     }
+
+    pub(super) fn live_count(&self) -> usize {
+        self.len - self.dead_count(0..self.len)
+    }
+
+    #[inline]
+    pub(super) fn dead_count(&self, numbers: Range<usize>) -> usize {
+        count_ones(&self.dead, numbers)
+    }
+
+    #[inline]
+    pub(super) fn has_tombstone(&self, numbers: Range<usize>) -> bool {
+        count_ones(&self.tombstones, numbers) > 0
+    }
+}
+
+/// The number of set bits in a range of a bitmap.
+#[inline]
+fn count_ones(words: &[u64], bits: Range<usize>) -> usize {
+    let mut count = 0;
+    let mut at = bits.start;
+    while at < bits.end {
+        let len = (WORD - at % WORD).min(bits.end - at);
+        // The two shifts drop the bits below and above the range.
+        count += (words[at / WORD] >> (at % WORD) << (WORD - len)).count_ones() as usize;
+        at += len;
+    }
+    count
 }

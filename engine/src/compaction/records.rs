@@ -5,15 +5,16 @@ use std::ops::Range;
 
 use crate::batch::legacy::{LegacyMessage, LegacyRecord};
 use crate::batch::{
-    BatchFrame, BuildError, Compression, Decompressor, Limits, Record, only_record, single_header,
+    BatchBuilder, BatchFrame, BuildError, Compression, Compressor, Decompressor, HEADER_LEN, Limits, Record,
+    Records, only_record, single_header,
 };
 use crate::error::{Error, Reason};
 use crate::log::LogConfig;
 use crate::segment::segment::Segment;
 use crate::segment::{Frame, FrameAt};
-use crate::types::Offset;
+use crate::types::{Offset, TopicPartition};
 
-use super::filter::{rewrite, rewrite_legacy};
+use super::filter::{BatchVerdict, rewrite, rewrite_legacy};
 use super::transactions::{BatchRole, CleanedTransactions};
 
 /// Prefetch distance in bytes.
@@ -46,6 +47,11 @@ impl<'a> SegmentBatch<'a> {
         matches!(&self.frame, Frame::Batch(frame) if frame.is_control())
     }
 
+    /// Whether this is a transactional or control batch, whose fate depends on other batches.
+    pub(super) fn is_in_transaction(&self) -> bool {
+        matches!(&self.frame, Frame::Batch(frame) if frame.is_control() || frame.is_transactional())
+    }
+
     /// Classifies the batch within its transaction.
     pub(super) fn role(&self, transactions: &mut CleanedTransactions) -> Result<BatchRole, Error> {
         match &self.frame {
@@ -61,7 +67,7 @@ impl<'a> SegmentBatch<'a> {
 }
 
 /// The record fields that compaction uses.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordFields<'a> {
     pub(super) offset: Offset,
     pub(super) timestamp: i64,
@@ -69,30 +75,82 @@ pub(super) struct RecordFields<'a> {
     pub(super) value: Option<&'a [u8]>,
 }
 
-/// Fast path: verifies the single-record batch at the front of `bytes`, and returns its size and record. Returns `None`
-/// for any other or invalid batch, which the caller must then read with `RecordReader`.
-#[inline]
-pub(super) fn read_single(bytes: &[u8]) -> Option<(usize, RecordFields<'_>)> {
-    let (size, offset) = single_header(bytes)?;
-    let (key, value) = only_record(&bytes[..size])?;
-    let (frame, _) = BatchFrame::parse(bytes).ok()?;
-    frame.verify().ok()?;
-    let timestamp = if frame.is_log_append_time() { frame.max_timestamp() } else { frame.base_timestamp() };
-    let part = |(at, len): (usize, usize)| &bytes[at..at + len];
-    Some((
-        size,
-        RecordFields { offset: Offset(offset), timestamp, key: Some(part(key)), value: value.map(part) },
-    ))
+impl<'a> From<Record<'a>> for RecordFields<'a> {
+    fn from(Record { offset, timestamp, key, value, .. }: Record<'a>) -> Self {
+        Self { offset, timestamp, key, value }
+    }
 }
 
-/// Reads records. It owns the buffer for decompressing them.
-#[derive(Debug, Default)]
+impl<'a> From<LegacyRecord<'a>> for RecordFields<'a> {
+    fn from(LegacyRecord { offset, timestamp, key, value, .. }: LegacyRecord<'a>) -> Self {
+        Self { offset, timestamp, key, value }
+    }
+}
+
+/// Fast path: verifies the single-record batch at the front of `bytes`, and returns its size and offset. Returns `None`
+/// for a tombstone, and for any other or invalid batch, which the caller must then read with `RecordReader`.
+#[inline]
+pub(super) fn single_with_value(bytes: &[u8]) -> Option<(usize, Offset)> {
+    let (size, offset) = single_header(bytes)?;
+    let (_key, value) = only_record(&bytes[..size])?;
+    let (frame, _) = BatchFrame::parse(bytes).ok()?;
+    (value.is_some() && frame.verify().is_ok()).then_some((size, Offset(offset)))
+}
+
+/// What the output gets for a batch.
+#[derive(Clone, Debug)]
+pub(super) enum Outcome {
+    Keep,
+    Drop,
+    /// A new batch, as a range of the buffer that it was written to.
+    Replace(Range<usize>),
+}
+
+impl Outcome {
+    pub(super) fn is_drop(&self) -> bool {
+        matches!(self, Self::Drop)
+    }
+}
+
+/// Whether a batch is the last that a [`RecordReader`] has read, so that the reader has it decompressed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Decompressed {
+    Yes,
+    No,
+}
+
+/// Reads and rewrites records. It owns the buffers and the codecs' state for that.
+#[derive(Debug)]
 pub(super) struct RecordReader {
-    decompressor: Decompressor,
     pub(super) limits: Limits,
+    /// The partition, if each rewritten batch is read again and compared with the retained records.
+    pub(super) checked: Option<TopicPartition>,
+    decompressor: Decompressor,
+    /// For that comparison.
+    check_decompressor: Decompressor,
+    compressor: Compressor,
+    builder: BatchBuilder,
+}
+
+impl Default for RecordReader {
+    fn default() -> Self {
+        Self {
+            limits: Limits::default(),
+            checked: None,
+            decompressor: Decompressor::default(),
+            check_decompressor: Decompressor::default(),
+            compressor: Compressor::default(),
+            builder: BatchBuilder::new(Offset(0)),
+        }
+    }
 }
 
 impl RecordReader {
+    /// A reader with the same settings and buffers of its own.
+    pub(super) fn for_other_thread(&self) -> Self {
+        Self { limits: self.limits.clone(), checked: self.checked.clone(), ..Self::default() }
+    }
+
     /// Verifies a batch's CRC. Without this check, a rewrite would give corrupt records a valid CRC.
     pub(super) fn check<'a>(
         &self,
@@ -111,6 +169,7 @@ impl RecordReader {
     }
 
     /// Returns the batch's record count.
+    #[inline]
     pub(super) fn count(&mut self, batch: &SegmentBatch<'_>) -> Result<usize, Error> {
         match &batch.frame {
             Frame::Batch(frame) => Ok(frame.records_count() as usize),
@@ -125,37 +184,38 @@ impl RecordReader {
         mut visit: impl FnMut(RecordFields<'_>),
     ) -> Result<(), Error> {
         match &batch.frame {
-            Frame::Batch(frame) => self.with_records(batch, frame, |records| {
-                for record in records {
-                    let record = record.map_err(|fault| batch.corrupt(Reason::Record(fault)))?;
-                    let Record { offset, timestamp, key, value, .. } = record;
-                    visit(RecordFields { offset, timestamp, key, value });
+            Frame::Batch(frame) => {
+                self.decompress(batch, frame)?;
+                for record in Records::resume(frame, self.record_bytes(frame), 0) {
+                    visit(record.map_err(|fault| batch.corrupt(Reason::Record(fault)))?.into());
                 }
-                Ok(())
-            }),
+            }
             Frame::Legacy(message) => {
-                let records = self.legacy(batch, message)?;
-                for LegacyRecord { offset, timestamp, key, value, .. } in records {
-                    visit(RecordFields { offset, timestamp, key, value });
-                }
-                Ok(())
+                self.legacy(batch, message)?.into_iter().for_each(|record| visit(record.into()));
             }
         }
+        Ok(())
     }
 
-    /// Calls `read` with the records of a batch of magic 2.
-    pub(super) fn with_records<T>(
+    /// Prepares [`record_bytes`](Self::record_bytes) for a batch of magic 2.
+    #[inline]
+    pub(super) fn decompress(
         &mut self,
         batch: &SegmentBatch<'_>,
         frame: &BatchFrame<'_>,
-        read: impl FnOnce(crate::batch::Records<'_>) -> Result<T, Error>,
-    ) -> Result<T, Error> {
+    ) -> Result<(), Error> {
         let records = frame.without_crc_check().records(&mut self.decompressor, &self.limits);
-        read(records.map_err(|fault| batch.corrupt(Reason::records(fault)))?)
+        records.map(drop).map_err(|fault| batch.corrupt(Reason::records(fault)))
+    }
+
+    /// The encoded records of a batch. If it is compressed, it must be the last that was decompressed.
+    #[inline]
+    pub(super) fn record_bytes<'b>(&'b self, frame: &BatchFrame<'b>) -> &'b [u8] {
+        record_bytes(&self.decompressor, frame)
     }
 
     /// The records of a message of magic 0 or 1.
-    pub(super) fn legacy<'b>(
+    fn legacy<'b>(
         &'b mut self,
         batch: &SegmentBatch<'_>,
         message: &LegacyMessage<'b>,
@@ -164,66 +224,137 @@ impl RecordReader {
         records.map_err(|fault| batch.corrupt(Reason::legacy(fault)))
     }
 
-    /// Rebuilds the batch with its retained records. `stays` says whether the record with a given index is retained.
-    pub(super) fn rewrite(
+    /// Carries out a verdict about a batch of magic 2. Returns the outcome and the number of records retained, and
+    /// appends any new batch to `out`. `stays` says whether the record with a given index is retained.
+    #[inline]
+    pub(super) fn filter(
+        &mut self,
+        verdict: BatchVerdict,
+        batch: &SegmentBatch<'_>,
+        stays: impl Fn(usize) -> bool,
+        decompressed: Decompressed,
+        config: &LogConfig,
+        out: &mut Vec<u8>,
+    ) -> Result<(Outcome, usize), Error> {
+        let Frame::Batch(frame) = &batch.frame else { unreachable!("a verdict is about a batch of magic 2") };
+        let count = frame.records_count() as usize;
+        let start = out.len();
+        let retained = match verdict {
+            BatchVerdict::Keep => return Ok((Outcome::Keep, count)),
+            BatchVerdict::Drop => return Ok((Outcome::Drop, 0)),
+            BatchVerdict::Empty => {
+                rewrite(&mut self.builder, frame, None, [])
+                    .and_then(|()| self.builder.build_into(&mut self.compressor, out))
+                    .map_err(|fault| not_built(batch, &fault))?;
+                0
+            }
+            BatchVerdict::Rewrite { delete_horizon_ms } => {
+                if decompressed == Decompressed::No {
+                    self.decompress(batch, frame)?;
+                }
+                self.rewrite(batch, frame, config, delete_horizon_ms, &stays, out)?;
+                (0..count).filter(|index| stays(*index)).count()
+            }
+        };
+        Ok((Outcome::Replace(start..out.len()), retained))
+    }
+
+    /// Appends the batch to `out` with only its retained records. The batch must have been decompressed.
+    fn rewrite(
         &mut self,
         batch: &SegmentBatch<'_>,
         frame: &BatchFrame<'_>,
         config: &LogConfig,
         delete_horizon_ms: Option<i64>,
-        stays: impl Fn(usize) -> bool,
-    ) -> Result<Vec<u8>, Error> {
-        let compression = frame.compression().unwrap_or(Compression::None);
-        let level = config.compression_level(compression);
-        self.with_records(batch, frame, |records| {
-            let mut fault = None;
-            let kept = records.enumerate().filter(|(index, _)| stays(*index));
-            // Stop at the first record that cannot be parsed, and keep its error in `fault`.
-            let kept = kept.map_while(|(_, record)| record.map_err(|error| fault = Some(error)).ok());
-            let built = rewrite(frame, compression, level, delete_horizon_ms, kept);
-            match fault {
-                Some(fault) => Err(batch.corrupt(Reason::Record(fault))),
-                None => built.map_err(|fault| not_built(batch, &fault)),
-            }
-        })
+        stays: &impl Fn(usize) -> bool,
+        out: &mut Vec<u8>,
+    ) -> Result<(), Error> {
+        let records = Records::resume(frame, record_bytes(&self.decompressor, frame), 0);
+        let kept = records.enumerate().filter(|(index, _)| stays(*index)).map(|(_, record)| record);
+
+        // Stop at the first record that cannot be parsed, and keep its error in `fault`.
+        let mut fault = None;
+        let parsed = kept.clone().map_while(|record| record.map_err(|error| fault = Some(error)).ok());
+        let added = rewrite(&mut self.builder, frame, delete_horizon_ms, parsed);
+        if let Some(fault) = fault {
+            return Err(batch.corrupt(Reason::Record(fault)));
+        }
+
+        let start = out.len();
+        let level = config.compression_level(frame.compression().unwrap_or(Compression::None));
+        added
+            .and_then(|()| self.builder.compression_level(level).build_into(&mut self.compressor, out))
+            .map_err(|fault| not_built(batch, &fault))?;
+
+        let Some(partition) = &self.checked else { return Ok(()) };
+        let expected = kept.flatten().map(RecordFields::from);
+        check_rewritten(partition, batch, &out[start..], expected, &mut self.check_decompressor)
     }
 
-    /// Like `rewrite`, for magic 0 and 1. Returns the new bytes and the number of retained records, or `None` if all
-    /// records are retained.
-    pub(super) fn rewrite_legacy(
+    /// Like [`filter`](Self::filter), for magic 0 and 1.
+    pub(super) fn filter_legacy(
         &mut self,
         batch: &SegmentBatch<'_>,
         message: &LegacyMessage<'_>,
         stays: impl Fn(usize) -> bool,
-    ) -> Result<Option<(Vec<u8>, usize)>, Error> {
-        let mut records = self.legacy(batch, message)?;
+        out: &mut Vec<u8>,
+    ) -> Result<(Outcome, usize), Error> {
+        let records = message.records(&mut self.decompressor, &self.limits);
+        let records = records.map_err(|fault| batch.corrupt(Reason::legacy(fault)))?;
         let count = records.len();
-        let mut next_index = 0;
-        records.retain(|_| {
-            let index = next_index;
-            next_index += 1;
-            stays(index)
-        });
-        if records.len() == count {
-            return Ok(None);
+        let numbered = records.into_iter().enumerate();
+        let kept: Vec<_> = numbered.filter_map(|(index, record)| stays(index).then_some(record)).collect();
+        let retained = kept.len();
+        if retained == count {
+            return Ok((Outcome::Keep, count));
         }
-        if records.is_empty() {
-            return Ok(Some((Vec::new(), 0)));
+        if retained == 0 {
+            return Ok((Outcome::Drop, 0));
         }
+
         let compression = message.compression().unwrap_or(Compression::None);
         let append_time_ms = message.is_log_append_time().then(|| message.timestamp());
-        let built = rewrite_legacy(compression, append_time_ms, &records);
-        Ok(Some((built.map_err(|fault| not_built(batch, &fault))?, records.len())))
+        let new =
+            rewrite_legacy(compression, append_time_ms, &kept).map_err(|fault| not_built(batch, &fault))?;
+        if let Some(partition) = &self.checked {
+            let expected = kept.into_iter().map(RecordFields::from);
+            check_rewritten(partition, batch, &new, expected, &mut self.check_decompressor)?;
+        }
+        let start = out.len();
+        out.extend_from_slice(&new);
+        Ok((Outcome::Replace(start..out.len()), retained))
     }
+}
+
+#[inline]
+fn record_bytes<'b>(decompressor: &'b Decompressor, frame: &BatchFrame<'b>) -> &'b [u8] {
+    if frame.needs_decompression() { decompressor.decompressed() } else { &frame.bytes()[HEADER_LEN..] }
 }
 
 fn not_built(batch: &SegmentBatch<'_>, fault: &BuildError) -> Error {
     batch.corrupt(Reason::Records(fault.to_string()))
 }
 
-/// Encodes the batch's header without any records.
-pub(super) fn header(batch: &SegmentBatch<'_>, frame: &BatchFrame<'_>) -> Result<Vec<u8>, Error> {
-    let level = None;
-    let delete_horizon_ms = None;
-    rewrite(frame, Compression::None, level, delete_horizon_ms, []).map_err(|fault| not_built(batch, &fault))
+/// Checks that the batch `new`, which replaces `old`, has exactly the `expected` records.
+fn check_rewritten<'r>(
+    partition: &TopicPartition,
+    old: &SegmentBatch<'_>,
+    new: &[u8],
+    mut expected: impl Iterator<Item = RecordFields<'r>>,
+    decompressor: &mut Decompressor,
+) -> Result<(), Error> {
+    // A delete horizon can make the records larger than the log's limit, and these bytes are our own.
+    let limits = Limits::default().with_decompressed_bytes_max(usize::MAX);
+    let records = BatchFrame::new(new)
+        .ok()
+        .and_then(|frame| frame.without_crc_check().records(decompressor, &limits).ok());
+    if let Some(mut records) = records
+        && records.all(|found| found.is_ok_and(|found| expected.next() == Some(found.into())))
+        && expected.next().is_none()
+    {
+        return Ok(());
+    }
+    let reason =
+        format!("the rewritten batch at offset {} differs from its retained records", old.last_offset());
+    Err(Error::CleaningDiffers { partition: partition.clone(), reason })
 }

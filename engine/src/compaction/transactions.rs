@@ -6,6 +6,7 @@ use std::collections::{BinaryHeap, HashMap};
 
 use crate::batch::{BatchFrame, ControlRecord, ControlRecordType, Decompressor, Limits};
 use crate::error::Reason;
+use crate::producer_hash::ProducerHash;
 use crate::producer_state::AbortedTransaction;
 use crate::types::{Offset, ProducerId};
 
@@ -14,14 +15,14 @@ use crate::types::{Offset, ProducerId};
 type AbortedAhead = Reverse<(Offset, Offset, ProducerId, Offset)>;
 
 /// The transactions open at the scan position. All of them end later in the log.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(super) struct CleanedTransactions {
     /// The aborted transactions whose first offset the scan has not reached yet.
     ahead: BinaryHeap<AbortedAhead>,
     /// Open aborted transactions, and the number of their batches.
-    aborted: HashMap<ProducerId, (AbortedTransaction, u64)>,
+    aborted: HashMap<ProducerId, (AbortedTransaction, u64), ProducerHash>,
     /// For each producer whose open transaction commits later in the log, the number of its batches so far.
-    committed: HashMap<ProducerId, u64>,
+    committed: HashMap<ProducerId, u64, ProducerHash>,
 }
 
 /// A batch's role in its transaction.

@@ -28,8 +28,8 @@ pub struct CleanerConfig {
     pub dedupe_buffer_bytes: usize,
     /// `log.cleaner.io.buffer.load.factor`: the map's maximum load, above 0 and at most 1. Default 0.9.
     pub load_factor: f64,
-    /// Whether to verify that every key's latest record is intact before new segments replace old ones.
-    /// `__transaction_state` is always verified. This rereads all rewritten data. Default false.
+    /// Whether to verify new segments before they replace old ones. They are read back, and must have exactly the
+    /// retained records. `__transaction_state` is always verified. Default false.
     pub checks_all: bool,
 }
 

@@ -20,27 +20,6 @@ const SMALL_BATCH_BYTES: u64 = 4096;
 /// Prefetch distance for small batches.
 const PREFETCH_BYTES: usize = 3072;
 
-/// The whole batches that a visitor has parsed itself, with a fast path, and that the iteration therefore skips.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Consumed {
-    pub(crate) bytes: usize,
-    /// The offset after these batches, if the visitor has checked that their offsets increase. The iteration then does
-    /// not read their headers again.
-    ///
-    /// If an earlier iteration has already checked these batches and the one after them, the visitor may give an offset
-    /// that is lower than the true one.
-    pub(crate) end_offset: Option<Offset>,
-}
-
-impl Consumed {
-    pub(crate) const NOTHING: Self = Self::unchecked(0);
-
-    /// Batches whose offsets the iteration still has to check.
-    pub(crate) const fn unchecked(bytes: usize) -> Self {
-        Self { bytes, end_offset: None }
-    }
-}
-
 impl Segment {
     /// Calls `see` for each batch, starting at the first that ends at or after `from`, until it breaks or the
     /// segment ends. Lengths and offsets are checked, but not CRCs.
@@ -54,16 +33,7 @@ impl Segment {
         from: Offset,
         mut see: impl FnMut(&FrameAt<'_>) -> Result<ControlFlow<()>, Error>,
     ) -> Result<(), Error> {
-        self.visit_runs_from(from, |found, _| Ok(see(found)?.map_continue(|()| Consumed::NOTHING)))
-    }
-
-    /// Like [`visit_from`](Self::visit_from), for callers with a fast path. `see` also gets the bytes after its
-    /// batch, and returns how many of those bytes it has consumed.
-    pub(crate) fn visit_runs_from(
-        &self,
-        from: Offset,
-        mut see: impl FnMut(&FrameAt<'_>, &[u8]) -> Result<ControlFlow<(), Consumed>, Error>,
-    ) -> Result<(), Error> {
+        // The entry is taken first, so that its batch is within the bytes.
         let start = self.index_entry(from)?;
         let bytes = self.bytes()?;
         let mut walk = self.walk_from(&bytes, start)?;
@@ -72,9 +42,8 @@ impl Segment {
         let mut prefetch_after = header_prefetcher(Some(self.offset_index_end()?), &bytes, walk.position());
         while let Some(found) = walk.next()? {
             prefetch_after(&found);
-            let ControlFlow::Continue(consumed) = see(&found, walk.rest())? else { break };
-            if consumed.bytes > 0 {
-                walk.skip_run(consumed.bytes, consumed.end_offset)?;
+            if see(&found)?.is_break() {
+                break;
             }
         }
         Ok(())

@@ -56,7 +56,6 @@ mod walk;
 pub(crate) mod writer;
 
 pub use crate::batch::cursor::{Frame, FrameAt};
-pub(crate) use batches::Consumed;
 pub(crate) use check::IndexCheck;
 pub(crate) use end::SegmentEnd;
 #[doc(inline)]
@@ -73,6 +72,7 @@ pub(crate) use swap::resolve_swaps;
 pub use time::TimestampedRecord;
 pub(crate) use torn_tail::{Survivor, crc_of_range, find_survivor, nonzero_end, search_budget};
 pub(crate) use truncate::RebuildFiles;
+pub(crate) use walk::SegmentWalk;
 
 #[doc(hidden)]
 pub use compat::*;

@@ -62,10 +62,18 @@ impl<'a> SegmentWalk<'a> {
         Ok(Some(found))
     }
 
+    /// Like [`next`](Self::next), with the fast path of [`skip_usual`](Self::skip_usual).
+    #[inline(always)]
+    pub(crate) fn next_usual_first(&mut self) -> Result<Option<FrameAt<'a>>, Error> {
+        let mut usual = None;
+        self.skip_usual(self.position() + 1, |found| usual = Some(*found));
+        if usual.is_some() { Ok(usual) } else { self.next() }
+    }
+
     /// The fast path of [`next`](Self::next): advances over the batches that start before `end`, and passes each to
     /// `see`. It stops early at a batch that is unusual or invalid, about which `next` must decide.
     #[inline(always)]
-    pub(super) fn skip_usual(&mut self, end: u64, mut see: impl FnMut(&FrameAt<'a>)) {
+    pub(crate) fn skip_usual(&mut self, end: u64, mut see: impl FnMut(&FrameAt<'a>)) {
         // The loop works on copies, which stay in registers.
         let mut position = self.position();
         let mut rest = self.rest();
@@ -85,27 +93,25 @@ impl<'a> SegmentWalk<'a> {
     }
 
     /// Continues at a later batch, without any check. The batches before it must end below `next_offset`.
-    pub(super) fn jump_to(&mut self, position: u64, next_offset: Offset) {
+    pub(crate) fn jump_to(&mut self, position: u64, next_offset: Offset) {
         let distance = position.saturating_sub(self.position()).min(self.rest().len() as u64);
         self.cursor.skip(distance as usize);
         self.order.next = next_offset;
     }
 
-    /// Advances over `bytes` of whole batches. If the caller has checked that their offsets increase up to
-    /// `end_offset`, only the last batch is checked, against the batch after it.
-    pub(super) fn skip_run(&mut self, bytes: usize, end_offset: Option<Offset>) -> Result<(), Error> {
+    /// Advances over `bytes` of whole batches, whose offsets the caller has seen increase up to `end_offset`. Only the
+    /// last batch is checked, against the batch after it.
+    pub(crate) fn skip_run(&mut self, bytes: usize, end_offset: Offset) -> Result<(), Error> {
         let end = self.position() + bytes as u64;
-        if let Some(end_offset) = end_offset {
-            let last_offset = Offset(end_offset.0 - 1);
-            let after = &self.rest()[bytes..];
-            if last_offset <= self.order.last && check_before_next_batch(last_offset, after).is_ok() {
-                self.cursor.skip(bytes);
-                self.order.next = end_offset;
-                return Ok(());
-            }
+        let last_offset = Offset(end_offset.0 - 1);
+        let after = &self.rest()[bytes..];
+        if last_offset <= self.order.last && check_before_next_batch(last_offset, after).is_ok() {
+            self.cursor.skip(bytes);
+            self.order.next = end_offset;
+            return Ok(());
         }
 
-        // Check each batch. If the check above has failed, this finds the batch to report.
+        // Check each batch, to find the one to report.
         while self.position() < end {
             if self.next()?.is_none() {
                 break;
@@ -169,6 +175,13 @@ impl Segment {
         let last = Offset(self.offset_max.load(Ordering::Acquire));
         let order = OffsetOrder { next: self.base_offset(), last };
         SegmentWalk { segment: self, cursor: BatchCursor::new(bytes, position), order }
+    }
+
+    /// Starts a walk over a sealed segment's `bytes`, at the first batch that ends at or after `target`.
+    pub(crate) fn walk_to<'a>(&'a self, bytes: &'a [u8], target: Offset) -> Result<SegmentWalk<'a>, Error> {
+        let mut walk = self.walk_from(bytes, self.index_entry(target)?)?;
+        walk.skip_to(target)?;
+        Ok(walk)
     }
 
     /// Starts a walk at or before the batch of an index entry.

@@ -15,11 +15,15 @@ use super::index::live::{IndexRefusal, LiveOffsetIndex, LiveTimeIndex};
 use super::index::{AbortedTransaction, OffsetIndexEntry, TimeIndexEntry, check_relative_offset};
 use super::segment::{Segment, TimestampOffset};
 use crate::batch::BatchFrame;
-use crate::batch::cursor::{BatchCursor, Frame};
+use crate::batch::cursor::Frame;
 use crate::error::Error;
 use crate::io::Storage;
 use crate::journal::JournaledLog;
+use crate::machine::prefetch::prefetch_ahead;
 use crate::types::Offset;
+
+/// Prefetch distance in a run of batches.
+const PREFETCH_BYTES: usize = 1024;
 
 /// How appended batches reach the segment's file.
 #[derive(Clone, Copy, Debug)]
@@ -48,6 +52,7 @@ pub struct BatchFacts {
 
 impl BatchFacts {
     /// Reads the metadata from a batch header.
+    #[inline]
     pub fn of(frame: &BatchFrame<'_>) -> Self {
         Self::of_frame(&Frame::Batch(*frame))
     }
@@ -373,11 +378,20 @@ impl SegmentWriter {
         facts: &mut Vec<BatchFacts>,
     ) -> Result<usize, SegmentAppendError> {
         facts.clear();
-        let mut cursor = BatchCursor::new(bytes, 0);
-        while let Some(found) =
-            cursor.next().map_err(|fault| self.segment.frame_fault(self.size() + cursor.position(), fault))?
-        {
-            facts.push(BatchFacts::of_frame(&found.frame));
+        let mut rest = bytes;
+        while !rest.is_empty() {
+            prefetch_ahead(rest, PREFETCH_BYTES);
+            let batch = match BatchFrame::usual(rest) {
+                Some(frame) => BatchFacts::of(&frame),
+                None => {
+                    let position = self.size() + (bytes.len() - rest.len()) as u64;
+                    let checks_fields = true;
+                    let frame = Frame::parse(rest, checks_fields);
+                    BatchFacts::of_frame(&frame.map_err(|fault| self.segment.frame_fault(position, fault))?)
+                }
+            };
+            facts.push(batch);
+            rest = &rest[batch.size as usize..];
         }
 
         match self.append(bytes, facts) {

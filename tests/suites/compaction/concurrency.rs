@@ -286,7 +286,7 @@ fn the_check_before_a_replacement_is_throttled_too() {
     #[derive(Debug)]
     struct PassBytes {
         throttled: u64,
-        input_and_output: u64,
+        output: u64,
     }
 
     // Only segments that are replaced are checked, so the seed must give a log in which all are.
@@ -302,18 +302,16 @@ fn the_check_before_a_replacement_is_throttled_too() {
         let report = cleaner
             .clean(&log, cleanable_from(&log, 0), workload.generator.now_ms, &throttle)
             .expect("a pass");
-        (report.replaced == report.segments).then(|| PassBytes {
-            throttled: reported.get(),
-            input_and_output: report.bytes_before + report.bytes_after,
-        })
+        (report.replaced == report.segments)
+            .then(|| PassBytes { throttled: reported.get(), output: report.bytes_after })
     };
 
     let (unchecked, checked) =
         (1..20).find_map(|seed| Some((pass(seed, false)?, pass(seed, true)?))).expect("a seed");
 
-    // The check reads the input and the output once more. A final part of less than 1 MiB is not reported.
+    // The check reads the output. A final part of less than 1 MiB is not reported.
     assert!(
-        checked.throttled + (1 << 20) > unchecked.throttled + checked.input_and_output,
+        checked.throttled + (1 << 20) > unchecked.throttled + checked.output,
         "{checked:?} {unchecked:?}"
     );
 }

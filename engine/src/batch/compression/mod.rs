@@ -140,6 +140,31 @@ impl Compression {
     }
 }
 
+/// Compresses many batches in a row, and keeps the codec's state between them.
+#[derive(Debug, Default)]
+pub(crate) struct Compressor {
+    #[cfg(feature = "zstd")]
+    zstd: zstd::ZstdEncoder,
+}
+
+impl Compressor {
+    /// Like [`Compression::compress_at`].
+    #[inline]
+    pub(crate) fn compress(
+        &mut self,
+        compression: Compression,
+        level: Option<i32>,
+        records: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Result<(), CompressionError> {
+        match compression {
+            #[cfg(feature = "zstd")]
+            Compression::Zstd => self.zstd.compress(level, records, out),
+            _ => compression.compress_at(level, records, out),
+        }
+    }
+}
+
 impl fmt::Display for Compression {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())

@@ -4,13 +4,15 @@ use std::fmt;
 use std::io::{self, ErrorKind, Read};
 
 use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode::ZSTD_error_memory_allocation;
-use zstd::zstd_safe::{DCtx, find_frame_compressed_size};
+use zstd::zstd_safe::{CCtx, CParameter, DCtx, compress_bound, find_frame_compressed_size};
 
 use super::{Compression, CompressionError, Limits, read_bounded};
 use crate::machine::memory_bound::refuse_if_bounded;
 
 /// The default of Kafka's `compression.zstd.level`.
 const LEVEL: i32 = 3;
+/// The shortest match of that level in a stream. The parameter's value 0 leaves the choice to the library.
+const STREAM_MATCH_BYTES_MIN: u32 = 5;
 /// The range of `compression.zstd.level`.
 const LEVEL_MIN: i32 = -131_072;
 const LEVEL_MAX: i32 = 22;
@@ -122,8 +124,48 @@ pub(super) fn compress(
     records: &[u8],
     out: &mut Vec<u8>,
 ) -> Result<(), CompressionError> {
-    zstd::stream::copy_encode(records, out, level.map_or(LEVEL, |level| level.clamp(LEVEL_MIN, LEVEL_MAX)))
-        .map_err(convert)
+    zstd::stream::copy_encode(records, out, valid_level(level)).map_err(convert)
+}
+
+fn valid_level(level: Option<i32>) -> i32 {
+    level.map_or(LEVEL, |level| level.clamp(LEVEL_MIN, LEVEL_MAX))
+}
+
+/// The encoder's state between batches.
+#[derive(Default)]
+pub(super) struct ZstdEncoder(Option<CCtx<'static>>);
+
+impl fmt::Debug for ZstdEncoder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ZstdEncoder").finish_non_exhaustive()
+    }
+}
+
+impl ZstdEncoder {
+    /// Appends one frame that states its size. The encoder then fits its tables to the batch, whereas for a stream it
+    /// clears tables for a window of 2 MiB.
+    pub(super) fn compress(
+        &mut self,
+        level: Option<i32>,
+        records: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Result<(), CompressionError> {
+        let mut context = self.0.take().or_else(CCtx::try_create).ok_or_else(out_of_memory)?;
+        let start = out.len();
+        out.resize(start + compress_bound(records.len()), 0);
+        // For a small input, the default level would look for shorter matches than in a stream, which is slower.
+        let level = valid_level(level);
+        let match_bytes_min = if level == LEVEL { STREAM_MATCH_BYTES_MIN } else { 0 };
+        let compressed = context
+            .set_parameter(CParameter::CompressionLevel(level))
+            .and_then(|_| context.set_parameter(CParameter::MinMatch(match_bytes_min)))
+            .and_then(|_| context.compress2(&mut out[start..], records));
+        // The parameters are valid and the space is enough, so only an allocation can fail.
+        let len = compressed.map_err(|_| out_of_memory())?;
+        out.truncate(start + len);
+        self.0 = (context.sizeof() <= KEPT_BYTES_MAX).then_some(context);
+        Ok(())
+    }
 }
 
 #[cfg(test)]

@@ -77,6 +77,6 @@ loops!(ReadCommitted, ReadCommittedBatches, IterateTable);
 // The hash index.
 loops!(Upsert, ProbeIndex, UpdateIndex, ListIds, WriteNotes, SearchIndex, SearchCheckpoint);
 // Compaction, verification and appends.
-loops!(ReadDirtyRecords, HashDirtyKeys, FillKeyMap, CheckCleanedBatches, VerifyBatches, SealMarkers);
+loops!(ScanKeys, ScanSingleKeys, CheckCleanedBatches, VerifyBatches, SealMarkers);
 #[cfg(test)]
 loops!(Test);
