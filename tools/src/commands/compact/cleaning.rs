@@ -164,7 +164,7 @@ impl Cleaning {
 
         let config =
             CleanerConfig { dedupe_buffer_bytes: self.dedupe_buffer_bytes, ..CleanerConfig::default() };
-        let mut cleaner = Cleaner::new(&config)?;
+        let mut cleaner = Cleaner::new(&config)?.with_threads(phase.threads_for(bytes));
         let pace = |bytes| phase.advance(bytes);
         let report = if end <= range.first_dirty_offset {
             CleaningReport::default()

@@ -78,7 +78,7 @@ pub struct CompactArgs {
     #[arg(long, value_enum, default_value_t)]
     pub format: Format,
 
-    /// Partitions to compact in parallel [default: available cores]
+    /// Threads to use, also within one partition [default: available cores]
     #[arg(long, value_name = "N")]
     pub threads: Option<NonZero<usize>>,
 

@@ -60,6 +60,7 @@ impl PartitionsCopy<'_> {
             self.copy_checkpoint(name)?;
         }
 
+        let mut files = Vec::new();
         for (partition, _) in self.partitions {
             let directory = PathBuf::from(partition.topic_partition.to_string());
             let copy = self.to.join(&directory);
@@ -67,11 +68,13 @@ impl PartitionsCopy<'_> {
             for entry in fs::read_dir(&partition.path).map_err(io("list", &partition.path))? {
                 let name = entry.map_err(io("list", &partition.path))?.file_name();
                 if name.to_str().is_some_and(belongs_to_log) {
-                    self.copy_file(&directory.join(name), &advance)?;
+                    files.push(directory.join(name));
                 }
             }
         }
-        Ok(())
+        parallel_map(&files, self.phases.threads, |file| self.copy_file(file, &advance))?
+            .into_iter()
+            .collect()
     }
 
     fn source_bytes(&self) -> u64 {
