@@ -117,18 +117,6 @@ impl fmt::Debug for LogCleaner {
 }
 
 impl LogCleaner {
-    /// Starts the cleaner, whose threads run only while there is work. `clock` returns Unix time in ms.
-    ///
-    /// # Errors
-    /// [`Error::Config`] or [`Error::Threads`]. No thread is left running.
-    pub fn start(
-        roots: Vec<Arc<LogManager>>,
-        config: LogCleanerConfig,
-        clock: impl Fn() -> i64 + Send + Sync + 'static,
-    ) -> Result<Self, Error> {
-        Self::start_method(roots, config, Box::new(clock), Cleaner::clean)
-    }
-
     /// Like `start`, but each pass calls `method` on a new `Cleaner`.
     pub(crate) fn start_method(
         roots: Vec<Arc<LogManager>>,

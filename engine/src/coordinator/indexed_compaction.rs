@@ -1,8 +1,8 @@
 //! Compaction of `__transaction_state` from a replayed index instead of a key map.
 //!
-//! A replay already finds the newest record of every id, faster and in less memory than the cleaner's key map.
-//! The cleaner then keeps the records at those positions. If the replay fails or the log changes in a way that outdates
-//! the index, the cleaner compacts by key instead.
+//! A replay finds the newest record of every id, however many there are. The cleaner then keeps the records at those
+//! positions. If the replay fails or the log changes in a way that outdates the index, the cleaner compacts by key
+//! instead.
 
 use std::num::NonZero;
 use std::ops::ControlFlow;
@@ -19,7 +19,24 @@ use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::Offset;
 
 impl LogCleaner {
-    /// Like [`start`](Self::start), with [`Cleaner::clean_indexed`].
+    /// Starts the cleaner, whose threads run only while there is work. `clock` returns Unix time in ms.
+    ///
+    /// Each pass takes the faster method: [`Cleaner::clean`] if the key map is sure to hold the dirty keys, and
+    /// otherwise [`Cleaner::clean_indexed`], which needs only one pass.
+    ///
+    /// The replaced segments stay on disk as `.deleted` files until you call [`LogManager::remove_deleted`].
+    ///
+    /// # Errors
+    /// [`Error::Config`] or [`Error::Threads`]. No thread is left running.
+    pub fn start(
+        roots: Vec<Arc<LogManager>>,
+        config: LogCleanerConfig,
+        clock: impl Fn() -> i64 + Send + Sync + 'static,
+    ) -> Result<Self, Error> {
+        Self::start_method(roots, config, Box::new(clock), Cleaner::clean_fastest)
+    }
+
+    /// Like [`start`](Self::start), but always with [`Cleaner::clean_indexed`].
     ///
     /// # Errors
     /// The same as for `start`.
@@ -33,8 +50,20 @@ impl LogCleaner {
 }
 
 impl Cleaner {
+    /// Runs a pass of a background cleaner, as [`LogCleaner::start`] describes.
+    pub(crate) fn clean_fastest(
+        &mut self,
+        log: &Log,
+        range: CleaningRange,
+        now_ms: i64,
+        pace: &dyn Fn(u64) -> ControlFlow<()>,
+    ) -> Result<CleaningReport, Error> {
+        let method = if self.has_room_for(log, range) { Self::clean } else { Self::clean_indexed };
+        method(self, log, range, now_ms, pace)
+    }
+
     /// Like [`clean`](Self::clean), but finds the live records of `__transaction_state` by replaying it to the end of
-    /// the range. That is faster, compares ids exactly and always takes one pass. It needs up to 45 bytes per id
+    /// the range. That compares ids exactly and always takes one pass. It needs up to 45 bytes per id
     /// instead of the key map. The log may be served or followed concurrently.
     ///
     /// Other topics, and logs with records that replay skips or refuses, are compacted by key.

@@ -153,7 +153,7 @@ impl Engine {
         let now_ms = Box::new(move || clock.now_ms());
         let tables = Arc::<Tables>::default();
         let before_pass = Box::new(Arc::clone(&tables).before_pass(Arc::clone(&catalog)));
-        let cleaner = StoreCleaner::new(config, now_ms, Cleaner::clean_indexed, before_pass)?;
+        let cleaner = StoreCleaner::new(config, now_ms, Cleaner::clean_fastest, before_pass)?;
 
         let requests = Requests {
             catalog,
