@@ -33,6 +33,7 @@ use crate::log_dir::LogManager;
 use crate::machine::sync::AtomicBool;
 use crate::scheduler::Occasion;
 use crate::threshold::Threshold;
+use crate::types::Offset;
 
 #[cfg(test)]
 mod tests;
@@ -292,11 +293,10 @@ impl StoreCleaner {
         Ok(())
     }
 
-    /// Rolls a log and compacts its cleanable range on this thread, whatever its dirty ratio.
-    pub(crate) fn clean_now(&self, log: &Arc<Log>) -> Result<(), Error> {
+    /// Compacts a log's cleanable range on this thread, whatever its dirty ratio, until the records below `end` are
+    /// clean.
+    pub(crate) fn clean_now(&self, log: &Arc<Log>, end: Offset) -> Result<(), Error> {
         let passes = &self.passes;
-        log.roll((passes.clock)())?;
-        let end = log.log_end_offset();
         // A pass ends where the key map is full, so several passes may be needed.
         loop {
             let claim = passes.states.claim_when_idle(log.topic_partition()).ok_or(Error::Cancelled)?;

@@ -1,5 +1,6 @@
 //! One thread of a round.
 
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
@@ -63,7 +64,10 @@ impl Client<'_> {
             Operation::Commit => self.commit()?,
             Operation::Rival => self.commit_as_rival()?,
             Operation::CancelRival => _ = self.abandon(session.store.producer_async(NAMES[CONTESTED])),
-            Operation::BrokerCommit => self.commit_through_broker()?,
+            Operation::BrokerCommit => {
+                session.has_remote_client.store(true, Relaxed);
+                self.commit_through_broker()?;
+            }
             Operation::Append => self.append()?,
             Operation::Read => {
                 let place = self.choose_place();
@@ -85,7 +89,7 @@ impl Client<'_> {
             }
             Operation::Wait => self.start_wait()?,
             Operation::Backup => self.back_up()?,
-            Operation::Compact => session.topics[STATE].compact()?,
+            Operation::Compact => self.compact(partition)?,
             Operation::Sync => session.store.sync()?,
             Operation::ReleaseTable if self.random.once_in(2) => session.table()?.checkpoint()?,
             Operation::ReleaseTable => {
@@ -105,6 +109,23 @@ impl Client<'_> {
             }
             Operation::FillDisk => self.fill_disk(),
             Operation::Crash => self.race.crash(session, self.random.draw()),
+        }
+        Ok(())
+    }
+
+    /// Whatever commits are in flight, the records that were readable before the call must be left with distinct keys.
+    fn compact(&self, partition: i32) -> Attempt {
+        let topic = &self.session.topics[STATE];
+        let readable = topic.offsets(partition)?;
+        topic.compact()?;
+
+        let mut keys = BTreeSet::new();
+        for record in topic.read_committed(partition, readable)? {
+            let record = record?;
+            let is_first = keys.insert(record.key().map(<[u8]>::to_vec));
+            Invariant::Progress.require(is_first || self.session.has_remote_client.load(Relaxed), || {
+                format!("compaction has left a record that offset {} supersedes", record.offset())
+            })?;
         }
         Ok(())
     }

@@ -65,6 +65,8 @@ pub(super) struct Session {
     pub(super) may_fail: AtomicBool,
     /// Set before a fault, after which a close may fail too.
     pub(super) has_faulted: AtomicBool,
+    /// Set before the first transaction of a broker client, which may stay open.
+    pub(super) has_remote_client: AtomicBool,
 }
 
 impl Session {
@@ -112,6 +114,7 @@ impl Session {
             calls_until_panic,
             may_fail: AtomicBool::new(false),
             has_faulted: AtomicBool::new(false),
+            has_remote_client: AtomicBool::new(false),
         })
     }
 

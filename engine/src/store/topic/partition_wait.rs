@@ -4,11 +4,13 @@
 //! Each wait belongs to a `Role`, the partition's time as leader or as follower. It fails if that role ends, because
 //! the log may then be truncated, and the same offsets may get other records.
 
+use std::time::Duration;
+
 use super::partition::{FirstOffset, Partition, Role};
 use crate::log::LogOffsets;
 use crate::read_committed::Isolation;
 use crate::store::error::{Result, StoreError};
-use crate::store::task::until;
+use crate::store::task::{block_for, block_on, until};
 use crate::types::Offset;
 
 impl Partition {
@@ -99,6 +101,30 @@ impl Partition {
             // A commit that has stopped the store stays open, and hides the records until recovery.
             Ok(()) if self.log().last_stable_offset() <= offset => checked.and(self.0.context.check()),
             waited => waited.and(checked),
+        }
+    }
+
+    /// Waits until the last stable offset has reached `end`, or the partition's role changes. It gives up after
+    /// `timeout`, except on a commit that the store ends without its caller's help. The small commits with records
+    /// below `end` must have appended their markers.
+    pub(crate) fn wait_for_commits_below(&self, end: Offset, timeout: Duration) -> Result<()> {
+        if self.log().last_stable_offset() >= end {
+            return Ok(());
+        }
+        let role = self.role();
+        // Sync instead of waiting for group commit, which may have a long interval.
+        self.check_write(self.log().sync())?;
+        self.advance();
+        self.wake_followers();
+
+        let stable = self.wait_until(role, |offsets| offsets.last_stable_offset >= end);
+        let no_further_check = || Ok(());
+        match block_for(stable, timeout) {
+            None if self.0.context.orders_commits() => {
+                block_on(self.wait_visible(role, Offset(end.0 - 1), no_further_check))
+            }
+            None | Some(Err(StoreError::NotLeader(_))) => Ok(()),
+            Some(waited) => waited,
         }
     }
 

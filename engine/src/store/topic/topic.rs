@@ -3,7 +3,7 @@
 
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::catalog::{TopicState, is_internal};
 use super::partition::Partition;
@@ -18,6 +18,9 @@ use crate::store::error::{Result, StoreError};
 use crate::store::maintenance;
 use crate::store::task::{block_for, block_on};
 use crate::types::{Offset, TopicPartition};
+
+/// How long [`Topic::compact`] waits for transactions and replication that the calling thread may itself have to end.
+const UNSTABLE_WAIT: Duration = Duration::from_secs(1);
 
 /// A topic, from [`Store::topic`](crate::store::Store::topic).
 ///
@@ -164,9 +167,12 @@ impl Topic {
         }
     }
 
-    /// Compacts every partition now, on this thread. It includes the active segment, and ignores the dirty ratio. It
-    /// keeps tombstones, records within `min.compaction.lag.ms`, and all records after the start of an open
-    /// transaction.
+    /// Compacts every partition now, on this thread, and so removes the records that were superseded before the call.
+    /// It includes the active segment, ignores the dirty ratio, and waits for the store's own commits that are in flight.
+    ///
+    /// It keeps tombstones, and stops at the first segment that has a record within `min.compaction.lag.ms`. It waits
+    /// only a second for a broker client's transaction, for replicas and for a marker transport. If a record is still
+    /// not stable then, it stops at that record's segment too.
     ///
     /// # Errors
     /// [`StoreError::InvalidConfig`] if the topic is not compacted; [`StoreError::UnknownPartition`] if it was deleted;
@@ -178,14 +184,34 @@ impl Topic {
         if partitions.is_empty() {
             return Err(StoreError::UnknownPartition(TopicPartition::new(self.name(), 0)));
         }
-        partitions.values().try_for_each(|partition| {
-            self.engine.context().check()?;
+
+        // Roll all logs first, so that the commits in flight have the same time to end in each.
+        let context = self.engine.context();
+        let mut ends = Vec::new();
+        for partition in partitions.values() {
+            context.check()?;
             if !partition.log().config().cleanup_policy.compact {
                 let reason = format!("topic {} is not compacted; set cleanup.policy=compact", self.name());
                 return Err(StoreError::InvalidConfig(reason));
             }
-            partition.check_write(self.engine.cleaner.clean_now(partition.log()))
-        })
+            partition.check_write(partition.log().roll_in_background(context.now_ms()))?;
+            let active_base = partition.log().segment_base_offsets().pop().unwrap_or_default();
+            ends.push((partition, active_base));
+        }
+
+        // A pass leaves out the whole segment in which an open transaction starts. Taking this lock waits until the
+        // small commits in flight have appended their markers.
+        drop(context.roles.write());
+        let started = Instant::now();
+        for (partition, end) in &ends {
+            partition.wait_for_commits_below(*end, UNSTABLE_WAIT.saturating_sub(started.elapsed()))?;
+        }
+
+        for (partition, end) in ends {
+            context.check()?;
+            partition.check_write(self.engine.cleaner.clean_now(partition.log(), end))?;
+        }
+        Ok(())
     }
 
     /// Durably deletes a partition's records below an offset (Kafka's DeleteRecords), and returns the log start offset.
