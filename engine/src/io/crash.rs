@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use super::memory::Operation;
 use super::storage::not_written;
-use super::{Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile, WritableFile};
+use super::{DeletedFile, Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile, WritableFile};
 use crate::machine::mapping::borrowed_bytes;
 use content::{CrashContent, Random, Survival};
 
@@ -206,6 +206,12 @@ impl Machine {
     /// Changes directory entries in the cache. The change stays pending until a directory sync or a power loss.
     fn change_names(&mut self, updates: Vec<EntryUpdate>) {
         for update in &updates {
+            // A rename first removes the file's old name, and then adds its new one.
+            for (node, is_deleted) in [(&update.dir.get(&update.name), true), (&update.node, false)] {
+                if let Some(CrashNode::File(inode)) = node {
+                    inode.content.lock().is_deleted = is_deleted;
+                }
+            }
             update.dir.set(CACHE, &update.name, update.node.clone());
         }
         self.pending.push(NameChange { updates });
@@ -454,6 +460,7 @@ fn reload_from_disk(dir: &CrashDir, random: &mut Random, corrupted_suffix: Optio
                 }
                 content.cache = content.disk.clone();
                 content.shared_end = 0;
+                content.is_deleted = false;
             }
         }
     }
@@ -614,6 +621,24 @@ impl StorageFile for CrashFile {
     fn modified_ms(&self) -> io::Result<i64> {
         let content = self.inode.content.lock();
         Ok(if content.birth.is_some() { content.changes } else { 0 })
+    }
+
+    fn reopen_deleted(&self) -> Option<Box<dyn DeletedFile>> {
+        let file = Self {
+            state: Arc::clone(&self.state),
+            path: self.path.clone(),
+            inode: Arc::clone(&self.inode),
+            process_number: self.process_number,
+            written: self.written().into(),
+            handles: Arc::clone(&self.handles),
+        };
+        self.inode.content.lock().is_deleted.then(|| Box::new(file) as _)
+    }
+}
+
+impl DeletedFile for CrashFile {
+    fn shorten(&mut self, len: u64) -> io::Result<Option<u64>> {
+        Ok(self.try_truncate(len)?.then_some(len))
     }
 }
 

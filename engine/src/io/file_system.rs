@@ -13,16 +13,21 @@ use std::time::{Duration, UNIX_EPOCH};
 use memmap2::Advice;
 use nix::errno::Errno;
 use nix::libc;
+use nix::sys::statvfs::fstatvfs;
 use nix::unistd::{Whence, lseek};
 
 use super::file_lock::{LockedFile, is_file_locked, is_name_locked};
 use super::storage::{not_regular, not_written, read_full_at};
 use super::{
-    Cache, DirectFile, Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile, WritableFile,
+    Cache, DeletedFile, DirectFile, Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile,
+    WritableFile,
 };
 use crate::machine::fork::Process;
 use crate::machine::mapping::{MappedFile, Pattern, borrowed_bytes};
-use crate::machine::{residency, writeback};
+use crate::machine::{deleted, residency, writeback};
+
+/// With less free disk space than this, a deleted file is freed at once, because the next writes may need its space.
+const FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// The operating system's file system. It holds no descriptors.
 #[derive(Clone, Copy, Debug, Default)]
@@ -273,6 +278,31 @@ impl StorageFile for SystemFile {
         let since = self.mapped.file().metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
         Ok(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
     }
+
+    fn reopen_deleted(&self) -> Option<Box<dyn DeletedFile>> {
+        check_free_space(self.mapped.file()).ok()?;
+        let is_writable = false;
+        let (mapped, _) = MappedFile::new(deleted::reopen(self.mapped.file())?, is_writable).ok()?;
+        Some(Box::new(DeletedSystemFile(mapped)))
+    }
+}
+
+/// It is never mapped. As a `MappedFile`, it keeps the file among those that the process is known to hold.
+#[derive(Debug)]
+struct DeletedSystemFile(MappedFile);
+
+impl DeletedFile for DeletedSystemFile {
+    fn shorten(&mut self, len: u64) -> io::Result<Option<u64>> {
+        check_free_space(self.0.file())?;
+        deleted::shorten(self.0.file(), len)
+    }
+}
+
+/// Fails if the file's disk is nearly full.
+fn check_free_space(file: &File) -> io::Result<()> {
+    let disk = fstatvfs(file)?;
+    let free_bytes = disk.blocks_available().saturating_mul(disk.fragment_size());
+    if free_bytes < FREE_BYTES_MIN { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
 }
 
 impl WritableFile for SystemFile {

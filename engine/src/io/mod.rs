@@ -20,9 +20,11 @@ mod direct;
 mod file_cache;
 mod file_lock;
 mod file_system;
+mod freeing;
 mod identity;
 pub(crate) mod memory;
 mod overlay;
+mod pacer;
 mod preserving;
 mod region;
 pub(crate) mod storage;
@@ -32,13 +34,15 @@ pub use direct::DirectFile;
 pub use file_cache::FileCache;
 pub(crate) use file_cache::SYNC_FAILED;
 pub use file_system::FileSystem;
+pub(crate) use freeing::Freeing;
 pub(crate) use identity::FileChanged;
 pub use identity::FileId;
 pub use overlay::Overlay;
+pub(crate) use pacer::{Pacer, note_commit};
 pub use preserving::PreservingFileSystem;
 pub use region::{FileRange, Region};
 pub(crate) use storage::clone_error;
-pub use storage::{Entry, EntryKind, FileLock, Storage, StorageFile, WritableFile};
+pub use storage::{DeletedFile, Entry, EntryKind, FileLock, Storage, StorageFile, WritableFile};
 
 pub use crate::machine::residency::Cache;
 

@@ -301,6 +301,23 @@ pub trait StorageFile: Debug + Send + Sync {
     fn modified_ms(&self) -> io::Result<i64> {
         Err(io::Error::new(io::ErrorKind::Unsupported, "this storage keeps no modification times"))
     }
+
+    /// Opens this file once more after its last name was removed, so that its disk space can be freed in steps. A
+    /// wrapper should forward this. With the default, `None`, the last close frees all of it at once, which can stall
+    /// the disk.
+    fn reopen_deleted(&self) -> Option<Box<dyn DeletedFile>> {
+        None
+    }
+}
+
+/// A file without a name, from [`StorageFile::reopen_deleted`]. It keeps its disk space until it is dropped.
+pub trait DeletedFile: Debug + Send {
+    /// Shortens the file to at most `len` bytes, and returns its new length. Returns `None`, and changes nothing, while
+    /// any process has another handle or a [`Region`] of the file. Bytes that wait in a socket stay as they are.
+    ///
+    /// # Errors
+    /// Any I/O error, after which the caller drops the file.
+    fn shorten(&mut self, len: u64) -> io::Result<Option<u64>>;
 }
 
 /// An open file with one writer at a time and any number of concurrent readers.

@@ -27,7 +27,7 @@ use super::state_files;
 use crate::batch::Limits;
 use crate::durability::{Durability, Notification, Progress, SyncTarget, Syncer, Ticket, WhyNotDurable};
 use crate::error::Error;
-use crate::io::Storage;
+use crate::io::{Storage, note_commit};
 use crate::journal::JournaledLog;
 use crate::machine::sync::{ArcSwap, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock};
 use crate::segment::SegmentFileKind;
@@ -459,6 +459,7 @@ impl Core {
 
         let segments = view.segments_from(durable);
         self.syncs.fetch_add(segments.len() as u64, Ordering::Relaxed);
+        note_commit();
         let synced = segments.iter().try_for_each(|segment| segment.sync_written());
         synced
             .and_then(|()| self.sync_directory_if_required(&view))

@@ -1,6 +1,7 @@
 //! Removing the files of segments that compaction, retention or a truncation has deleted.
 //!
 //! As in Kafka, the files are first renamed to `.deleted`, and are unlinked after `file.delete.delay.ms`.
+//! [`Freeing`] then gives their disk space back.
 
 use std::sync::Arc;
 
@@ -9,6 +10,7 @@ use super::log::Log;
 use super::state_files::remove_snapshot;
 use super::writer::load_indexes;
 use crate::error::Error;
+use crate::io::Freeing;
 use crate::segment::SegmentFileState;
 use crate::segment::segment::Segment;
 
@@ -17,29 +19,51 @@ impl Log {
     /// segments. A `Region` (mapped bytes) that a reader holds of such a file stays valid. Appends can run
     /// concurrently.
     ///
+    /// Cost: it frees a large file in steps, unless a reader still holds it. While any log of the process syncs appends,
+    /// it pauses after each step, and takes about twice as long.
+    ///
     /// # Errors
     /// [`Error::Io`]: the first failure. Every segment was tried, and those that are left are tried again the next
     /// time.
     pub fn remove_deleted(&self, now_ms: i64) -> Result<usize, Error> {
+        let freeing = Freeing::default();
+        let removed = self.unlink_deleted(now_ms, &freeing);
+        freeing.finish();
+        removed
+    }
+
+    /// Like [`remove_deleted`](Self::remove_deleted), but leaves the large files to `freeing`.
+    pub(crate) fn unlink_deleted(&self, now_ms: i64, freeing: &Freeing) -> Result<usize, Error> {
         self.check_process()?;
         let mut unlinked = Vec::new();
-        let files = self.core.segment_files.lock();
-        let result = self.unlink_due(now_ms, &mut unlinked);
-        drop(files);
-        result.map(|()| unlinked.len())
+        self.with_segment_files(|| self.unlink_due(now_ms, freeing, &mut unlinked))?;
+        Ok(unlinked.len())
     }
 
-    /// Like [`remove_deleted`](Self::remove_deleted), but does nothing while another thread renames or removes segment
+    /// Like [`unlink_deleted`](Self::unlink_deleted), but does nothing while another thread renames or removes segment
     /// files, as compaction does.
     ///
-    /// It adds the removed segments to `unlinked`. Dropping the last handle of a segment frees its disk space, which is
-    /// slow, so the caller should drop them where that delays no other work.
-    pub(crate) fn unlink_deleted(&self, now_ms: i64, unlinked: &mut Vec<Arc<Segment>>) -> Result<(), Error> {
-        let Some(_files) = self.core.segment_files.try_lock() else { return Ok(()) };
-        self.unlink_due(now_ms, unlinked)
+    /// It adds the removed segments to `unlinked`. Dropping the last handle of a segment unmaps it, which is slow, so
+    /// the caller should drop them where that delays no other work.
+    pub(crate) fn try_unlink_deleted(
+        &self,
+        now_ms: i64,
+        freeing: &Freeing,
+        unlinked: &mut Vec<Arc<Segment>>,
+    ) -> Result<(), Error> {
+        let Some(files) = self.core.segment_files.try_lock() else { return Ok(()) };
+        let result = self.unlink_due(now_ms, freeing, unlinked);
+        drop(files);
+        self.core.notify();
+        result
     }
 
-    fn unlink_due(&self, now_ms: i64, unlinked: &mut Vec<Arc<Segment>>) -> Result<(), Error> {
+    fn unlink_due(
+        &self,
+        now_ms: i64,
+        freeing: &Freeing,
+        unlinked: &mut Vec<Arc<Segment>>,
+    ) -> Result<(), Error> {
         // A poisoned log removes nothing, because a removal could take a file that recovery needs. For example:
         //
         // 1. A segment with base offset 100 was deleted earlier, and waits for its removal.
@@ -60,6 +84,14 @@ impl Log {
                 Err(_) => self.lock().deleted.push((segment, due_ms)),
             }
             result = result.and(removed);
+        }
+
+        // A file may be shortened only if no power loss can give it its live name back. A truncation leaves that sync of
+        // the directory for later, and a swap that has failed may never have made it.
+        let has_large = unlinked.iter().any(|segment| Freeing::is_large(segment.written_size()));
+        if has_large && !self.is_poisoned() {
+            self.sync_directory_if_required()?;
+            unlinked.iter().for_each(|segment| freeing.add(&*segment.file()));
         }
         result
     }

@@ -4,14 +4,15 @@
 //! here is specific to Kafka. `interpose.rs` is not part of the crate: the simulation includes it.
 //!
 //! The files are independent. `cpu`, `crc`, `prefetch` and `counted` serve the hot loops, `lines` and `pages`
-//! allocate their tables, `mapping`, `uring` and `residency` read files, and `sending` passes them to sockets. The
-//! `*_probe` files are for tests.
+//! allocate their tables, `mapping`, `uring` and `residency` read files, `sending` passes them to sockets, and
+//! `deleted` shortens them. The `*_probe` files are for tests.
 
 #[cfg(target_arch = "x86_64")]
 mod clmul;
 pub(crate) mod counted;
 pub(crate) mod cpu;
 pub(crate) mod crc;
+pub(crate) mod deleted;
 pub(crate) mod descriptors;
 pub(crate) mod fork;
 #[cfg(test)]

@@ -85,18 +85,22 @@ impl SentBytes {
 }
 
 #[cfg(target_os = "linux")]
-fn is_on_evicting_file_system(file: &File) -> bool {
+pub(super) fn is_on_evicting_file_system(file: &File) -> bool {
     use nix::sys::statfs::{BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, fstatfs};
 
     let known = [EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, BTRFS_SUPER_MAGIC];
     fstatfs(file).is_ok_and(|mount| known.contains(&mount.filesystem_type()))
 }
 
-/// Tries to evict the folio that a truncation to `len` would split. Returns whether the cache now has no such folio.
-fn evict_split_folio(file: &File, len: u64, unmap: impl FnOnce(Range<u64>)) -> io::Result<bool> {
+/// No folio is larger than the range that one page of 8-byte page table entries maps.
+pub(super) fn folio_bytes_max() -> io::Result<u64> {
     let page_bytes = page_bytes()? as u64;
-    // No folio is larger than the range that one page of 8-byte page table entries maps.
-    let folio_bytes_max = page_bytes / 8 * page_bytes;
+    Ok(page_bytes / 8 * page_bytes)
+}
+
+/// Tries to evict the folio that a truncation to `len` would split. Returns whether the cache now has no such folio.
+pub(super) fn evict_split_folio(file: &File, len: u64, unmap: impl FnOnce(Range<u64>)) -> io::Result<bool> {
+    let folio_bytes_max = folio_bytes_max()?;
     if len.is_multiple_of(folio_bytes_max) {
         return Ok(true);
     }
@@ -107,7 +111,7 @@ fn evict_split_folio(file: &File, len: u64, unmap: impl FnOnce(Range<u64>)) -> i
 
     // The kernel skips a folio that is only partly in the range, and does not tell a folio's size. So try each size,
     // from the smallest, which keeps the neighbours cached.
-    let mut folio_bytes = page_bytes;
+    let mut folio_bytes = page_bytes()? as u64;
     while folio_bytes <= folio_bytes_max {
         let start = len - len % folio_bytes;
         let advice = PosixFadviseAdvice::POSIX_FADV_DONTNEED;

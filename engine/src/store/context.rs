@@ -56,7 +56,7 @@ use super::producer::holder::Holders;
 use super::task::{Promise, until};
 use crate::coordinator::{Durations, TransactionCoordinator};
 use crate::error::Error;
-use crate::io::FileCache;
+use crate::io::{FileCache, Freeing};
 use crate::journal::Journal;
 use crate::log::Log;
 use crate::machine::fork::Process;
@@ -82,6 +82,8 @@ pub(crate) struct Context {
     pub(crate) executor: Executor,
     /// Large values that a background job is going to free.
     pub(crate) garbage: Garbage,
+    /// The deleted files whose disk space the same job is going to free.
+    pub(crate) freeing: Freeing,
     /// When the store was opened.
     pub(crate) opened: Instant,
     /// When the store was opened, as Unix time in ms.
@@ -177,6 +179,7 @@ impl Context {
             process: Process::current(),
             executor: Executor::new(scheduler.clone()),
             garbage: Garbage::default(),
+            freeing: Freeing::default(),
             stopped: Stopped { reason: Promise::new(), scheduler: scheduler.clone() },
             scheduler,
             journal: journal.map(Arc::new),
@@ -331,6 +334,13 @@ impl Context {
     /// is the one that frees the value.
     pub(crate) fn free_later(&self, value: Arc<dyn Send + Sync>) {
         self.garbage.push(value, Instant::now());
+        self.scheduler.schedule(&Job::Free, Due::Now);
+    }
+
+    /// Frees the deleted files that no reader holds on this thread, and leaves the others to the background.
+    pub(crate) fn free_now(&self) {
+        self.garbage.collect();
+        self.freeing.finish();
         self.scheduler.schedule(&Job::Free, Due::Now);
     }
 }

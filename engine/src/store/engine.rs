@@ -304,6 +304,8 @@ impl Engine {
         context.watch_directory();
         self.wait_for_commits();
         context.is_closing.store(true, Ordering::Release);
+        // No commit is left to wait for the disk, so deleted files are now freed at once.
+        context.freeing.close();
 
         if context.check().is_ok() {
             self.reclaim_disk_space();

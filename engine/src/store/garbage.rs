@@ -1,8 +1,8 @@
 //! Frees large things in the background, so that no reader has to.
 //!
-//! Unmapping an index, or closing a file that has no name left, takes about half a second per GiB. The thread that
-//! drops the last reference pays that cost. So this list holds an extra reference to each such value, and a background
-//! job drops it once all readers have dropped theirs.
+//! Unmapping an index or a segment takes about half a second per GiB. The thread that drops the last reference pays
+//! that cost. So this list holds an extra reference to each such value, and a background job drops it once all readers
+//! have dropped theirs. [`Freeing`](crate::io::Freeing) then frees a deleted segment's disk space.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -71,7 +71,7 @@ pub(crate) enum Job {
     CheckpointLongestLogs,
     /// Removes the directories of deleted topics.
     RemoveTopics,
-    /// Frees the segments and indexes that readers no longer use.
+    /// Frees the segments and indexes that readers no longer use, and the disk space of deleted files.
     Free,
     /// Fails everything that still waits, once the store has stopped.
     Stop,

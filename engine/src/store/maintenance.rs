@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 
 use super::context::Context;
 use super::error::Result;
+use super::job::Job;
 use super::topic::catalog::{Catalog, Directory};
 use super::topic::partition::Partition;
 use crate::cold::ColdSort;
@@ -71,9 +72,8 @@ pub(crate) fn remove_segments(context: &Context, log: &Log) -> Result<Option<Due
     // Without a delay, use a time at which every deleted segment is due.
     let now_ms = if log.reclaim_settings().skips_delete_delay { i64::MAX } else { context.now_ms() };
     let mut unlinked = Vec::new();
-    let result = log.unlink_deleted(now_ms, &mut unlinked);
+    let result = log.try_unlink_deleted(now_ms, &context.freeing, &mut unlinked);
     for segment in unlinked {
-        // Dropping the last handle frees the file.
         tracing::debug!(bytes = segment.written_size(), "freeing a deleted segment");
         context.free_later(segment);
     }
@@ -118,7 +118,10 @@ pub(crate) fn remove_deleted_topics(
     if may_belong_to_broker {
         return Ok(None);
     }
-    directory.root.remove_deleted(now_ms)?;
+    let context = &catalog.context;
+    let unlinked = directory.root.unlink_deleted(now_ms, &context.freeing);
+    context.scheduler.schedule(&Job::Free, Due::Now);
+    unlinked?;
     Ok(directory.root.next_removal_ms().map(Due::WallClock))
 }
 

@@ -222,7 +222,10 @@ impl Store {
     /// [`StoreError::Closed`], [`StoreError::ReadOnly`] or a storage error.
     pub fn remove_deleted(&self) -> Result<()> {
         let after_all_delays_ms = i64::MAX;
-        self.writable_directory()?.root.remove_deleted(after_all_delays_ms)?;
+        let context = self.0.context();
+        let unlinked = self.writable_directory()?.root.unlink_deleted(after_all_delays_ms, &context.freeing);
+        context.free_now();
+        unlinked?;
         Ok(())
     }
 

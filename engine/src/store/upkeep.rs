@@ -135,11 +135,16 @@ impl Upkeep {
                     context.now_ms(),
                 )?);
             }
-            Job::Free => return Ok(context.garbage.collect().map(Due::At)),
+            Job::Free => {
+                // A segment's file is in use until the segment is dropped, so collect the garbage first.
+                let next_look = context.garbage.collect();
+                return Ok(next_look.into_iter().chain(context.freeing.work()).min().map(Due::At));
+            }
             Job::Stop => {
                 release_waiters(&self.requests);
                 self.requests.offsets.stop(context);
                 context.garbage.clear();
+                context.freeing.close();
             }
             #[cfg(feature = "metrics")]
             Job::PublishMetrics => {

@@ -29,6 +29,8 @@ pub(super) struct CrashContent {
     pub(super) shared_end: u64,
     /// Cloned by each handle, to count them.
     pub(super) handles: Arc<()>,
+    /// Whether the cache has no name for the file. A power loss can bring the name back.
+    pub(super) is_deleted: bool,
     /// The simulated birth time, if the storage gives its files one.
     pub(super) birth: Option<u64>,
     /// The number of changes. A file that has a birth time reports this number as its modification time.

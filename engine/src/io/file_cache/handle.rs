@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use super::pool::{Backing, FileSlot, OpenFile, Pool};
 use crate::io::storage::not_written;
-use crate::io::{Cache, FileId, Region, StorageFile, WritableFile, clone_error};
+use crate::io::{Cache, DeletedFile, FileId, Region, StorageFile, WritableFile, clone_error};
 use crate::machine::fork::Process;
 
 pub(super) struct CachedFile {
@@ -78,6 +78,10 @@ impl StorageFile for CachedFile {
             Backing::Open(file) => file.modified_ms(),
             Backing::Mapped { modified_ms, .. } => Ok(modified_ms),
         }
+    }
+
+    fn reopen_deleted(&self) -> Option<Box<dyn DeletedFile>> {
+        self.file().ok()?.reopen_deleted()
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::storage::{list_names, remove_if_there};
-use crate::io::{Entry, EntryKind, Storage};
+use crate::io::{Entry, EntryKind, Freeing, Storage};
 use crate::log::raise_marker;
 use crate::log_dir::files::directory_name::deleted_name;
 use crate::log_dir::files::layout::check_level;
@@ -159,15 +159,30 @@ pub(super) fn remove_in_place(storage: &dyn Storage, path: &Path) -> Result<(), 
 /// Removes a directory with its contents. Returns `false` if it is still in use: NFS keeps a removed file that is open
 /// under another name, which cannot be removed.
 pub(crate) fn remove_tree(storage: &dyn Storage, directory: &Path) -> Result<bool, Error> {
+    unlink_tree(storage, directory, None)
+}
+
+/// Like [`remove_tree`], but leaves the large files to `freeing`, if that is given.
+pub(super) fn unlink_tree(
+    storage: &dyn Storage,
+    directory: &Path,
+    freeing: Option<&Freeing>,
+) -> Result<bool, Error> {
     let is_in_use = |kind| matches!(kind, ErrorKind::DirectoryNotEmpty | ErrorKind::ResourceBusy);
     let mut entries = storage.list(directory).map_err(Error::io("list", directory))?;
     // The oldest segments are removed first, as in retention, and the topic id after all of them.
     entries.cold_sort_by(|one, other| one.name.cmp(&other.name));
     for entry in entries {
         let path = directory.join(&entry.name);
-        if entry.kind == EntryKind::Directory {
-            remove_tree(storage, &path)?;
-        } else if let Err(error) = remove_if_there(storage, &path)
+        let removed = match (entry.kind, freeing) {
+            (EntryKind::Directory, _) => {
+                unlink_tree(storage, &path, freeing)?;
+                continue;
+            }
+            (EntryKind::File { len }, Some(freeing)) => freeing.remove(storage, &path, len),
+            _ => remove_if_there(storage, &path).map(drop),
+        };
+        if let Err(error) = removed
             && !is_in_use(error.kind())
         {
             return Err(Error::io("remove", path)(error));

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::sync::Arc;
 
-use super::directories::{is_immovable, remove_in_place, remove_tree};
+use super::directories::{is_immovable, remove_in_place, unlink_tree};
 use super::log_manager::{LogManager, PendingRemoval};
 use crate::error::Error;
-use crate::io::EntryKind;
 use crate::io::storage::list_names;
+use crate::io::{EntryKind, Freeing};
 use crate::log::DeletedSegments;
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState, deleted_name};
 use crate::types::TopicPartition;
@@ -51,8 +51,7 @@ impl LogManager {
     /// # Errors
     /// [`Error::Io`]
     pub fn delete(&self, partition: &TopicPartition, now_ms: i64) -> Result<bool, Error> {
-        let frees_now = false;
-        let existed = self.delete_log(partition, frees_now, now_ms)?;
+        let existed = self.delete_log(partition, None, now_ms)?;
         if !existed {
             return Ok(false);
         }
@@ -60,22 +59,27 @@ impl LogManager {
         self.checkpoint().map(|()| true)
     }
 
-    /// Deletes partitions in the given order, and with `frees_now` removes their files at once. Their checkpoint
+    /// Deletes partitions in the given order, and with `freeing` unlinks their files at once. Their checkpoint
     /// entries stay until the next checkpoint, so the cost does not depend on the number of other partitions.
     pub(crate) fn delete_all(
         &self,
         partitions: &[TopicPartition],
-        frees_now: bool,
+        freeing: Option<&Freeing>,
         now_ms: i64,
     ) -> Result<(), Error> {
         for partition in partitions {
-            self.delete_log(partition, frees_now, now_ms)?;
+            self.delete_log(partition, freeing, now_ms)?;
         }
         self.checkpoints.forget_cleaner_offsets(partitions)
     }
 
     /// Deletes one partition by durably renaming its directory, and returns whether it existed.
-    fn delete_log(&self, partition: &TopicPartition, frees_now: bool, now_ms: i64) -> Result<bool, Error> {
+    fn delete_log(
+        &self,
+        partition: &TopicPartition,
+        freeing: Option<&Freeing>,
+        now_ms: i64,
+    ) -> Result<bool, Error> {
         self.check_process()?;
         // A running compaction is awaited before the locks are taken, so that other partitions stay available.
         if let Some(log) = self.log(partition) {
@@ -88,7 +92,7 @@ impl LogManager {
 
         let name = OsString::from(deleted_name(partition));
         let renamed = self.path.join(&name);
-        let delay_ms = if frees_now { 0 } else { log.config().file_delete_delay_ms };
+        let delay_ms = if freeing.is_some() { 0 } else { log.config().file_delete_delay_ms };
         // Lock `deleted` until the new name is in it. `remove_deleted` would otherwise find an unknown `-delete`
         // directory, and remove it without the delay.
         let mut deleted = self.deleted.lock();
@@ -110,9 +114,9 @@ impl LogManager {
 
         // No file may be removed while a power loss can still bring the old name back.
         self.storage.sync_directory(&self.path).map_err(Error::sync(&self.path))?;
-        if frees_now && deleted.contains_key(&name) {
+        if freeing.is_some() && deleted.contains_key(&name) {
             // A directory that is still in use is left to `remove_deleted`.
-            let is_removed = remove_tree(&*self.storage, &renamed)?;
+            let is_removed = unlink_tree(&*self.storage, &renamed, freeing)?;
             if is_removed {
                 deleted.remove(&name);
             }
@@ -132,12 +136,20 @@ impl LogManager {
     /// # Errors
     /// The first failure, after everything was tried.
     pub fn remove_deleted(&self, now_ms: i64) -> Result<usize, Error> {
+        let freeing = Freeing::default();
+        let removed = self.unlink_deleted(now_ms, &freeing);
+        freeing.finish();
+        removed
+    }
+
+    /// Like [`remove_deleted`](Self::remove_deleted), but leaves the large files to `freeing`.
+    pub(crate) fn unlink_deleted(&self, now_ms: i64, freeing: &Freeing) -> Result<usize, Error> {
         self.check_process()?;
         let mut removed = 0;
         let mut result = Ok(());
 
         for log in self.logs() {
-            result = result.and(log.remove_deleted(now_ms).map(drop));
+            result = result.and(log.unlink_deleted(now_ms, freeing).map(drop));
         }
 
         let mut deleted = self.deleted.lock();
@@ -158,7 +170,7 @@ impl LogManager {
                 }
             }
 
-            match remove_tree(&*self.storage, &self.path.join(&entry.name)) {
+            match unlink_tree(&*self.storage, &self.path.join(&entry.name), Some(freeing)) {
                 Ok(true) => {
                     removed += 1;
                     deleted.remove(&entry.name);

@@ -567,8 +567,8 @@ impl Catalog {
         context.scheduler.forget(|job| job.is_of_topic(name));
         // Freeing large files is slow. A replica leaves that to the background, so that its caller can go on applying
         // its replication log.
-        let frees_now = !context.options.is_replicated;
-        reserve::retry(storage, root.path(), || Ok(root.delete_all(&names, frees_now, context.now_ms())?))?;
+        let freeing = (!context.options.is_replicated).then_some(&context.freeing);
+        reserve::retry(storage, root.path(), || Ok(root.delete_all(&names, freeing, context.now_ms())?))?;
 
         // If the journal has failed, it still lists the deleted partitions. Stop the store, so that the record of this
         // deletion stays, and tells the next recovery why they are missing.

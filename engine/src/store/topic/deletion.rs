@@ -48,7 +48,7 @@ impl Store {
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         self.0.context().check_process()?;
         let catalog = self.0.catalog();
-        let _changing = catalog.changing.lock();
+        let changing = catalog.changing.lock();
         let topic = catalog.delete(name)?;
         self.0.tables.release(&topic);
         self.0.cleaner.prune(name);
@@ -62,6 +62,10 @@ impl Store {
         // and later calls report it.
         if let Err(error) = self.finish_deletion(name) {
             tracing::warn!(topic = name, %error, "the next open will delete the topic's positions");
+        }
+        drop(changing);
+        if !catalog.context.options.is_replicated {
+            catalog.context.free_now();
         }
         Ok(())
     }
