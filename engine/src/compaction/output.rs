@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::thread;
 
 use super::filter::{BatchVerdict, Rules};
 use super::records::{RecordReader, SegmentBatch, header};
@@ -13,6 +14,7 @@ use super::sum::Sum;
 use super::{CleaningReport, Pace};
 use crate::batch::BatchFrame;
 use crate::error::{Error, Reason};
+use crate::io::Pacer;
 use crate::log::{Log, LogConfig};
 use crate::producer_state::AbortedTransaction;
 use crate::segment::SegmentFileKind;
@@ -25,8 +27,9 @@ use crate::types::Offset;
 const WRITE_BYTES: Threshold<usize> = Threshold::new(1 << 20, &[256, 2048]);
 /// A run of batches is buffered if it is smaller than `WRITE_BYTES` divided by this.
 const SMALL_RUN_DIVISOR: usize = 16;
-/// Bytes per sync. A commit's sync has to wait for any output that is queued for the disk, so the output is synced
-/// often to keep that queue short.
+/// Bytes per write and sync while commits arrive. A commit's sync has to wait for any output that is queued for the disk.
+const BUSY_SYNC_BYTES: Threshold<usize> = Threshold::new(256 << 10, &[128, 500]);
+/// Bytes per sync at other times, which bounds the wait of the first commit.
 const SYNC_BYTES: Threshold<u64> = Threshold::new(4 << 20, &[1000]);
 
 /// Writes batches to a new segment, rolling when it is full.
@@ -48,6 +51,7 @@ pub(super) struct Output<'a> {
     /// Dry run: count without writing.
     is_dry_run: bool,
     is_begun: bool,
+    pacer: Pacer,
 }
 
 impl<'a> Output<'a> {
@@ -63,6 +67,7 @@ impl<'a> Output<'a> {
             facts: Vec::new(),
             aborted: Vec::new(),
             bytes: 0,
+            pacer: Pacer::default(),
         }
     }
 
@@ -121,7 +126,9 @@ impl<'a> Output<'a> {
         while !batches.is_empty()
             && let Some(writer) = &mut self.writer
         {
-            let piece = whole_batches(batches);
+            let is_busy = self.pacer.is_busy();
+            let piece =
+                whole_batches(batches, if is_busy { BUSY_SYNC_BYTES.get() } else { WRITE_BYTES.get() });
             pace.spend(piece as u64)?;
             let written = match writer.append_some(&batches[..piece], &mut self.facts) {
                 Ok(written) => written,
@@ -135,7 +142,15 @@ impl<'a> Output<'a> {
             };
 
             batches = &batches[written..];
-            write_back(writer, written as u64)?;
+            if is_busy {
+                // The time that the sweep has taken since the last sync counts as a pause.
+                if let Some(pause) = self.pacer.pause() {
+                    thread::sleep(pause);
+                }
+                self.pacer.step(|| writer.segment().sync())?;
+            } else {
+                write_back(writer, written as u64)?;
+            }
             if written < piece {
                 // The segment is full, so roll. Recompression can grow batches, and merged segments can overflow
                 // relative offsets.
@@ -302,10 +317,14 @@ fn write_back(writer: &SegmentWriter, written: u64) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the length of a prefix of whole batches of about `WRITE_BYTES` bytes.
-fn whole_batches(batches: &[u8]) -> usize {
+/// Returns the length of a prefix of whole batches of about `bytes` bytes.
+fn whole_batches(batches: &[u8], bytes: usize) -> usize {
+    // A full buffer is a little longer than a write, and needs no walk over its batches.
+    if batches.len() <= bytes + bytes / SMALL_RUN_DIVISOR {
+        return batches.len();
+    }
     let mut end = 0;
-    while end < WRITE_BYTES.get()
+    while end < bytes
         && let Ok(prefix) = crate::batch::FramePrefix::parse(&batches[end..], (batches.len() - end) as u64)
     {
         end += prefix.size as usize;
