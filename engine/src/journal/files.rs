@@ -5,6 +5,7 @@
 //! the newest file, and the extra files reveal the copy.
 
 use std::hash::{BuildHasher, RandomState};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -262,6 +263,12 @@ impl JournalFile {
         self.write(0, &ZEROS[..HEADER_BYTES]).and_then(|()| self.sync())
     }
 
+    /// Overwrites all of a superseded file with zeros, without a sync. Its frames may have records that compaction or
+    /// retention has removed since, and reusing the file would leave those after the new frames.
+    pub(super) fn erase(&self) -> Result<(), Error> {
+        self.write_zeros(0..self.len)
+    }
+
     /// Frees the space of a file whose frames are obsolete.
     pub(super) fn shrink(&mut self, len: u64) -> Result<(), Error> {
         let len = len.max(BYTES_MIN.get());
@@ -283,11 +290,16 @@ impl JournalFile {
 
     fn grow(&mut self, len: u64) -> Result<(), Error> {
         if len > self.len {
-            for position in (self.len..len).step_by(ZEROS.len()) {
-                self.write(position, &ZEROS[..ZEROS.len().min((len - position) as usize)])?;
-            }
+            self.write_zeros(self.len..len)?;
             self.sync()?;
             self.len = len;
+        }
+        Ok(())
+    }
+
+    fn write_zeros(&self, range: Range<u64>) -> Result<(), Error> {
+        for position in range.clone().step_by(ZEROS.len()) {
+            self.write(position, &ZEROS[..ZEROS.len().min((range.end - position) as usize)])?;
         }
         Ok(())
     }

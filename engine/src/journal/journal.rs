@@ -286,15 +286,18 @@ impl Journal {
     pub(crate) fn close(&self) -> Result<(), Error> {
         let mut held = self.spare.lock();
         let Some(mut spare) = held.take() else { return Ok(()) };
-        // Shrink both files to the minimum. `rotate` swaps them, so the second `shrink` gets the other file.
-        let closed = self.unless_failed(|| {
-            spare.shrink(0)?;
-            self.rotate(&mut spare, Origin::Close)?;
-            spare.shrink(0)
-        });
+        let closed = self.unless_failed(|| self.start_afresh(&mut spare, Origin::Close));
         self.writer.lock().file = None;
         self.queue.lock().pending = Pending::default();
         closed
+    }
+
+    /// Removes every record that was appended so far from both files, and syncs the logs that needed them. Appends
+    /// continue. The caller must hold no log's lock.
+    pub(crate) fn erase(&self) -> Result<(), Error> {
+        let mut held = self.spare.lock();
+        let Some(spare) = &mut *held else { return Ok(()) };
+        self.unless_failed(|| self.start_afresh(spare, Origin::Rotation))
     }
 
     /// Records that the ids below `next` were issued.
@@ -314,6 +317,17 @@ impl Journal {
         self.queue.lock().logs.values().any(|slot| slot.is_dirty)
     }
 
+    /// Like [`rotate`](Self::rotate), but shrinks both files to the minimum, and leaves no old frame in either.
+    fn start_afresh(&self, spare: &mut JournalFile, origin: Origin) -> Result<(), Error> {
+        spare.shrink(0)?;
+        spare.erase()?;
+        // This syncs the zeros with the new first frame. Afterwards `spare` is the other file, which no log needs.
+        self.rotate(spare, origin)?;
+        spare.shrink(0)?;
+        spare.erase()?;
+        spare.sync()
+    }
+
     /// Makes `spare` the current file, and the current one the spare. It then syncs the logs that the old file has
     /// appends for. The old file must not be reused before that, so the caller holds the lock on `spare` throughout. If
     /// this fails, the old file is never reused.
@@ -325,15 +339,13 @@ impl Journal {
             self.write(&mut writer)?;
             self.start_file(&mut writer, spare, origin, table)?;
             std::mem::swap(writer.file.as_mut().ok_or_else(closed_error)?, spare);
-            // From here on, `spare` is the old file. Both branches mark it, so that it cannot pass for the newest file
-            // if the new one is lost.
+            // From here on, `spare` is the old file. Mark it, so that it cannot pass for the newest file if the new one
+            // is lost. A close erases it instead.
             if origin == Origin::Rotation {
                 spare.append_last(&mut FrameBuilder::of(&FrameEntry::Continued), self.next_producer_id())?;
                 if self.is_synced {
                     spare.sync()?;
                 }
-            } else {
-                spare.invalidate()?;
             }
             Ok(dirty)
         })?;

@@ -104,7 +104,7 @@ pub(crate) fn is_expiration_due(partition: &Partition) -> bool {
     partition.is_transaction_state() && steps_to(log.log_end_offset()) > steps_to(partition.opened_at())
 }
 
-/// Removes the partitions whose `file.delete.delay.ms` has passed at `now_ms`.
+/// Removes the deleted partitions and segments whose `file.delete.delay.ms` has passed at `now_ms`.
 pub(crate) fn remove_deleted_topics(
     catalog: &Catalog,
     directory: &Directory,
@@ -115,14 +115,15 @@ pub(crate) fn remove_deleted_topics(
     // The settings file lists the configured topics, so equal counts mean that every topic is configured.
     let may_belong_to_broker =
         !directory.has_deleted && directory.file.topics.len() != catalog.topics.read().len();
-    if may_belong_to_broker {
-        return Ok(None);
-    }
-    let context = &catalog.context;
-    let unlinked = directory.root.unlink_deleted(now_ms, &context.freeing);
-    context.scheduler.schedule(&Job::Free, Due::Now);
-    unlinked?;
-    Ok(directory.root.next_removal_ms().map(Due::WallClock))
+    let freeing = &catalog.context.freeing;
+    let root = &directory.root;
+    let next_ms = if may_belong_to_broker {
+        root.logs().iter().try_for_each(|log| log.unlink_deleted(now_ms, freeing).map(drop)).map(|()| None)
+    } else {
+        root.unlink_deleted(now_ms, freeing).map(|_| root.next_removal_ms())
+    };
+    catalog.context.scheduler.schedule(&Job::Free, Due::Now);
+    Ok(next_ms?.map(Due::WallClock))
 }
 
 /// The growth of a log that justifies a recovery checkpoint.

@@ -216,7 +216,10 @@ impl Store {
         Ok(())
     }
 
-    /// Frees the space of deleted topics and segments now, instead of after `file.delete.delay.ms`.
+    /// Frees the space of deleted topics and segments now, instead of after `file.delete.delay.ms`. It also erases
+    /// the journal's copies of earlier records, so that no file keeps a record that compaction or retention has removed.
+    ///
+    /// Cost: it syncs the logs that have changed. While commits arrive, it pauses between the steps of freeing.
     ///
     /// # Errors
     /// [`StoreError::Closed`], [`StoreError::ReadOnly`] or a storage error.
@@ -226,7 +229,11 @@ impl Store {
         let unlinked = self.writable_directory()?.root.unlink_deleted(after_all_delays_ms, &context.freeing);
         context.free_now();
         unlinked?;
-        Ok(())
+        match &context.journal {
+            // A store that has failed needs its journal for the next recovery.
+            Some(journal) if context.check().is_ok() => context.stop_on(journal.erase()),
+            _ => Ok(()),
+        }
     }
 
     /// Checks the store's health.
