@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 
 use nix::errno::Errno;
-use redrive::io::{Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile, WritableFile};
+use redrive::io::{
+    DeletedFile, Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile, WritableFile,
+};
 use redrive::testing::{CrashFault, CrashStorage};
 
 use crate::faults::{Call, Fault, FaultKind};
@@ -426,6 +428,29 @@ where
 
     fn modified_ms(&self) -> io::Result<i64> {
         self.file.modified_ms()
+    }
+
+    fn reopen_deleted(&self) -> Option<Box<dyn DeletedFile>> {
+        // Neither can prove that a file is unused.
+        if matches!(self.mount.disk.file_system, FileSystem::Nfs | FileSystem::Overlay) {
+            return None;
+        }
+        let file = self.file.reopen_deleted()?;
+        Some(Box::new(File { mount: self.mount.clone(), path: Arc::clone(&self.path), file }))
+    }
+}
+
+impl DeletedFile for File<Box<dyn DeletedFile>> {
+    fn shorten(&mut self, len: u64) -> io::Result<Option<u64>> {
+        let path = lock(&self.path).clone();
+        let shortened = self.mount.call(Call::SetLen, &path, |_| self.file.shorten(len));
+        let event = match shortened {
+            Ok(Some(_)) => "steps of freeing",
+            Ok(None) => "deleted files in use",
+            Err(_) => "faults while freeing",
+        };
+        *lock(&self.mount.disk.state).events.entry(event).or_default() += 1;
+        shortened
     }
 }
 

@@ -111,6 +111,7 @@ fn check_floors(coverage: &Coverage, histories: u64) {
         "damaged offsets checkpoints",
         "damaged recovery checkpoints",
         "deferred snapshots",
+        "deleted files in use",
         "deleted segments",
         "ended waits",
         "expired ids",
@@ -138,6 +139,7 @@ fn check_floors(coverage: &Coverage, histories: u64) {
         "routes after a topic change",
         "routes with a zeroed tail",
         "salvaged directories",
+        "steps of freeing",
         "survived faults",
         "table checkpoints",
         "tables from checkpoints",
@@ -151,7 +153,8 @@ fn check_floors(coverage: &Coverage, histories: u64) {
 
     let usual = EVENTS.iter().map(|event| (*event, histories / 50));
     let rare = COUNTED.iter().map(|(_, event)| *event).chain(jobs::kinds()).chain(damage::usual_files());
-    for (event, floor) in usual.chain(rare.map(|event| (event, histories / 200))) {
+    let faulted_freeing = [("faults while freeing", histories / 2000)];
+    for (event, floor) in usual.chain(rare.map(|event| (event, histories / 200))).chain(faulted_freeing) {
         let count = coverage.events.get(event).copied().unwrap_or(0);
         assert!(count >= floor, "only {count} {event}");
     }

@@ -18,8 +18,13 @@ use super::storage::{DeletedFile, Storage, StorageFile, remove_if_there};
 use crate::machine::sync::Mutex;
 use crate::threshold::Threshold;
 
-/// The bytes that one step frees. A file of up to this size is just closed.
-const STEP_BYTES: Threshold<u64> = Threshold::new(1 << 20, &[100, 700]);
+/// A file of up to this size is just closed.
+const SMALL_FILE_BYTES: Threshold<u64> = Threshold::new(1 << 20, &[0, 200]);
+/// The bytes that one step frees while commits arrive.
+const STEP_BYTES: Threshold<u64> = Threshold::new(256 << 10, &[100, 700]);
+/// Without commits, each step is twice as large as the last, because a step has a fixed cost. This limit on the
+/// doublings bounds the wait of the first commit.
+const DOUBLINGS_MAX: u32 = 4;
 /// The most files that wait, because each takes a descriptor.
 const FILES_MAX: Threshold<usize> = Threshold::new(64, &[1]);
 /// Freeing is behind once it has had work for this long without a break. It then frees as many bytes as are added
@@ -44,6 +49,8 @@ struct Backlog {
     working_since: Option<Instant>,
     /// The bytes that are to be freed without pauses.
     overdue_bytes: u64,
+    /// How often the size of a step has doubled.
+    doublings: u32,
     is_closed: bool,
 }
 
@@ -66,7 +73,7 @@ enum Progress {
 impl Freeing {
     /// Whether a file of this length is freed in steps.
     pub(crate) fn is_large(len: u64) -> bool {
-        len > STEP_BYTES.get()
+        len > SMALL_FILE_BYTES.get()
     }
 
     /// Takes over a file that was unlinked. A power loss may undo the unlink but not the steps, so the name that the
@@ -144,13 +151,19 @@ impl Backlog {
         if is_paced && let Some(pause) = self.pacer.pause() {
             return Progress::Paused(pause);
         }
-        // The steps grow with the overdue bytes, so that they keep up even if each has a high fixed cost.
-        if self.shorten_one(STEP_BYTES.get().max(self.overdue_bytes / 16)) {
+        if self.pacer.is_busy() {
+            self.doublings = 0;
+        }
+        // The steps also grow with the overdue bytes, so that they keep up whatever their fixed cost is.
+        let bytes = (STEP_BYTES.get() << self.doublings).max(self.overdue_bytes / 16);
+        if self.shorten_one(bytes) {
+            self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
             self.working_since.get_or_insert_with(Instant::now);
             return Progress::Stepped;
         }
         self.working_since = None;
         self.overdue_bytes = 0;
+        self.doublings = 0;
         Progress::Blocked
     }
 
@@ -184,5 +197,67 @@ impl Backlog {
         }
         let [shortest, longest] = LOOK_INTERVALS;
         Some(Instant::now() + self.files.back()?.added.elapsed().clamp(shortest, longest))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::io::crash::CrashStorage;
+
+    const MIB: u64 = 1 << 20;
+
+    /// Adds a file of this length, and returns a handle that keeps it in use.
+    fn add(freeing: &Freeing, len: u64) -> Box<dyn StorageFile> {
+        let disk = CrashStorage::new(0);
+        let path = Path::new("/file");
+        disk.create_file(path).unwrap().set_len(len).unwrap();
+        let user = disk.open(path).unwrap();
+        freeing.remove(&disk, path, len).unwrap();
+        user
+    }
+
+    fn lengths(freeing: &Freeing) -> Vec<u64> {
+        freeing.0.lock().files.iter().map(|waiting| waiting.len / MIB).collect()
+    }
+
+    #[test]
+    fn a_file_in_use_waits_without_holding_up_the_next_and_an_empty_backlog_has_no_deadline() {
+        let freeing = Freeing::default();
+        let user = add(&freeing, 3 * MIB);
+        drop(add(&freeing, 2 * MIB));
+        freeing.finish();
+        assert_eq!((lengths(&freeing), user.size().unwrap()), (vec![3], 3 * MIB));
+        assert!(freeing.work().is_some());
+
+        drop(user);
+        freeing.finish();
+        assert_eq!(freeing.work(), None);
+    }
+
+    #[test]
+    fn once_freeing_is_behind_it_frees_as_much_as_is_added_without_pauses() {
+        let freeing = Freeing::default();
+        drop(add(&freeing, 8 * MIB));
+        freeing.0.lock().working_since = Instant::now().checked_sub(BEHIND_AFTER.get());
+        drop(add(&freeing, 5 * MIB));
+
+        let mut backlog = freeing.0.lock();
+        while backlog.overdue_bytes > 0 {
+            assert!(matches!(backlog.step(), Progress::Stepped));
+        }
+        drop(backlog);
+        assert!(matches!(lengths(&freeing)[..], [0..=3, 5] | [5]));
+    }
+
+    #[test]
+    fn the_waiting_files_are_bounded_and_none_waits_after_a_close() {
+        let freeing = Freeing::default();
+        let _users = Vec::from_iter((0..=FILES_MAX.get()).map(|_| add(&freeing, MIB + 1)));
+        assert!((1..=FILES_MAX.get()).contains(&lengths(&freeing).len()));
+
+        freeing.close();
+        drop(add(&freeing, 2 * MIB));
+        assert_eq!(lengths(&freeing), []);
     }
 }

@@ -12,6 +12,7 @@ mod config;
 mod descriptor_limit;
 mod disk_space;
 mod epoch_cache;
+mod freeing;
 mod high_watermark;
 mod idle_producers;
 mod index_ends;

@@ -255,3 +255,34 @@ fn a_child_cannot_change_or_unlock_an_inherited_log_manager() -> Outcome {
     assert!(matches!(open(), Err(redrive::Error::HeldByBroker { .. })));
     Ok(())
 }
+
+/// The child shares its parent's open file description, so a lease on that one would not show it.
+#[test]
+fn a_child_reads_its_inherited_record_after_the_parent_has_freed_the_segment() -> Outcome {
+    if ran_in_child() {
+        return Ok(());
+    }
+    let dir = tempfile::tempdir()?;
+    let store = Store::open(&dir)?;
+    let topic = store.topic("t", TopicConfig::partitions(1).compacted())?;
+    for _ in 0..4 {
+        topic.append(0, "key", vec![7; 900_000])?;
+    }
+    let record = topic.read_committed(0, 3..)?.next().ok_or("no record")??;
+
+    let (mut freed, parent) = std::io::pipe()?;
+    let Fork::Parent(child) = fork::fork()? else {
+        drop(parent);
+        // This returns once the parent has closed its end.
+        let _ = std::io::Read::read(&mut freed, &mut [0]);
+        std::process::exit((record.value() != Some(&[7; 900_000])).into());
+    };
+    drop(record);
+    topic.compact()?;
+    store.remove_deleted()?;
+    drop(parent);
+
+    let child = Pid::from_raw(child);
+    assert_eq!(waitpid(child, None)?, WaitStatus::Exited(child, 0));
+    Ok(())
+}

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
-use redrive::io::{Cache, DirectFile, Entry, FileId, FileLock, Region, Storage, StorageFile, WritableFile};
+use redrive::io::{
+    Cache, DeletedFile, DirectFile, Entry, FileId, FileLock, Region, Storage, StorageFile, WritableFile,
+};
 
 /// The places where a test can intervene. By default, calls are forwarded unchanged.
 pub trait Hooks: Send + Sync + 'static {
@@ -150,6 +152,18 @@ impl<F: Deref<Target: StorageFile> + Send + Sync> StorageFile for HookedFile<F> 
 
     fn cached(&self, len: u64, samples: usize) -> Cache {
         self.inner.cached(len, samples)
+    }
+
+    fn reopen_deleted(&self) -> Option<Box<dyn DeletedFile>> {
+        let inner = self.inner.reopen_deleted()?;
+        Some(Box::new(HookedFile { inner, hooks: Arc::clone(&self.hooks), path: self.path.clone() }))
+    }
+}
+
+impl DeletedFile for HookedFile<Box<dyn DeletedFile>> {
+    fn shorten(&mut self, len: u64) -> io::Result<Option<u64>> {
+        self.hooks.before("shorten", &self.path)?;
+        self.inner.shorten(len)
     }
 }
 
