@@ -66,6 +66,7 @@ mod salvage;
 
 // Background work, and the use of the disk.
 mod costs;
+mod deleted_data;
 mod disk_use;
 mod leftovers;
 mod short_lives;
