@@ -5,10 +5,11 @@
 //! A pass *by key* reads the log to find the latest record of each key. An *index-driven* pass skips that step, because
 //! a replay of the log has already found the positions of the live records.
 //!
-//! The passes of this file run on the calling thread. [`background`] measures a running `LogCleaner`, and [`passes`]
-//! compares passes with Kafka's.
+//! The passes of this file run on the calling thread. [`background`] measures a running `LogCleaner`, [`commits`] a
+//! store's commits during a pass, and [`passes`] compares passes with Kafka's.
 
 mod background;
+mod commits;
 mod passes;
 
 use std::fs::{self, File};
@@ -72,6 +73,7 @@ fn run(b: &mut Bench) -> Outcome {
     let is_disk = memory.is_none();
     measure(b, &dir, mib << 20, is_disk)?;
     background::measure(b)?;
+    commits::measure(b)?;
     passes::measure(b)
 }
 

@@ -1,5 +1,5 @@
-//! Times a [`LogCleaner`] that compacts `__transaction_state` under `--data`, and the appends to that log with and without
-//! the pass.
+//! Times a [`LogCleaner`] that compacts `__transaction_state` under `--data`, and the appends to that log: alone,
+//! during the pass, and until the space of the old segments is free.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,7 +22,9 @@ use crate::scenarios::arrivals::{Latencies, Window};
 use crate::suite::{Bench, Outcome, Unit, alternate, alternating};
 
 /// A pass that takes longer fails the scenario.
-const PASS_LIMIT: Duration = Duration::from_secs(300);
+pub(super) const PASS_LIMIT: Duration = Duration::from_secs(300);
+/// The time between two synced writes.
+pub(super) const SYNCED_PERIOD: Duration = Duration::from_millis(2);
 
 /// Whether each append waits for the disk.
 #[derive(Clone, Copy, PartialEq)]
@@ -43,7 +45,7 @@ impl AppendMode {
     fn period(self) -> Duration {
         match self {
             Self::Unsynced => Duration::from_micros(100),
-            Self::Synced => Duration::from_millis(2),
+            Self::Synced => SYNCED_PERIOD,
         }
     }
 }
@@ -52,7 +54,9 @@ pub(super) fn measure(b: &mut Bench) -> Outcome {
     let mib = b.size(3, 256, 1024);
     b.note(format!(
         "`LogCleaner` compacts {mib} MiB under --data, with default settings. One thread appends single records to the \
-         same log: 10,000 a second without a sync, or 500 with one. A latency includes the wait for earlier appends."
+         same log: 10,000 a second without a sync, or 500 with one. A latency includes the wait for earlier appends. \
+         The freeing lasts until the space of the old segments is free, and half a second more, in which the disk may \
+         still discard it."
     ));
     for round in b.fewest_rounds() {
         for mode in alternating(round, [AppendMode::Unsynced, AppendMode::Synced]) {
@@ -84,9 +88,19 @@ fn measure_new_log(b: &mut Bench, round: u32, mode: AppendMode, bytes: u64) -> O
 
     // The appends without a cleaner last about as long as a pass.
     let quiet_time = Duration::from_millis(b.size(10, 500, 2000));
-    let (pass, alone) =
-        alternate(round, || run_pass(&manager, &appender), || appender.append_while(quiet_time, || true));
-    let pass = pass?;
+    let settle_time = settle_time(b);
+    let compact_and_free = || -> Outcome<_> {
+        let pass = run_pass(&manager, &appender)?;
+        let free = || {
+            log.remove_deleted(i64::MAX)?;
+            thread::sleep(settle_time);
+            Ok(())
+        };
+        Ok((pass, write_during(appender.period, || appender.append(), free)?))
+    };
+    let (compacted, alone) =
+        alternate(round, compact_and_free, || appender.append_while(quiet_time, || true));
+    let (pass, freeing) = compacted?;
     let alone = alone?;
 
     b.same_answer("the end of the compacted range", manager.cleaner_offset(&partition), Some(dirty_end))?;
@@ -98,25 +112,61 @@ fn measure_new_log(b: &mut Bench, round: u32, mode: AppendMode, bytes: u64) -> O
         b.record("LogCleaner", Unit::BytesPerSecond, dirty_bytes / pass.seconds);
         b.record("LogCleaner, log size", Unit::Bytes, dirty_bytes);
     }
-    record_appends(b, mode, &pass.appends, &alone);
+    let has_targets = mode == AppendMode::Synced;
+    PhaseLatencies { alone, pass: pass.appends, freeing }.record(b, mode.name(), has_targets);
     Ok(())
 }
 
-fn record_appends(b: &mut Bench, mode: AppendMode, during: &Histogram<u64>, alone: &Histogram<u64>) {
-    let during_case = format!("{} during compaction", mode.name());
-    let alone_case = format!("{} alone", mode.name());
-    if during.is_empty() {
-        b.skip(format!("a round of {during_case}"), "the pass ended before the first append");
-        return;
-    }
+/// How long the writes go on after the file system has freed the old segments.
+pub(super) fn settle_time(b: &Bench) -> Duration {
+    Duration::from_millis(b.size(10, 500, 500))
+}
 
-    for (case, latencies) in [(&during_case, during), (&alone_case, alone)] {
-        b.histogram(case, latencies);
-        b.record(format!("{case}, longest"), Unit::Seconds, latencies.max() as f64 / 1e9);
-        b.record(format!("{case}, count"), Unit::Count, latencies.len() as f64);
-    }
-    for figure in ["p50", "p99", "longest"] {
-        b.cost(format!("{during_case}, {figure}"), format!("{alone_case}, {figure}"));
+/// Calls `write` once in each `period` while `work` runs on another thread, and returns its latencies.
+pub(super) fn write_during(
+    period: Duration,
+    write: impl FnMut() -> Outcome<Duration>,
+    work: impl FnOnce() -> Result<(), redrive::StoreError> + Send,
+) -> Outcome<Histogram<u64>> {
+    thread::scope(|scope| {
+        let worker = scope.spawn(work);
+        let ticks = Window { start: Instant::now(), length: PASS_LIMIT }.ticks(period);
+        let latencies = Latencies::measure(ticks.take_while(|_| !worker.is_finished()), period, write);
+        worker.join().map_err(|_| "the background work has panicked")??;
+        Ok(latencies?.histogram())
+    })
+}
+
+/// One round's latencies of one kind of write.
+pub(super) struct PhaseLatencies {
+    pub(super) alone: Histogram<u64>,
+    pub(super) pass: Histogram<u64>,
+    pub(super) freeing: Histogram<u64>,
+}
+
+impl PhaseLatencies {
+    pub(super) fn record(&self, b: &mut Bench, write: &str, has_targets: bool) {
+        if self.pass.is_empty() || self.freeing.is_empty() {
+            b.skip(format!("a round of {write} during compaction"), "the work ended before the first write");
+            return;
+        }
+        let alone = format!("{write} alone");
+        let pass = format!("{write} during compaction");
+        let freeing = format!("{write} during freeing");
+        for (case, latencies) in [(&pass, &self.pass), (&freeing, &self.freeing), (&alone, &self.alone)] {
+            b.histogram(case, latencies);
+            b.record(format!("{case}, longest"), Unit::Seconds, latencies.max() as f64 / 1e9);
+            b.record(format!("{case}, count"), Unit::Count, latencies.len() as f64);
+        }
+
+        for (case, required) in [(&pass, 3.0), (&freeing, 8.0)] {
+            for figure in ["p50", "p99", "longest"] {
+                let ratio = b.cost(format!("{case}, {figure}"), format!("{alone}, {figure}"));
+                if has_targets && figure == "p99" {
+                    ratio.required(required).goal(1.3);
+                }
+            }
+        }
     }
 }
 
