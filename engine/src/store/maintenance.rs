@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 
 use super::context::Context;
 use super::error::Result;
+use super::job::Job;
 use super::topic::catalog::{Catalog, Directory};
 use super::topic::partition::Partition;
 use crate::cold::ColdSort;
@@ -71,9 +72,8 @@ pub(crate) fn remove_segments(context: &Context, log: &Log) -> Result<Option<Due
     // Without a delay, use a time at which every deleted segment is due.
     let now_ms = if log.reclaim_settings().skips_delete_delay { i64::MAX } else { context.now_ms() };
     let mut unlinked = Vec::new();
-    let result = log.unlink_deleted(now_ms, &mut unlinked);
+    let result = log.try_unlink_deleted(now_ms, &context.freeing, &mut unlinked);
     for segment in unlinked {
-        // Dropping the last handle frees the file.
         tracing::debug!(bytes = segment.written_size(), "freeing a deleted segment");
         context.free_later(segment);
     }
@@ -104,7 +104,7 @@ pub(crate) fn is_expiration_due(partition: &Partition) -> bool {
     partition.is_transaction_state() && steps_to(log.log_end_offset()) > steps_to(partition.opened_at())
 }
 
-/// Removes the partitions whose `file.delete.delay.ms` has passed at `now_ms`.
+/// Removes the deleted partitions and segments whose `file.delete.delay.ms` has passed at `now_ms`.
 pub(crate) fn remove_deleted_topics(
     catalog: &Catalog,
     directory: &Directory,
@@ -115,11 +115,15 @@ pub(crate) fn remove_deleted_topics(
     // The settings file lists the configured topics, so equal counts mean that every topic is configured.
     let may_belong_to_broker =
         !directory.has_deleted && directory.file.topics.len() != catalog.topics.read().len();
-    if may_belong_to_broker {
-        return Ok(None);
-    }
-    directory.root.remove_deleted(now_ms)?;
-    Ok(directory.root.next_removal_ms().map(Due::WallClock))
+    let freeing = &catalog.context.freeing;
+    let root = &directory.root;
+    let next_ms = if may_belong_to_broker {
+        root.logs().iter().try_for_each(|log| log.unlink_deleted(now_ms, freeing).map(drop)).map(|()| None)
+    } else {
+        root.unlink_deleted(now_ms, freeing).map(|_| root.next_removal_ms())
+    };
+    catalog.context.scheduler.schedule(&Job::Free, Due::Now);
+    Ok(next_ms?.map(Due::WallClock))
 }
 
 /// The growth of a log that justifies a recovery checkpoint.
