@@ -16,6 +16,7 @@
 
 use std::cell::Cell;
 use std::cmp::Reverse;
+use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -241,8 +242,10 @@ impl StoreCleaner {
         match cleanable_range(root, log, now_ms)? {
             Some((truncations, found)) if found.is_eligible || self.dead_data.is_ready(log, found.range) => {
                 // A failed pass starts the log's backoff, which the next step finds. So the error is not needed here.
-                let _ =
-                    self.clean(&Chosen { root, log, truncations, range: found.range, claim }, self.method);
+                let _ = self.clean(
+                    &Chosen { root, log, truncations, range: found.range, claim },
+                    NonZero::<usize>::MIN,
+                );
                 Ok(Step::Compacted)
             }
             _ => Ok(Step::Idle(None)),
@@ -279,11 +282,12 @@ impl StoreCleaner {
     }
 
     /// Runs one pass, and reports it to the rule for dead data.
-    fn clean(&self, chosen: &Chosen<'_>, method: CleanMethod) -> Result<(), Error> {
+    fn clean(&self, chosen: &Chosen<'_>, threads: NonZero<usize>) -> Result<(), Error> {
         let started_ms = Cell::new(0);
         let report = self.passes.clean(chosen, &mut |log, range, now_ms, pace| {
             started_ms.set(now_ms);
-            match method(&mut self.passes.new_cleaner()?, log, range, now_ms, pace) {
+            let mut cleaner = self.passes.new_cleaner()?.with_threads(threads);
+            match (self.method)(&mut cleaner, log, range, now_ms, pace) {
                 // The topic's policy has changed since the log was chosen, which is no failure.
                 Err(Error::Config { .. }) if !log.config().cleanup_policy.compact => Err(Error::Cancelled),
                 result => result,
@@ -293,9 +297,14 @@ impl StoreCleaner {
         Ok(())
     }
 
-    /// Compacts a log's cleanable range on this thread, whatever its dirty ratio, until the records below `end` are
-    /// clean.
-    pub(crate) fn clean_now(&self, log: &Arc<Log>, end: Offset) -> Result<(), Error> {
+    /// Compacts a log's cleanable range, whatever its dirty ratio, until the records below `end` are clean. This
+    /// thread runs the passes, and up to `threads` read for it.
+    pub(crate) fn clean_now(
+        &self,
+        log: &Arc<Log>,
+        end: Offset,
+        threads: NonZero<usize>,
+    ) -> Result<(), Error> {
         let passes = &self.passes;
         // A pass ends where the key map is full, so several passes may be needed.
         loop {
@@ -308,10 +317,7 @@ impl StoreCleaner {
             if range.first_dirty_offset >= range.first_uncleanable_offset.min(end) {
                 return Ok(());
             }
-            self.clean(
-                &Chosen { root: &root, log, truncations, range, claim: &claim },
-                super::Cleaner::clean,
-            )?;
+            self.clean(&Chosen { root: &root, log, truncations, range, claim: &claim }, threads)?;
         }
     }
 

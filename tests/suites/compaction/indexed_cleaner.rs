@@ -49,6 +49,10 @@ fn seal(log: &Log) {
 /// Runs a cleaner until its first pass has ended, and returns the first dirty offset that the pass has left.
 fn compact(manager: &Arc<LogManager>, log: &Log, config: LogCleanerConfig) -> Offset {
     let cleaner = LogCleaner::start_indexed(vec![Arc::clone(manager)], config, || NOW).unwrap();
+    first_pass(&cleaner, manager, log)
+}
+
+fn first_pass(cleaner: &LogCleaner, manager: &LogManager, log: &Log) -> Offset {
     let deadline = Instant::now() + Duration::from_secs(120);
     loop {
         if let Some(first_dirty) = manager.cleaner_offset(log.topic_partition()) {
@@ -95,7 +99,9 @@ fn more_ids_than_the_key_map_holds_are_compacted_in_one_pass() {
     seal(&log);
     let config = LogCleanerConfig { cleaner: with_map_for(10), ..LogCleanerConfig::default() };
 
-    assert_eq!(compact(&manager, &log, config), Offset(200));
+    // `start` chooses the index by itself.
+    let cleaner = LogCleaner::start(vec![Arc::clone(&manager)], config, || NOW).unwrap();
+    assert_eq!(first_pass(&cleaner, &manager, &log), Offset(200));
     assert_eq!(bounds(&log), singles(100..200));
 }
 

@@ -9,20 +9,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redrive::internals::vary_thresholds;
 use redrive::log::{Log, LogState};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
-use redrive_tests::harness::log::{Fixture, epochs, memory, state};
+use redrive_tests::harness::log::{Fixture, NOW, epochs, memory, state, with_map_for};
+use redrive_tests::isolation::ran_in_child;
+use redrive_tests::logs::BatchSpec;
 use redrive_tests::models::compaction::{AbortEntry, ParsedBatch, PassInput, RetainedBatch, clean, parse};
 use redrive_tests::models::partition::Shown;
 use redrive_tests::scale::{scaled, seeds};
 use redrive_tests::workload::{Kind, Operation, Outcome, Workload};
 
-use crate::harness::UNCLEAN_SHUTDOWN;
 use crate::harness::random_log::{
     ProducerPosition, WRITES, aborted, consume, difference, pass_input, producers, random_config,
     random_workload, segments,
 };
+use crate::harness::{UNCLEAN_SHUTDOWN, notation};
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
 /// The size of a batch without records.
@@ -276,10 +279,46 @@ impl Run {
 
 #[test]
 fn every_pass_on_a_random_log_matches_the_model() {
+    check_random_logs(|| {});
+}
+
+/// Lowered thresholds divide these small segments into parts, which several threads then read.
+#[test]
+fn a_pass_in_many_parts_on_several_threads_matches_the_model() {
+    if ran_in_child() {
+        return;
+    }
+    let mut thresholds = 0;
+    check_random_logs(|| {
+        // One threshold shrinks the key map, which the model would have to know.
+        loop {
+            thresholds += 1;
+            vary_thresholds(thresholds);
+            if has_whole_key_map() {
+                break;
+            }
+        }
+    });
+}
+
+fn has_whole_key_map() -> bool {
+    const KEYS: usize = 30;
+    let log = memory().0.open(&notation::compacted());
+    for key in 0..KEYS {
+        notation::append(&log, &BatchSpec::single(key as i64, key.to_string().into_bytes(), Some(vec![])));
+    }
+    log.roll(NOW).expect("a roll");
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    notation::clean(&log, &with_map_for(KEYS), 0, NOW).expect("a pass").keys == KEYS
+}
+
+/// Checks six passes on the log of each seed. `before_log` runs while no log is open.
+fn check_random_logs(mut before_log: impl FnMut()) {
     let seeds = seeds(0, scaled(20, 60));
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for seed in seeds.clone() {
         let _seed = SeedOnPanic(seed);
+        before_log();
         let mut run = Run::new(seed);
         for _ in 0..6 {
             run.write_and_advance();

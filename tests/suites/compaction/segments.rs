@@ -1,6 +1,7 @@
 //! Segment grouping, sizes, corruption and replacement.
 
 use std::cell::Cell;
+use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -11,7 +12,7 @@ use redrive::log::{Log, LogConfig};
 use redrive::testing::Operation;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
-    Fixture, NOW, bases, log_name, memory, on_disk, places, snapshots, transactional,
+    Fixture, NOW, bases, index_name, log_name, memory, on_disk, places, snapshots, transactional,
 };
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
 
@@ -287,6 +288,46 @@ fn an_aborted_batch_with_an_inflated_record_count_fails_the_pass() {
 fn a_wrong_checksum_fails_the_pass() {
     check_damaged(|bytes| bytes[BATCH_BYTES - 2] ^= 1);
     check_damaged(|bytes| bytes[4 * BATCH_BYTES - 2] ^= 1);
+}
+
+/// Other threads start at the positions that the offset index gives, and check no offset before those.
+#[test]
+fn a_pass_on_several_threads_ignores_a_wrong_index_and_refuses_a_wrong_offset() {
+    const BATCHES: i64 = 200;
+    const KEYS: i64 = 150;
+    const INDEX_ENTRY_BYTES: usize = 8;
+    let batch = |offset: i64| BatchSpec::single(offset, vec![(offset % KEYS) as u8], Some(vec![7; 5000]));
+    let batch_bytes = batch(0).encode().len();
+    // The second part starts at the first indexed batch after 256 KiB.
+    let second_part = (256 << 10) / batch_bytes + 1;
+
+    for has_wrong_offset in [false, true] {
+        let dir = on_disk();
+        let log = dir.open(&compacted());
+        (0..BATCHES).for_each(|offset| append(&log, &batch(offset)));
+        log.roll(NOW).expect("a roll");
+        log.close().expect("closed");
+        if !has_wrong_offset {
+            dir.edit(index_name(0), |index| {
+                let entries = index.chunks_mut(INDEX_ENTRY_BYTES);
+                entries.take(BATCHES as usize / 2).for_each(|entry| entry[INDEX_ENTRY_BYTES - 1] ^= 1);
+            });
+        }
+
+        let log = dir.open(&compacted());
+        log.update_high_watermark(log.log_end_offset()).expect("an offset");
+        if has_wrong_offset {
+            // The batch gets offset 0.
+            flip_while_open(&dir, second_part * batch_bytes + BASE_OFFSET_LOW_BYTE, second_part as u8);
+        }
+        let threads = NonZero::new(2).expect("not zero");
+        let mut cleaner = Cleaner::new(&with_map_for(1000)).expect("a cleaner").with_threads(threads);
+        match cleaner.clean(&log, range(&log, 0), NOW, &|_| ControlFlow::Continue(())) {
+            Ok(_) if !has_wrong_offset => assert_eq!(records(&log), Vec::from_iter(BATCHES - KEYS..BATCHES)),
+            Err(Error::Corrupt { .. }) if has_wrong_offset => {}
+            other => panic!("{other:?}"),
+        }
+    }
 }
 
 /// The newest record of a key would be ambiguous.

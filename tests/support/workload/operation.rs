@@ -231,7 +231,9 @@ impl Operation {
             }
             Self::ExpireProducers => return Ok(Outcome::Expired(log.remove_expired_producers(now_ms))),
             Self::Compact { range, keys_max } => {
-                let mut cleaner = Cleaner::new(&with_map_for(keys_max))?;
+                // Only a segment of several parts starts threads.
+                let threads = std::num::NonZero::new(3).expect("not zero");
+                let mut cleaner = Cleaner::new(&with_map_for(keys_max))?.with_threads(threads);
                 let report = cleaner.clean(log, range, now_ms, &|_| ControlFlow::Continue(()))?;
                 return Ok(Outcome::Compacted(report));
             }

@@ -167,7 +167,7 @@ impl Topic {
         }
     }
 
-    /// Compacts every partition now, on this thread, and so removes the records that were superseded before the call.
+    /// Compacts every partition now, on several cores, and so removes the records that were superseded before the call.
     /// It includes the active segment, ignores the dirty ratio, and waits for the store's own commits that are in flight.
     ///
     /// It keeps tombstones, and stops at the first segment that has a record within `min.compaction.lag.ms`. It waits
@@ -209,7 +209,8 @@ impl Topic {
 
         for (partition, end) in ends {
             context.check()?;
-            partition.check_write(self.engine.cleaner.clean_now(partition.log(), end))?;
+            let compacted = self.engine.cleaner.clean_now(partition.log(), end, context.settings.cores());
+            partition.check_write(compacted)?;
         }
         Ok(())
     }
