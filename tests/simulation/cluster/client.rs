@@ -100,10 +100,20 @@ fn poll_once<F: Future + ?Sized>(future: Pin<&mut F>) -> Poll<F::Output> {
     future.poll(&mut Context::from_waker(Waker::noop()))
 }
 
+/// Is pending once, as a broker's handler may be between two calls of the store.
+async fn yield_now() {
+    let mut has_yielded = false;
+    std::future::poll_fn(|context| {
+        context.waker().wake_by_ref();
+        if std::mem::replace(&mut has_yielded, true) { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await
+}
+
 pub(super) struct Client {
     cluster: Arc<Cluster>,
     number: usize,
-    version: TransactionVersion,
+    pub(super) version: TransactionVersion,
     /// `None` after a failure.
     producer: Option<ProducerIdAndEpoch>,
     sequences: BTreeMap<TopicPartition, i32>,
@@ -111,6 +121,8 @@ pub(super) struct Client {
     leaders: BTreeMap<TopicPartition, usize>,
     /// One in so many requests to a coordinator arrives twice.
     pub(super) repeat_rate: u64,
+    /// Before one in so many later requests, an abandoned copy goes on.
+    pub(super) resume_rate: u64,
     abandoned: Vec<Abandoned>,
 }
 
@@ -124,6 +136,7 @@ impl Client {
             sequences: BTreeMap::new(),
             leaders: BTreeMap::new(),
             repeat_rate: 4,
+            resume_rate: 3,
             abandoned: Vec::new(),
         }
     }
@@ -183,6 +196,12 @@ impl Client {
         let request = self.build(producer, serial, partitions);
         self.produce(serial, request)?;
         Ok(Begun { producer, serial })
+    }
+
+    /// Commits the transaction's serial number as the offset of the client's group.
+    pub(super) fn add_offset(&mut self, transaction: &Begun) -> Result<(), GiveUp> {
+        lock(&self.cluster.ledger).transactions[transaction.serial].has_offset = true;
+        self.commit_offset(transaction.producer, transaction.serial)
     }
 
     pub(super) fn finish(&mut self, Begun { producer, serial }: Begun, ending: Ending) -> Result<(), GiveUp> {
@@ -280,7 +299,7 @@ impl Client {
 
     /// Lets some of the abandoned requests go on.
     fn poll_abandoned(&mut self) {
-        let is_skipped = || !lock(&self.cluster.random).once_in(3);
+        let is_skipped = || !lock(&self.cluster.random).once_in(self.resume_rate);
         self.abandoned.retain_mut(|copy| is_skipped() || poll_once(copy.as_mut()).is_pending());
     }
 
@@ -429,6 +448,7 @@ impl Client {
         }
         self.ask(OFFSETS, |broker, name| async move {
             let transaction = broker.verify_offsets(name.as_bytes(), producer, &name, version).await?;
+            yield_now().await;
             let entry = broker.check_offset_commit(
                 ORDERS,
                 0,

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
-use redrive::coordinator::{MarkerResponse, ProducerIds};
+use redrive::coordinator::ProducerIds;
 use redrive::{ProducerId, TopicPartition};
 use redrive_tests::logs::Rng;
 
@@ -54,8 +54,8 @@ pub(super) struct Cluster {
     pub(super) random: Mutex<Rng>,
     pub(super) has_faults: AtomicBool,
     pub(super) obstacle: Mutex<Option<Obstacle>>,
-    /// The requests to a [silent](Obstacle::Silent) node, each with the time at which it was sent.
-    pub(super) unanswered: Mutex<Vec<(SystemTime, MarkerResponse)>>,
+    /// The requests to a [silent](Obstacle::Silent) node. Calling one delivers it, and dropping one fails it.
+    pub(super) unanswered: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
     /// Held while markers are delivered, so that no step of the clock times their request out just then.
     pub(super) clock: Mutex<()>,
     pub(super) counts: Mutex<BTreeMap<&'static str, u64>>,

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use redrive::transaction_log::TransactionState::{self, CompleteCommit};
-use redrive::{TopicConfig, TopicPartition, Uuid};
+use redrive::{TopicConfig, TopicPartition, TransactionVersion, Uuid};
 
 use super::client::{ADD_PARTITIONS_VERSION, Client, Ending, GiveUp, coordinator_of, name_of};
 use super::cluster::{Assignment, Cluster, Obstacle};
@@ -26,6 +26,8 @@ const PROMPT: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Ends a wait during which the nodes are never idle.
 const POLLS_MAX: u32 = 1000;
+/// A rate at which nothing happens.
+const NEVER: u64 = u64::MAX;
 const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
 const OPERATION_NOT_ATTEMPTED: i16 = 55;
 
@@ -44,8 +46,7 @@ fn succeeds<T>(result: Result<T, GiveUp>) -> Checked<T> {
 }
 
 impl Drills<'_> {
-    pub(super) fn run(&self) -> Checked {
-        let drill = self.cluster.plan.drill;
+    pub(super) fn run(&self, drill: Drill) -> Checked {
         trace(|| format!("{drill:?}"));
         self.scheduler.stop_pauses();
         match drill {
@@ -53,6 +54,8 @@ impl Drills<'_> {
             Drill::LostLeader => self.lose_leader(),
             Drill::DeletedTopic => self.delete_topic(),
             Drill::RepeatedRequests => self.repeat_requests(),
+            Drill::LateMarker => self.deliver_marker_late(),
+            Drill::LateRequests => self.resume_requests_late(),
         }
     }
 
@@ -120,21 +123,10 @@ impl Drills<'_> {
         let successor = cluster.pick(&Vec::from_iter(in_sync));
         self.elect(&name, successor);
         if is_silent {
-            self.require_promptly("a marker after an election", || {
-                let offsets = self.node(successor).partition(&name).offsets();
-                offsets.last_stable_offset == offsets.log_end_offset
-            })?;
-            // Before version 2, the request that may still arrive could end the producer's next transaction.
+            self.require_marker(successor, &name)?;
+            // Before version 2, the commit waits for the request that may still arrive.
             if client.is_v2() {
                 self.require_commit("after an election", 0)?;
-            } else {
-                thread::sleep(PROMPT);
-                let is_unanswered =
-                    lock(&cluster.unanswered).iter().any(|(sent, _)| cluster.may_deliver(*sent));
-                Invariant::Atomicity
-                    .require(!is_unanswered || self.state(0) != Some(CompleteCommit), || {
-                        "a commit is complete while a copy of its marker is in flight".to_owned()
-                    })?;
             }
         }
 
@@ -193,6 +185,63 @@ impl Drills<'_> {
         })
     }
 
+    /// A marker request arrives only after its partition has had another leader, and then the first one again.
+    fn deliver_marker_late(&self) -> Checked {
+        let cluster = self.cluster;
+        let name = orders(0);
+        let Assignment { leader, mut in_sync, .. } = cluster.assignment(&name);
+        in_sync.remove(&leader);
+        let successor = cluster.pick(&Vec::from_iter(in_sync));
+        let mut client = self.client_before_version_2();
+        let first = succeeds(client.begin(&[orders(0)]))?;
+
+        self.set_obstacle(Some(Obstacle::Silent(leader)));
+        succeeds(client.finish(first, Ending::Commit))?;
+        self.require_promptly("a marker request", || !lock(&cluster.unanswered).is_empty())?;
+        let late_requests = std::mem::take(&mut *lock(&cluster.unanswered));
+        self.set_obstacle(None);
+
+        self.elect(&name, successor);
+        self.require_marker(successor, &name)?;
+        thread::sleep(PROMPT);
+        self.elect(&name, leader);
+
+        // The client goes on as soon as it may. The final checks notice if the late marker commits what it aborts.
+        let may_go_on = self.state(0) == Some(CompleteCommit);
+        let next = succeeds(may_go_on.then(|| client.begin(&[orders(0)])).transpose())?;
+        late_requests.into_iter().for_each(|deliver| deliver());
+        cluster.count("late markers");
+        match next {
+            Some(next) => succeeds(client.finish(next, Ending::Abort)),
+            None => self.require_commit("after a late marker", 0),
+        }
+    }
+
+    /// The copies of one transaction's requests go on just before the next one commits. The final checks notice an old offset.
+    fn resume_requests_late(&self) -> Checked {
+        let mut client = self.client_before_version_2();
+        client.repeat_rate = 1;
+        client.resume_rate = NEVER;
+        let first = succeeds(client.begin(&[orders(0)]))?;
+        succeeds(client.add_offset(&first))?;
+        succeeds(client.finish(first, self.cluster.pick(&[Ending::Commit, Ending::Abort])))?;
+
+        client.repeat_rate = NEVER;
+        let next = succeeds(client.begin(&[orders(0)]))?;
+        succeeds(client.add_offset(&next))?;
+        client.finish_abandoned();
+        self.cluster.count("late requests");
+        succeeds(client.finish(next, Ending::Commit))?;
+        self.require_commit("after late requests", 0)
+    }
+
+    /// Its transactions share an epoch, so nothing in a request or a marker tells them apart.
+    fn client_before_version_2(&self) -> Client {
+        let mut client = Client::new(self.cluster, 0);
+        client.version = TransactionVersion::V0;
+        client
+    }
+
     /// Creates the topic on every store. One node has the only replica of each partition.
     fn create_drafts(&self, partitions: i32, id: Uuid) {
         for node in self.cluster.live_nodes() {
@@ -249,6 +298,13 @@ impl Drills<'_> {
 
     fn require_commit(&self, when: &str, client: usize) -> Checked {
         self.require_promptly(&format!("a commit {when}"), || self.state(client) == Some(CompleteCommit))
+    }
+
+    fn require_marker(&self, leader: usize, name: &TopicPartition) -> Checked {
+        self.require_promptly("a marker after an election", || {
+            let offsets = self.node(leader).partition(name).offsets();
+            offsets.last_stable_offset == offsets.log_end_offset
+        })
     }
 
     fn require_promptly(&self, what: &str, is_done: impl Fn() -> bool) -> Checked {

@@ -193,15 +193,13 @@ impl MarkerSender for Transport {
 
     fn send(&self, broker: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
         let sent = SystemTime::now();
-        match self.0.cluster.obstacle() {
+        let obstacle = self.0.cluster.obstacle();
+        match obstacle {
             Some(Obstacle::Refusal(node, error)) if node == broker as usize => {
                 let codes = transactions.iter().map(|ended| vec![error_code(error); ended.partitions.len()]);
                 return response.answer(codes.collect());
             }
             Some(Obstacle::Unreachable(node)) if node == broker as usize => return,
-            Some(Obstacle::Silent(node)) if node == broker as usize => {
-                return lock(&self.0.cluster.unanswered).push((sent, response));
-            }
             _ => {}
         }
 
@@ -224,7 +222,7 @@ impl MarkerSender for Transport {
         };
 
         let link = Arc::clone(&self.0);
-        spawn(format!("markers-{}", link.id), move || {
+        let deliver = move || {
             let codes = match may_be_late {
                 true => link.cluster.call(Some(&link), broker as usize, write),
                 false => link.cluster.call_once(Some(&link), broker as usize, write),
@@ -232,7 +230,12 @@ impl MarkerSender for Transport {
             if let Some(codes) = codes {
                 response.answer(codes);
             }
-        });
+        };
+        if obstacle == Some(Obstacle::Silent(broker as usize)) {
+            lock(&self.0.cluster.unanswered).push(Box::new(deliver));
+        } else {
+            spawn(format!("markers-{}", self.0.id), deliver);
+        }
     }
 }
 

@@ -73,13 +73,15 @@ pub(super) enum Event {
     StepClock,
 }
 
-/// The [drill](super::drills) that follows the faults.
+/// A [drill](super::drills) that follows the faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Drill {
     StalledPartition,
     LostLeader,
     DeletedTopic,
     RepeatedRequests,
+    LateMarker,
+    LateRequests,
 }
 
 /// How a follower learns that its leader has more.
@@ -99,7 +101,7 @@ pub(super) struct Plan {
     /// Chooses the engine's thresholds. With 0 they have their defaults.
     pub(super) threshold_seed: u64,
     pub(super) events: Vec<Event>,
-    pub(super) drill: Drill,
+    pub(super) drills: [Drill; 2],
     /// What the marker transport says about a deleted partition.
     pub(super) leader_of_deleted: PartitionLeader,
     hold_ms: u32,
@@ -146,7 +148,11 @@ impl Plan {
             message_fault_rate: *random.pick(&[8, 24, 100]),
             threshold_seed: if random.once_in(3) { 0 } else { random.draw() },
             events,
-            drill: *random.pick(&[StalledPartition, LostLeader, DeletedTopic, RepeatedRequests]),
+            drills: [
+                *random.pick(&[StalledPartition, LostLeader, DeletedTopic, RepeatedRequests]),
+                // These come last, so that no later transaction hides their result from the final checks.
+                *random.pick(&[LateMarker, LateRequests]),
+            ],
             leader_of_deleted: *random.pick(&[
                 PartitionLeader::Deleted,
                 PartitionLeader::Unknown,

@@ -1,4 +1,4 @@
-//! Runs one seed: its events while the clients work, then a time without faults, a drill, and the final checks.
+//! Runs one seed: its events while the clients work, then a time without faults, two drills, and the final checks.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -122,9 +122,11 @@ impl Runner<'_> {
         clients[0].finish_abandoned();
         self.settle()?;
 
-        self.reseed();
-        Drills { scheduler: self.scheduler, cluster }.run()?;
-        self.settle()?;
+        for drill in cluster.plan.drills {
+            self.reseed();
+            Drills { scheduler: self.scheduler, cluster }.run(drill)?;
+            self.settle()?;
+        }
         cluster.check_table()?;
         cluster.check_replicas()?;
         cluster.check_transactions()?;

@@ -36,6 +36,8 @@ const FLOORS: &[(&str, u64)] = &[
     ("fetched offsets", 200),
     ("fetches across a gap", 50),
     ("index checkpoints", 50),
+    ("late markers", 20),
+    ("late requests", 20),
     ("lost files", 10),
     ("lost leaders", 5),
     ("offsets checkpoints", 50),
