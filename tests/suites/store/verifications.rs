@@ -146,6 +146,16 @@ impl Pair {
         Some(block_on(self.coordinator.verify_transaction(request)))
     }
 
+    /// Appends an offset of `group`, and returns the error code.
+    fn commit_offset(&self, transaction: redrive::OffsetsTransaction) -> i16 {
+        let offsets = [(TopicPartition::new("orders", 0), redrive::OffsetCommit::new(1, 0))];
+        let partition = block_on(self.leader.group_partition("group")).expect("a load");
+        partition
+            .commit("group", &offsets, Some(transaction))
+            .err()
+            .map_or(NO_ERROR, |error| error.error_code())
+    }
+
     fn write_abort_marker(&self, topic: &str, coordinator_epoch: i32) {
         let ProducerIdAndEpoch { producer_id, producer_epoch } = self.producer;
         let end = EndTransactionMarker { committed: false, coordinator_epoch };
@@ -339,6 +349,38 @@ fn late_offsets_join_their_own_transaction_but_not_the_next() -> Outcome {
         assert_eq!(block_on(verifying).err().map(|error| error.error_code()), expected);
         assert_eq!(commit(held).err().map(|error| error.error_code()), expected);
     }
+    Ok(())
+}
+
+#[test]
+fn verified_offsets_are_refused_in_a_later_leadership() -> Outcome {
+    let pair = Pair::new(in_memory())?;
+    let verify = || pair.leader.verify_offsets(ID, pair.producer, "group", V0);
+    let opening = pair.run(verify(), |_| Some(vec![NO_ERROR]))?;
+    assert_eq!(pair.commit_offset(opening), NO_ERROR);
+
+    // The transaction is open, so this request has no guard that the election could cancel.
+    let held = block_on(verify())?;
+    let partition = pair.leader.partition("__consumer_offsets", 0)?;
+    partition.become_follower()?;
+    partition.become_leader(1)?;
+    assert_eq!(pair.commit_offset(held), NOT_LEADER_OR_FOLLOWER);
+    Ok(())
+}
+
+#[test]
+fn in_version_2_the_previous_marker_does_not_outdate_verified_offsets() -> Outcome {
+    let pair = Pair::new(in_memory())?;
+    let verify = || pair.leader.verify_offsets(ID, pair.producer, "group", V2);
+    let mut early = pin!(verify());
+    start(early.as_mut());
+    let (_, response) = pair.network.0.lock().expect("a lock").pop().expect("a request");
+
+    pair.write_abort_marker("__consumer_offsets", 0);
+    response.answer(vec![NO_ERROR]);
+    let opening = pair.run(verify(), |_| Some(vec![NO_ERROR]))?;
+    assert_eq!(pair.commit_offset(opening), NO_ERROR);
+    assert_eq!(pair.commit_offset(block_on(early)?), NO_ERROR);
     Ok(())
 }
 

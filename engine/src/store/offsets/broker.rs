@@ -114,7 +114,8 @@ impl Broker {
     }
 
     /// Starts a TxnOffsetCommit. Version 2 adds the group's partition to the transaction. Older versions get
-    /// TransactionAbortable unless the client has [added it](Self::add_offsets) (KIP-890).
+    /// TransactionAbortable unless the client has [added it](Self::add_offsets) (KIP-890). Call it before you wait for
+    /// anything else, because it notes which transaction the request has found.
     pub async fn verify_offsets(
         &self,
         id: &[u8],
@@ -126,9 +127,10 @@ impl Broker {
         let partition = Offsets::partition_for_write(&self.requests.catalog, group)?;
         partition.check_writable()?;
         let batch = UnverifiedBatch { partition: &partition, producer, base_sequence: 0 };
-        let arrived_at = partition.log().log_end_offset();
+        let arrival =
+            (version != TransactionVersion::V2).then(|| (partition.role(), partition.log().log_end_offset()));
         let guard = self.verify(id, version, &[batch]).await.remove(0)?;
-        let transaction = OffsetsTransaction { producer, guard, arrived_at };
+        let transaction = OffsetsTransaction { producer, guard, arrival };
         transaction.check_is_current(&partition)?;
         Ok(transaction)
     }

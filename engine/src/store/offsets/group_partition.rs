@@ -18,7 +18,7 @@ use crate::producer_state::VerificationGuard;
 use crate::replay::Wanted;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::leader_writes::Ack;
-use crate::store::topic::partition::Partition;
+use crate::store::topic::partition::{Partition, Role};
 use crate::threshold::Threshold;
 use crate::types::{Offset, TopicPartition};
 
@@ -55,8 +55,9 @@ pub struct GroupPartition(pub(super) Arc<OffsetsShard>);
 pub struct OffsetsTransaction {
     pub(super) producer: ProducerIdAndEpoch,
     pub(super) guard: Option<VerificationGuard>,
-    /// The log end offset of the group's partition when the request arrived.
-    pub(super) arrived_at: Offset,
+    /// The role and the log end offset of the group's partition when the request arrived. Transaction version 2 needs
+    /// neither, because each transaction has an epoch of its own.
+    pub(super) arrival: Option<(Role, Offset)>,
 }
 
 impl OffsetsTransaction {
@@ -65,7 +66,10 @@ impl OffsetsTransaction {
     /// A client may have repeated the request and gone on. The log would then accept the old offsets, because an open
     /// transaction needs no guard, and they have no sequence numbers.
     pub(super) fn check_is_current(&self, partition: &Partition) -> Result<()> {
-        let has_moved_on = partition.log().has_moved_on(self.producer.producer_id, self.arrived_at)?;
+        let Some((role, log_end)) = self.arrival else { return Ok(()) };
+        // As a follower, the log may have been truncated, and the next transaction may have begun below that offset.
+        partition.check_role(role)?;
+        let has_moved_on = partition.log().has_moved_on(self.producer.producer_id, log_end)?;
         if has_moved_on { Err(CoordinatorError::ConcurrentTransactions.into()) } else { Ok(()) }
     }
 }
@@ -151,7 +155,8 @@ impl GroupPartition {
     ///
     /// # Errors
     /// [`StoreError::TooLarge`] if they exceed one batch; [`StoreError::Rejected`] if the transaction has ended;
-    /// [`CoordinatorError::ConcurrentTransactions`] if its producer has begun another;
+    /// [`CoordinatorError::ConcurrentTransactions`] if its producer has begun another; [`StoreError::NotLeader`] if it was
+    /// verified in an earlier leadership;
     /// [`CoordinatorError::InvalidRequest`] for no offsets, or a string above 32,767 bytes.
     pub fn commit(
         &self,
