@@ -62,6 +62,12 @@ pub use crate::transaction_log::outline::ValueOutline;
 pub use crate::transaction_log::partitioner::java_string_hash;
 pub use crate::transaction_log::value::status_code;
 
+/// Returns a handle for one request of the transactional id `id`. That request counts as having arrived now, and not at its
+/// call, so its handler may wait for something else first.
+pub fn note_arrival(broker: &crate::Broker, id: &[u8]) -> crate::Broker {
+    broker.with_arrival(id)
+}
+
 impl crate::log::Log {
     /// Appends each record as its own batch, as a coordinator does, in a single write. Returns `None` if there are no
     /// records.

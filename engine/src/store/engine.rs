@@ -162,6 +162,7 @@ impl Engine {
             principal: "".into(),
             is_authorized: false,
             may_be_abandoned: false,
+            arrived: None,
             retry_timeout: context.request_timeout(),
         };
         Ok(Self {

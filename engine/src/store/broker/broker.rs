@@ -7,8 +7,9 @@ use super::markers::write_markers;
 use super::requests::Requests;
 use crate::cold::ColdSort;
 use crate::coordinator::{
-    CoordinatorError, InitProducerIdRequest, Listing, PartitionLeader, PartitionSet, ProducerIdAndEpoch,
-    TransactionCoordinator, TransactionFilter, TransactionStateMachine, TransactionVersion,
+    Boundary, CoordinatorError, InitProducerIdRequest, Listing, PartitionLeader, PartitionSet,
+    ProducerIdAndEpoch, TransactionCoordinator, TransactionFilter, TransactionStateMachine,
+    TransactionVersion,
 };
 use crate::log_dir::EndedTransaction;
 use crate::store::engine::SharedEngine;
@@ -65,6 +66,14 @@ impl Broker {
     pub fn with_principal(&self, principal: &str) -> Self {
         let mut broker = self.clone();
         broker.requests.principal = principal.into();
+        broker
+    }
+
+    /// Returns a handle for one request of `id` that arrives now, although its handler has something else to wait for first.
+    pub(crate) fn with_arrival(&self, id: &[u8]) -> Self {
+        let mut broker = self.clone();
+        // The request's own call replaces the boundary.
+        broker.requests.arrived = self.requests.arrival(id, Boundary::Beginning);
         broker
     }
 

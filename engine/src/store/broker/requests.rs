@@ -34,6 +34,8 @@ pub(crate) struct Requests {
     /// Whether the client may have repeated a request and gone on, so that a held one can become outdated. The store's own
     /// producers wait for each answer.
     pub(crate) may_be_abandoned: bool,
+    /// The arrival of the only request that this handle is for, if that has arrived before its call.
+    pub(crate) arrived: Option<Arrival>,
     /// How long a request is retried while its id is busy or loading.
     pub(crate) retry_timeout: Duration,
 }
@@ -83,7 +85,10 @@ impl Requests {
         self.retry_since(id, arrival, attempt).await
     }
 
-    fn arrival(&self, id: &[u8], until: Boundary) -> Option<Arrival> {
+    pub(super) fn arrival(&self, id: &[u8], until: Boundary) -> Option<Arrival> {
+        if let Some(arrived) = self.arrived {
+            return Some(Arrival { until, ..arrived });
+        }
         // The child of a `fork` must not take a lock, and its request fails anyway.
         let is_needed = self.may_be_abandoned && self.catalog.context.check_process().is_ok();
         is_needed.then(|| self.coordinator.states().arrival(id, until))

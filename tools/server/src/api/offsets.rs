@@ -23,6 +23,7 @@ use kafka_protocol::messages::{
     TxnOffsetCommitRequest, TxnOffsetCommitResponse,
 };
 use redrive::error::error_code_for;
+use redrive::internals::note_arrival;
 use redrive::offsets_log::OffsetCommit;
 use redrive::store::FetchedOffset;
 use redrive::{Clock, SystemClock, TopicPartition, TransactionVersion};
@@ -110,10 +111,11 @@ pub(super) async fn add_to_transaction(
     let id = request.transactional_id.as_bytes();
     let group = request.group_id.as_str();
     let producer = producer(request.producer_id.0, request.producer_epoch);
+    let broker = note_arrival(&context.broker, id);
     // The group's partition must exist before it can be added to a transaction.
-    let code = match context.groups.storage_for_write(group).await {
-        Ok(_) => {
-            let added = context.broker.add_offsets(id, producer, group, TransactionVersion::V0).await;
+    let code = match context.groups.prepare_write(group).await {
+        Ok(()) => {
+            let added = broker.add_offsets(id, producer, group, TransactionVersion::V0).await;
             added.err().map_or(0, |error| error.error_code_for(ApiKey::AddOffsetsToTxn as i16, version))
         }
         Err(error) => error.code(),
@@ -147,7 +149,8 @@ pub(super) async fn commit_in_transaction(
         if commits.valid.is_empty() {
             return Ok(());
         }
-        context.groups.storage_for_write(group).await?;
+        // Verify before the wait for the group's load, so that the offsets cannot join a transaction that begins during it.
+        context.groups.prepare_write(group).await?;
         let transaction =
             context.broker.verify_offsets(id, producer, group, protocol).await.map_err(group_error)?;
         let identity = Identity::new(&request.member_id, &request.group_instance_id);

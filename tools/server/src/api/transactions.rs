@@ -9,6 +9,7 @@ use kafka_protocol::messages::{
 };
 use redrive::StoreError;
 use redrive::coordinator::{self, ProducerIdAndEpoch, TransactionVersion};
+use redrive::internals::note_arrival;
 use redrive::types::ProducerId;
 
 use super::context::Context;
@@ -24,10 +25,10 @@ pub(super) async fn init(
         producer: producer(request.producer_id.0, request.producer_epoch),
         ..coordinator::InitProducerIdRequest::new(request.transaction_timeout_ms)
     };
+    // The admission can wait, and the client may repeat the request and go on during that time.
+    let broker = note_arrival(&context.broker, id.unwrap_or_default());
     let (code, next) = match id_limits::admit(context, id).await {
-        Ok(()) => {
-            outcome(context.broker.init_producer_id(id, &fields).await, ApiKey::InitProducerId, version)
-        }
+        Ok(()) => outcome(broker.init_producer_id(id, &fields).await, ApiKey::InitProducerId, version),
         Err(code) => (code, ProducerIdAndEpoch::NONE),
     };
     InitProducerIdResponse::default()

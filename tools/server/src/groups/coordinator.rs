@@ -314,36 +314,37 @@ impl Coordinator {
         self.hold(self.broker.group_partition(id)).await.map(Some)
     }
 
-    /// Like [`storage`](Self::storage), for a request that writes. It creates the topic on first use, and loads the
-    /// group.
-    pub(crate) async fn storage_for_write(&self, id: &str) -> Result<GroupPartition> {
+    /// Checks that this node may write to a group, and creates the topic on first use. It waits for no load.
+    pub(crate) async fn prepare_write(&self, id: &str) -> Result<()> {
         if id.len() > NAME_BYTES_MAX {
             return Err(InvalidGroupId);
         }
-        let storage = self.storage(id).await?;
+        if !self.node.is_leader() {
+            return Err(NotCoordinator);
+        }
         if !self.node.disk().admits_coordinator_records() {
             return Err(CoordinatorNotAvailable);
         }
-        let storage = match storage {
-            Some(storage) => storage,
-            None => self.create_topic(id).await?,
-        };
+        if self.node.store().get_topic(CONSUMER_OFFSETS_TOPIC).is_some() {
+            return Ok(());
+        }
+
+        let partitions = 1;
+        let properties = TopicConfig::consumer_offsets(partitions).properties().clone().into_iter().collect();
+        let created = self.node.create_topic(CONSUMER_OFFSETS_TOPIC, partitions, properties).await;
+        created.map(drop).map_err(|_| CoordinatorNotAvailable)
+    }
+
+    /// Like [`storage`](Self::storage), for a request that writes. It also loads the group.
+    async fn storage_for_write(&self, id: &str) -> Result<GroupPartition> {
+        self.prepare_write(id).await?;
+        let storage = self.storage(id).await?.ok_or(CoordinatorNotAvailable)?;
         let exists = self.hold(self.load_group(&storage, id)).await?;
         if !exists {
             // A new group counts against the limit on groups, which can be checked only once the others are loaded.
             self.hold(self.load_partition(&storage)).await?;
         }
         Ok(storage)
-    }
-
-    async fn create_topic(&self, id: &str) -> Result<GroupPartition> {
-        let partitions = 1;
-        let properties = TopicConfig::consumer_offsets(partitions).properties().clone().into_iter().collect();
-        self.node
-            .create_topic(CONSUMER_OFFSETS_TOPIC, partitions, properties)
-            .await
-            .map_err(|_| CoordinatorNotAvailable)?;
-        self.storage(id).await?.ok_or(CoordinatorNotAvailable)
     }
 
     /// Refuses a commit if the offsets of all groups have reached their memory limit. At the limit, consumers can still

@@ -53,6 +53,17 @@ pub(crate) fn encode<R: DefaultVersion>(request: &R) -> Bytes {
     requests::frame(request, R::DEFAULT_VERSION)
 }
 
+/// Handles a request without a socket, and returns its outcome.
+pub(crate) async fn respond<R: Request<Response: HasOutcome>>(
+    server: &Server,
+    request: &R,
+    version: i16,
+) -> Outcome {
+    let frame = server.respond(requests::unframed(request, version)).await.unwrap();
+    let correlation_id = R::KEY.into();
+    decode_response::<R>(frame.slice(size_of::<u32>()..), version, correlation_id, 1 << 20).unwrap().outcome()
+}
+
 /// A node that has the topic `orders`, with two partitions. When dropped, it must shut down without an error.
 pub(crate) struct TestServer {
     pub(crate) address: SocketAddr,
@@ -79,12 +90,23 @@ impl TestServer {
     }
 
     pub(crate) fn in_dir(dir: TempDir, store: StoreOptions, flags: &[&str]) -> Self {
+        Self::in_dir_after(dir, store, flags, async |_| {})
+    }
+
+    /// Runs `prologue` before the node serves its sockets. With [`respond`], it decides when each request is polled.
+    pub(crate) fn in_dir_after(
+        dir: TempDir,
+        store: StoreOptions,
+        flags: &[&str],
+        prologue: impl AsyncFnOnce(&Server),
+    ) -> Self {
         let runtime = Runtime::new().unwrap();
         let server = runtime.block_on(Server::start(config(&dir, flags), store)).unwrap();
         let address = server.address();
 
         let create = requests::create_topic("orders", 2, 1, KEEP_FOREVER);
         runtime.block_on(server.respond(requests::unframed(&create, CREATE_TOPICS_WITHOUT_IDS))).unwrap();
+        runtime.block_on(prologue(&server));
 
         let (stop, stopped) = oneshot::channel();
         let running = runtime.spawn(server.run(async { _ = stopped.await }));

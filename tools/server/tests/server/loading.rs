@@ -2,19 +2,24 @@
 //! answer until the load ends, for up to `redrive.hold.max.ms`.
 
 use std::num::NonZero;
+use std::pin::pin;
 use std::sync::{Arc, mpsc};
 
-use kafka_protocol::ResponseError::{CoordinatorLoadInProgress, NotEnoughReplicas, TransactionalIdNotFound};
+use futures_util::FutureExt;
+use kafka_protocol::ResponseError::{
+    ConcurrentTransactions, CoordinatorLoadInProgress, NotEnoughReplicas, TransactionalIdNotFound,
+};
 use kafka_protocol::messages::{InitProducerIdRequest, ListTransactionsRequest, MetadataRequest};
 use parking_lot::Mutex;
-use redrive::Store;
 use redrive::coordinator::CoordinatorObserver;
 use redrive::transaction_log::partition_for;
+use redrive::{Store, StoreOptions};
+use redrive_tests::scale::scratch_dir;
 
-use crate::harness::{TIMEOUT, TestServer};
+use crate::harness::{TIMEOUT, TestServer, respond};
 use crate::outcome::HasOutcome;
 use crate::requests::*;
-use crate::versions::METADATA_WITHOUT_TOPIC_IDS;
+use crate::versions::{INIT_PRODUCER_ID_WITH_FENCED, METADATA_WITHOUT_TOPIC_IDS};
 
 /// More partitions than a store loads at once.
 const PARTITIONS: NonZero<u32> = NonZero::new(20).unwrap();
@@ -34,6 +39,31 @@ impl CoordinatorObserver for StopLoaders {
     }
 }
 
+/// Returns a store's options with [`StopLoaders`], the sender of its gate, and the receiver of its partitions.
+fn stop_loaders(hold_ms: u32) -> (StoreOptions, mpsc::Sender<()>, mpsc::Receiver<i32>) {
+    let (gate, gate_receiver) = mpsc::channel();
+    let (served_sender, served) = mpsc::channel();
+    let store = Store::options()
+        .set("transaction.state.log.num.partitions", PARTITIONS)
+        .set("redrive.hold.max.ms", hold_ms)
+        .observer(Arc::new(StopLoaders { served: served_sender, gate: gate_receiver.into() }));
+    (store, gate, served)
+}
+
+/// Waits until all loaders have stopped, because a free one would take a held request's partition first. Returns the
+/// partitions that they have loaded.
+fn wait_for_loaders(served: &mpsc::Receiver<i32>) -> Vec<i32> {
+    // The store has a loader for each core, within these bounds.
+    let loaders = std::thread::available_parallelism().unwrap().get().clamp(2, 16);
+    (0..loaders).map(|_| served.recv_timeout(TIMEOUT).unwrap()).collect()
+}
+
+/// A transactional id whose partition meets a condition.
+fn id_where(is_wanted: impl Fn(i32) -> bool) -> String {
+    let mut ids = (0..1000).map(|number| format!("id-{number}"));
+    ids.find(|id| is_wanted(partition_for(id.as_bytes(), PARTITIONS))).unwrap()
+}
+
 /// A server that is stuck in its load.
 struct Loading {
     /// The load continues when this is dropped. It is the first field, because a shutdown waits for the loaders.
@@ -45,23 +75,10 @@ struct Loading {
 
 impl Loading {
     fn with_hold_ms(hold_ms: u32) -> Self {
-        let (gate, gate_receiver) = mpsc::channel();
-        let (served_sender, served) = mpsc::channel();
-        let store = Store::options()
-            .set("transaction.state.log.num.partitions", PARTITIONS)
-            .set("redrive.hold.max.ms", hold_ms)
-            .observer(Arc::new(StopLoaders { served: served_sender, gate: gate_receiver.into() }));
+        let (store, gate, served) = stop_loaders(hold_ms);
         let server = TestServer::with_store(store, &[]);
-
-        // The store has a loader for each core, within these bounds. All must have stopped, because a free one would
-        // take a held request's partition first.
-        let loaders = std::thread::available_parallelism().unwrap().get().clamp(2, 16);
-        let served = Vec::from_iter((0..loaders).map(|_| served.recv_timeout(TIMEOUT)));
-
-        let id = (0..100)
-            .map(|number| format!("id-{number}"))
-            .find(|id| !served.contains(&Ok(partition_for(id.as_bytes(), PARTITIONS))));
-        Self { gate: Some(gate), server, id: id.unwrap() }
+        let served = wait_for_loaders(&served);
+        Self { gate: Some(gate), server, id: id_where(|partition| !served.contains(&partition)) }
     }
 
     fn resume(&mut self) {
@@ -100,6 +117,28 @@ fn a_held_request_is_dropped_when_its_client_leaves() {
 
     loading.resume();
     assert_eq!(loading.server.connect().ask(&describe(&loading.id)).outcome(), Err(TransactionalIdNotFound));
+}
+
+#[test]
+fn an_init_that_waits_for_the_id_limit_does_not_fence_its_own_repetition() {
+    let (store, gate, served) = stop_loaders(100_000);
+    TestServer::in_dir_after(scratch_dir().unwrap(), store, &["--max-transactional-ids=2"], async |server| {
+        let init_id = async |id| respond(server, &init(id), INIT_PRODUCER_ID_WITH_FENCED).await;
+        let served = wait_for_loaders(&served);
+        let loaded = id_where(|partition| served.contains(&partition));
+        let loading = id_where(|partition| !served.contains(&partition));
+
+        // After two records the limit may be reached, so the server looks the next id up, and waits for its load.
+        for _ in 0..2 {
+            assert_eq!(init_id(&loaded).await, Ok(()));
+        }
+        let mut abandoned = pin!(init_id(&loading));
+        assert_eq!(abandoned.as_mut().now_or_never(), None);
+
+        drop(gate);
+        assert_eq!(init_id(&loading).await, Ok(()));
+        assert_eq!(abandoned.await, Err(ConcurrentTransactions));
+    });
 }
 
 #[test]

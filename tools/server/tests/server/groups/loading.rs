@@ -1,20 +1,65 @@
 //! A consumer's requests while a new coordinator takes long to load its groups.
 //!
-//! A [`Relay`] holds back a request of the Java consumer, while the server restarts on [`SlowLoads`]. The request then
-//! meets the loading coordinator. It must get Kafka's answer, and the consumer must carry on afterwards.
+//! In the Java test, a [`Relay`] holds back a consumer's request, while the server restarts on [`SlowLoads`]. The request
+//! then meets the loading coordinator. It must get Kafka's answer, and the consumer must carry on afterwards.
 
-use kafka_protocol::ResponseError::{CoordinatorLoadInProgress, RebalanceInProgress};
+use std::pin::pin;
+
+use futures_util::FutureExt;
+use kafka_protocol::ResponseError::{
+    CoordinatorLoadInProgress, CoordinatorNotAvailable, RebalanceInProgress,
+};
 use kafka_protocol::messages::{ApiKey, HeartbeatRequest, SyncGroupRequest};
 use kafka_protocol::protocol::Request;
 use redrive_kafka::Kafka;
 
 use super::relay::Relay;
 use super::slow_loads::SlowLoads;
-use crate::harness::{TIMEOUT, TestServer, eventually};
+use crate::harness::{TIMEOUT, TestServer, eventually, respond};
 use crate::outcome::HasOutcome;
 use crate::programs::Program;
 use crate::requests::groups::Member;
-use crate::requests::produce;
+use crate::requests::{commit, produce};
+use crate::versions::{ADD_OFFSETS_WITH_FENCED, END_TXN_WITHOUT_ABORTABLE, TXN_OFFSET_COMMIT_WITH_ABORTABLE};
+
+#[test]
+fn offsets_that_wait_for_a_load_do_not_join_the_next_transaction() {
+    let disk = SlowLoads::default();
+    let options = || disk.options().set("redrive.hold.max.ms", 60_000);
+    let member = Member::new("g");
+    let server = TestServer::with_store(options(), &[]);
+    let producer = server.connect().init_producer();
+    // An empty log would need no load.
+    assert_eq!(server.connect().commit_offset(&member, 1), Ok(()));
+    let dir = server.stop();
+
+    let loading = disk.block();
+    let server = TestServer::in_dir_after(dir, options(), &[], async |server| {
+        let begin = async || respond(server, &member.add_offsets(producer), ADD_OFFSETS_WITH_FENCED).await;
+        let send_offset = async |offset| {
+            respond(server, &member.commit_in(producer, offset), TXN_OFFSET_COMMIT_WITH_ABORTABLE).await
+        };
+        let end = async |committed| {
+            respond(server, &commit(producer).with_committed(committed), END_TXN_WITHOUT_ABORTABLE).await
+        };
+
+        // AddOffsetsToTxn needs no group, so it is answered during the load.
+        assert_eq!(begin().await, Ok(()));
+        let mut abandoned = pin!(send_offset(2));
+        assert_eq!(abandoned.as_mut().now_or_never(), None);
+        drop(loading);
+
+        assert_eq!(end(false).await, Ok(()));
+        assert_eq!(begin().await, Ok(()));
+        assert_eq!(send_offset(3).await, Ok(()));
+        assert_eq!(abandoned.await, Err(CoordinatorNotAvailable));
+        assert_eq!(end(true).await, Ok(()));
+    });
+
+    let mut socket = server.connect();
+    eventually("the marker", || socket.stable_offset(&member).is_ok());
+    assert_eq!(socket.stable_offset(&member), Ok(3));
+}
 
 #[test]
 #[ignore = "needs Java; run by .ci/run external"]
