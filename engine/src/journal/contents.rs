@@ -5,7 +5,9 @@ use std::path::PathBuf;
 
 use super::facts::Facts;
 use super::files::{JournalFiles, identity};
-use super::format::{FileHeader, Frame, FrameEntry, HEADER_BYTES, LogEnd, LogEntry, Origin, Salt};
+use super::format::{
+    FileHeader, Frame, FrameEntry, HEADER_BYTES, HeaderError, LogEnd, LogEntry, Origin, Salt,
+};
 use crate::error::Error;
 use crate::io::storage::read_small;
 use crate::types::{Offset, ProducerId};
@@ -19,8 +21,13 @@ const ALL_ENTRIES: usize = usize::MAX;
 #[derive(Debug)]
 pub(crate) enum StoredJournal {
     Absent,
-    /// The newest file has no intact header and first frame, or is from a later release.
+    /// The newest file has no intact header and first frame.
     Unreadable {
+        path: PathBuf,
+        reason: String,
+    },
+    /// The newest file is from a later release.
+    Newer {
         path: PathBuf,
         reason: String,
     },
@@ -86,7 +93,12 @@ impl StoredJournal {
                 let reason = format!("it has the contents of file {}", header.number);
                 return Ok(Self::Unreadable { path, reason });
             }
-            Err(reason) => return Ok(Self::Unreadable { path, reason }),
+            Err(error @ HeaderError::Damaged) => {
+                return Ok(Self::Unreadable { path, reason: error.to_string() });
+            }
+            Err(error @ HeaderError::NewerVersion(_)) => {
+                return Ok(Self::Newer { path, reason: error.to_string() });
+            }
         };
 
         // The older file is needed only after a rotation. An open and a close sync the logs before they start a new
@@ -111,7 +123,7 @@ impl Contents {
     /// Applies the frames of the `older` file, and then those of the `newest`. Fails with the reason why the newest
     /// file cannot be used at all.
     pub(super) fn parse(older: Option<&[u8]>, newest: &[u8]) -> Result<Self, String> {
-        let header = FileHeader::parse(newest)?;
+        let header = FileHeader::parse(newest).map_err(|error| error.to_string())?;
         let mut contents = Self {
             is_closed: header.origin == Origin::Close,
             markers_may_bypass: !header.salt.is_checksummed,

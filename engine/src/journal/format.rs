@@ -85,8 +85,8 @@ impl FileHeader {
         bytes
     }
 
-    pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let damaged = || "its header is damaged".to_owned();
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, HeaderError> {
+        let damaged = || HeaderError::Damaged;
         let mut rest =
             bytes.get(..HEADER_BYTES).and_then(|all| all.strip_prefix(MAGIC)).ok_or_else(damaged)?;
         let version = rest.get_u32();
@@ -99,12 +99,21 @@ impl FileHeader {
             return Err(damaged());
         }
         if !(1..=3).contains(&version) {
-            return Err(format!("it has version {version}, which needs a newer release"));
+            return Err(HeaderError::NewerVersion(version));
         }
         let origins = [Origin::Open, Origin::Rotation, Origin::Close];
         let origin = origins.into_iter().find(|origin| *origin as u32 == origin_code).ok_or_else(damaged)?;
         Ok(Self { origin, number, salt })
     }
+}
+
+/// Why the header of a journal file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HeaderError {
+    #[error("its header is damaged")]
+    Damaged,
+    #[error("it has version {0}, which needs a newer release")]
+    NewerVersion(u32),
 }
 
 /// The end of a log.

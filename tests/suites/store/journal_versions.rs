@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use redrive::Store;
-use redrive::internals::{parse_journal, replace_file};
-use redrive::io::{FileSystem, Overlay};
+use redrive::internals::{parse_journal, replace_file, salvage};
+use redrive::io::{FileSystem, Overlay, Storage};
 use redrive_tests::corpus;
 
 use super::image::{Image, is_journal};
@@ -32,13 +32,19 @@ fn version_2_is_read_and_a_later_one_is_refused() -> Outcome {
     let storage = Arc::new(Overlay::new(Arc::new(FileSystem)));
     replace_file(&*storage, &dir.join("redrive-journal-0"), &bytes).map_err(|error| error.source)?;
 
-    let store = Store::options().storage(storage).open(dir)?;
+    let store = Store::options().storage(storage).open(&dir)?;
     assert_eq!(read_orders(&store)?, [numbers(3), numbers(3)]);
 
     bytes[VERSION_LOW_BYTE] = 4;
     let crc = crc32c::crc32c(&bytes[..CHECKSUM_AT]);
     bytes[CHECKSUM_AT..][..4].copy_from_slice(&crc.to_be_bytes());
     assert_eq!(parse_journal(&bytes), Err("it has version 4, which needs a newer release".to_owned()));
+
+    // That journal is intact, so a salvage must not give its records up.
+    let storage: Arc<dyn Storage> = Arc::new(Overlay::new(Arc::new(FileSystem)));
+    replace_file(&*storage, &dir.join("redrive-journal-0"), &bytes).map_err(|error| error.source)?;
+    let refusal = salvage(&storage, &dir).expect_err("a refusal").to_string();
+    assert!(refusal.contains("version 4, which needs a newer release"), "{refusal}");
     Ok(())
 }
 

@@ -119,7 +119,7 @@ impl<'a> Case<'a> {
                 return Ok(Self::JournalMissing);
             }
             StoredJournal::Absent => return Ok(Self::NoJournal),
-            StoredJournal::Unreadable { path, reason } => {
+            StoredJournal::Unreadable { path, reason } | StoredJournal::Newer { path, reason } => {
                 return Ok(Self::JournalUnreadable { path, reason });
             }
             StoredJournal::Readable(contents) => contents,

@@ -188,7 +188,7 @@ impl JournalRecovery {
 
         let contents = match journal {
             StoredJournal::Readable(contents) => Some(contents),
-            StoredJournal::Absent | StoredJournal::Unreadable { .. } => None,
+            StoredJournal::Absent | StoredJournal::Unreadable { .. } | StoredJournal::Newer { .. } => None,
         };
         let fate = if contents.is_some() { JournalFate::Kept } else { JournalFate::Unusable };
         Ok(Self {

@@ -316,9 +316,7 @@ fn read_journal(dir: &LogDir) -> Result<Option<Contents>, Error> {
     let contents = match StoredJournal::read(&JournalFiles::list(dir.storage(), dir.root())?)? {
         StoredJournal::Readable(contents) => contents,
         // That journal is intact, and its records must not be given up.
-        StoredJournal::Unreadable { path, reason } if reason.ends_with("needs a newer release") => {
-            return Err(Error::NotRead { path, reason });
-        }
+        StoredJournal::Newer { path, reason } => return Err(Error::NotRead { path, reason }),
         StoredJournal::Unreadable { .. } | StoredJournal::Absent => return Ok(None),
     };
     // If the witness exists, no other program has changed the logs. If `__transaction_state` has lost its segments, the
