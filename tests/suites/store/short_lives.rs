@@ -196,6 +196,8 @@ fn a_power_loss_after_each_short_life_keeps_the_records_and_the_producers() -> O
 fn a_close_syncs_its_partitions_in_parallel() -> Outcome {
     let disk = CrashStorage::new(0);
     let both = Barrier::new(2);
+    let syncs = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&syncs);
     let meet = move |call, path: &Path| {
         let is_topic = path.starts_with("/data/store/t0-0") || path.starts_with("/data/store/t1-0");
         if call == "sync_data"
@@ -203,11 +205,14 @@ fn a_close_syncs_its_partitions_in_parallel() -> Outcome {
             && path.extension().is_some_and(|kind| kind == "log" || kind == "timeindex")
         {
             both.wait();
+            counted.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())
     };
 
-    write_and_close(hooked(&disk, meet).set("num.recovery.threads.per.data.dir", 3), 2, "value")
+    write_and_close(hooked(&disk, meet).set("num.recovery.threads.per.data.dir", 3), 2, "value")?;
+    assert!(syncs.load(Ordering::Relaxed) >= 2, "no two syncs have met");
+    Ok(())
 }
 
 /// Leaves a crashed store whose deleted topic has 20 `-delete` directories.
