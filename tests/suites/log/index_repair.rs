@@ -403,8 +403,9 @@ fn index_files(dir: &Fixture) -> BTreeMap<String, Vec<u8>> {
 }
 
 #[test]
-fn recovery_rebuilds_all_missing_indexes() {
-    for dir in places() {
+fn recovery_rebuilds_indexes_that_are_missing_or_contain_garbage() {
+    let cases = ["missing", "garbage"].map(|damage| places().map(|dir| (dir, damage)));
+    for (dir, damage) in cases.into_iter().flatten() {
         let log = dir.open(&segments_of(7));
         fill(&log, 20);
         log.close().expect("closed");
@@ -412,33 +413,15 @@ fn recovery_rebuilds_all_missing_indexes() {
 
         let before = index_files(&dir);
         assert_eq!(before.len(), 6);
-        for name in before.keys() {
-            dir.remove(name);
-        }
-
-        let (log, _) = dir.open_unclean(&segments_of(7));
-        check_lookups(&log, 20, "missing indexes");
-        log.close().expect("closed");
-        drop(log);
-        assert_eq!(index_files(&dir), before);
-    }
-}
-
-#[test]
-fn recovery_rebuilds_indexes_that_contain_garbage() {
-    for dir in places() {
-        let log = dir.open(&segments_of(7));
-        fill(&log, 20);
-        log.close().expect("closed");
-        drop(log);
-
-        let before = index_files(&dir);
         for (name, bytes) in &before {
-            dir.put(name, &b"garbage.".repeat(bytes.len() / 4));
+            match damage {
+                "missing" => dir.remove(name),
+                _ => dir.put(name, &b"garbage.".repeat(bytes.len() / 4)),
+            }
         }
 
         let (log, _) = dir.open_unclean(&segments_of(7));
-        check_lookups(&log, 20, "garbage in indexes");
+        check_lookups(&log, 20, damage);
         log.close().expect("closed");
         drop(log);
         assert_eq!(index_files(&dir), before);

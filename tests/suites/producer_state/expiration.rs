@@ -59,6 +59,10 @@ fn a_transaction_is_late_after_the_timeout_plus_five_minutes_until_it_ends() {
     let marker = Batch { producer_id: 2, time: MUCH_LATER_MS, ..ABORT };
     partition.ends(Coordinator, marker, Aborted { first: 1, marker: 3, stable: 4 });
     assert!(!partition.state.has_late_transaction(MUCH_LATER_MS, TIMEOUT_MS));
+
+    // A transaction without a timestamp is never late.
+    partition.accepts(Client, Batch { producer_id: 3, time: -1, ..TXN_DATA });
+    assert!(!partition.state.has_late_transaction(MUCH_LATER_MS, TIMEOUT_MS));
 }
 
 #[test]

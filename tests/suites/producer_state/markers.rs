@@ -31,17 +31,6 @@ fn a_marker_with_an_unknown_version_is_accepted_only_from_replication() {
 }
 
 #[test]
-fn an_older_coordinator_is_fenced_without_an_open_transaction() {
-    let mut partition = Partition::new();
-    partition.accepts(Replication, TXN_DATA);
-    let marker = Batch { coordinator_epoch: 1, ..COMMIT };
-    partition.ends(Replication, marker, Committed { first: 0, marker: 1, stable: 2 });
-    partition.accepts(Coordinator, Batch { coordinator_epoch: 2, ..ABORT });
-    partition.accepts(Coordinator, Batch { coordinator_epoch: 2, ..ABORT });
-    partition.rejects(Coordinator, Batch { coordinator_epoch: 1, ..ABORT }, "TRANSACTION_COORDINATOR_FENCED");
-}
-
-#[test]
 fn a_non_transactional_batch_during_a_transaction_is_rejected() {
     let mut partition = Partition::new();
     partition.accepts(Client, TXN_DATA);

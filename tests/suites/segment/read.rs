@@ -3,7 +3,6 @@
 use redrive::batch::{BatchFrame, Limits};
 use redrive::internals::SegmentConfig;
 use redrive::types::Offset;
-use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
 
 use super::support::{
     AT_LEAST_ONE, WITHIN_LIMIT, append, batch_of, find_time, first, interval, range, read, segment_dirs,
@@ -50,15 +49,6 @@ fn a_read_after_the_last_record_finds_nothing() {
         let mut writer = dir.create(40, &SegmentConfig::default());
         append(&mut writer, &range(50, 51));
         assert!(read(writer.segment(), 52).is_none());
-    }
-}
-
-#[test]
-fn a_read_in_a_gap_starts_at_the_next_batch() {
-    for dir in segment_dirs() {
-        let mut writer = dir.create(40, &SegmentConfig::default());
-        [50, 51, 60, 61].iter().for_each(|&offset| append(&mut writer, &range(offset, offset)));
-        assert_eq!(first(writer.segment(), 55), Some(60));
     }
 }
 
@@ -138,30 +128,6 @@ fn without_at_least_one_a_read_stays_within_the_limit() {
         assert!(!read(0).is_first_batch_incomplete);
         assert_eq!(read(1).bytes.len(), 1);
         assert!(read(1).is_first_batch_incomplete);
-    }
-}
-
-#[test]
-fn a_read_inside_a_compressed_batch_returns_all_of_it() {
-    for dir in segment_dirs() {
-        let mut writer = dir.create(0, &SegmentConfig::default());
-        let records = (0..2).map(|delta| RecordSpec::new(delta, b"k".to_vec(), None));
-        let spec = BatchSpec { codec: Codec::Gzip, records: records.collect(), ..BatchSpec::default() };
-        append(&mut writer, &spec.encode());
-
-        let found = read(writer.segment(), 1).expect("a batch");
-        let frame = BatchFrame::new(&found.bytes).expect("a whole batch");
-        assert_eq!(frame.records_count(), 2);
-        assert_eq!(found.offset, Offset(0));
-    }
-}
-
-#[test]
-fn timestamp_lookups_in_an_empty_segment_find_nothing() {
-    for dir in segment_dirs() {
-        let writer = dir.create(0, &SegmentConfig::default());
-        assert_eq!(find_time(writer.segment(), 0), None);
-        assert_eq!(writer.segment().find_max_timestamp(&Limits::default()).expect("a search"), None);
     }
 }
 

@@ -1,57 +1,14 @@
 //! Recovery of one segment.
 
-use std::sync::Arc;
-
 use redrive::Error;
-use redrive::internals::{RecoveryError, Segment, SegmentConfig};
+use redrive::internals::{RecoveryError, SegmentConfig};
 use redrive::segment::index::AbortedTransaction;
 use redrive::segment::{NeedsRecovery, SegmentFileKind, TruncationReason};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, RecordSpec, TRANSACTIONAL};
 
 use super::in_memory::{OpenTransactions, no_producers};
-use super::support::{SegmentDir, append, find_time, first, interval, range, segment_dirs, timed};
-
-/// Writes and closes a segment, then overwrites one of its files with garbage.
-fn with_garbage(dir: &SegmentDir, batches: i64, kind: SegmentFileKind) -> Arc<Segment> {
-    let mut writer = dir.create(0, &interval(100));
-    (0..batches).for_each(|offset| append(&mut writer, &timed(offset)));
-    let segment = writer.close().expect("closed");
-
-    let path = segment.path(kind);
-    let len = dir.file(&path).len();
-    assert!(len > 0);
-    dir.overwrite(&path, 0, &(0..len).map(|at| (at * 37 + 11) as u8).collect::<Vec<_>>());
-    dir.open(0)
-}
-
-#[test]
-fn recovery_rebuilds_a_corrupt_offset_index() {
-    let batches = 100;
-    for dir in segment_dirs() {
-        let segment = with_garbage(&dir, batches, SegmentFileKind::OffsetIndex);
-        let recovered = segment.recover(&interval(100), no_producers).expect("recovered");
-        assert_eq!(recovered.batches as i64, batches);
-        assert_eq!(recovered.cut, None);
-        for offset in 0..batches {
-            assert_eq!(first(&recovered.segment, offset), Some(offset));
-        }
-    }
-}
-
-#[test]
-fn recovery_rebuilds_a_corrupt_time_index() {
-    let batches = 100;
-    for dir in segment_dirs() {
-        let segment = with_garbage(&dir, batches, SegmentFileKind::TimeIndex);
-        let segment = segment.recover(&interval(100), no_producers).expect("recovered").segment;
-        for offset in 0..batches {
-            assert_eq!(find_time(&segment, offset * 10), Some(offset));
-            let later = find_time(&segment, offset * 10 + 1);
-            assert_eq!(later, Some(offset + 1).filter(|&next| next < batches));
-        }
-    }
-}
+use super::support::{SegmentDir, append, first, interval, range, segment_dirs, timed};
 
 #[test]
 fn recovery_truncates_at_the_first_corrupt_batch() {

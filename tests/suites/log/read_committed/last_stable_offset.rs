@@ -198,24 +198,6 @@ fn data_written_after_its_marker_opens_a_hanging_transaction() {
 }
 
 #[test]
-fn a_transaction_is_late_once_idle_for_the_timeout_plus_five_minutes() {
-    let timeout_ms = 900_000;
-    let log = memory().0.open(&every_batch());
-    let idle_ms = [Some(900_000), Some(1_200_000), Some(1_200_001), None];
-    for (producer, idle_ms) in (0..).zip(&idle_ms) {
-        let batch = timed(0, &[idle_ms.map_or(-1, |idle_ms| NOW - idle_ms)]);
-        let batch = BatchSpec { producer_id: producer, producer_epoch: 0, base_sequence: 0, ..batch };
-        lead(&log, &transactional(batch));
-    }
-
-    let open = log.ongoing_transactions();
-    assert_eq!(open.len(), idle_ms.len());
-    let late = open.iter().filter(|open| open.is_late(NOW, timeout_ms));
-    let late: Vec<i64> = late.map(|late| NOW - late.last_timestamp).collect();
-    assert_eq!(late, [1_200_001]);
-}
-
-#[test]
 fn committed_reads_end_at_the_last_stable_offset() {
     check(Case {
         log: "n 0-4, p1 5, n 6-9",

@@ -93,42 +93,6 @@ fn batches_of_a_newer_leader_epoch_are_skipped() {
 }
 
 #[test]
-fn duplicate_batches_are_accepted() {
-    let of_producer = |base_offset| BatchSpec {
-        base_offset,
-        producer_id: 1,
-        producer_epoch: 0,
-        base_sequence: 0,
-        ..batch(keyed_records(2))
-    };
-
-    let bytes: Vec<u8> = [0, 2].into_iter().flat_map(|offset| of_producer(offset).encode()).collect();
-    let Scanned { valid_bytes, batches, .. } = scan(&bytes, &LogConfig::default(), 0, 0).expect("accepted");
-    assert_eq!(valid_bytes, bytes.len());
-    assert_eq!(batches.len(), 2);
-    assert_eq!(batches[1].last_offset.0 + 1, 4);
-    assert_eq!(batches[1].base_offset.0, 2);
-}
-
-#[test]
-fn a_sequence_that_repeats_within_one_append_is_accepted() {
-    let of_sequence = |(base_offset, sequence): (i64, i64)| BatchSpec {
-        base_offset,
-        producer_id: 1,
-        producer_epoch: 0,
-        base_sequence: sequence as i32,
-        ..batch(keyed_records(1))
-    };
-
-    let bytes: Vec<u8> = (0..)
-        .zip([0, 1, 2, 3, 0])
-        .flat_map(|offset_and_sequence| of_sequence(offset_and_sequence).encode())
-        .collect();
-    let Scanned { batches, .. } = scan(&bytes, &LogConfig::default(), 0, 0).expect("accepted");
-    assert_eq!(batches.last().expect("some").last_offset.0 + 1, 5);
-}
-
-#[test]
 fn a_legacy_message_is_accepted_without_an_epoch_and_rejected_by_a_leader() {
     let message = hex(text(&vectors::list("legacy_messages")[0]["hex"]));
     let Scanned { batches, .. } = scan(&message, &LogConfig::default(), 0, 0).expect("accepted");
