@@ -9,4 +9,3 @@ mod notice;
 mod shared_scan;
 mod style;
 mod tidy;
-mod wording;
