@@ -2,6 +2,10 @@
 //!
 //! Such text may be in UTF-16, and may contain *odd spaces*: no-break or invisible characters that look like a plain
 //! space, or like nothing.
+//!
+//! Any file may have CRLF line endings and a byte order mark. Tokens, assertions, PEM files, AWS's files and a
+//! command's output may also be UTF-16; client properties may not. A no-break space in a password or secret counts as
+//! part of it, with a warning.
 
 /// Two no-break spaces, the zero-width space, and the byte order mark, which concatenated files have in their middle.
 ///

@@ -1,4 +1,9 @@
 //! Caches the credentials that all connections share, and renews them before they expire.
+//!
+//! All connections share one token. A connection is replaced once half of the session time that the broker has granted
+//! is over. A new connection fetches a new token if half of the old token's lifetime is over, or if a broker has
+//! rejected it. Files are then read again. The lifetime comes from `expires_in` and the JWT's `exp`; a token with
+//! neither is reused for at most a minute.
 
 use std::time::{Duration, Instant};
 

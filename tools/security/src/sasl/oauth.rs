@@ -2,6 +2,8 @@
 //!
 //! The source is a command, a file, the settings themselves or a token endpoint. Kafka's login handler and Strimzi's
 //! handler name these sources with different settings.
+//!
+//! Strimzi's client id and secret are percent-encoded. If the endpoint rejects them, they are sent again unencoded.
 
 use std::time::{Duration, Instant};
 

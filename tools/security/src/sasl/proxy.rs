@@ -1,5 +1,9 @@
 //! Finds the HTTP proxy that curl would take from the environment. librdkafka calls its token endpoint with curl, so
 //! its users may rely on these variables.
+//!
+//! With a librdkafka file, the request goes through the proxy in `https_proxy`, `http_proxy` or `all_proxy`, unless
+//! `no_proxy` lists the host, its domain or its network. All but `http_proxy` may be in upper case. Only `http://`
+//! proxies work, optionally with a user and password. With a Java file, no proxy is used.
 
 use std::net::IpAddr;
 

@@ -8,6 +8,8 @@
 //! With librdkafka's settings or the system's CAs, a server must also pass the checks of OpenSSL and webpki, in
 //! `openssl`. webpki alone would not do: it ignores a root's dates and usages, and cannot read the version 1
 //! certificates that many clusters have.
+//!
+#![doc = include_str!("rules.md")]
 
 mod algorithms;
 mod certificate;

@@ -4,6 +4,10 @@
 //! such requests. Where one would be needed, its error gives the command that exports the credentials.
 //!
 //! `awsProfileName`, `awsRoleArn` and `awsAddDefaultProviders` are options in `sasl.jaas.config`.
+//!
+//! If the profile in `awsProfileName` does not exist, redrive warns and tries the keys in the environment, and then the
+//! profile in `AWS_PROFILE` or `default`. If it has no usable keys, it warns and tries only the environment. With
+//! `awsAddDefaultProviders="false"`, both are errors.
 
 use serde_json::Value;
 
