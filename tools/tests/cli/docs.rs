@@ -44,7 +44,9 @@ fn pages(directory: &str) -> Vec<PathBuf> {
 }
 
 fn manual() -> impl Iterator<Item = PathBuf> {
-    [".", "docs/operating", "docs/embedding", "docs/reference", "docs/design"].into_iter().flat_map(pages)
+    let directories =
+        [".", "docs/operating", "docs/embedding", "docs/reference", "docs/design", "tests", "bench-harness"];
+    directories.into_iter().flat_map(pages)
 }
 
 /// The commands of a page, with the sample directories filled in.

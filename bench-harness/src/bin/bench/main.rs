@@ -29,7 +29,9 @@ const NO_KAFKA: &str = "none";
 
 /// Benchmark redrive against hardware baselines and Kafka
 #[derive(Parser)]
-#[command(after_help = "docs/reference/benchmarks.md has the method, and the commands for contributors.")]
+#[command(
+    after_help = "docs/reference/benchmarks.md has the method, and bench-harness/README.md the commands for contributors."
+)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
