@@ -43,6 +43,10 @@ struct ReadmeExamples;
 struct EmbeddingExamples;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../docs/embedding/logs.md")]
+struct LogsExamples;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../docs/embedding/broker.md")]
 struct BrokerExamples;
 
