@@ -3,6 +3,65 @@
 //! It is a reference for embedding [`redrive::Store`] in a broker. [`run`] is the whole program, and [`Server`] runs
 //! it inside another one. See `docs/embedding/server.md`. `examples/mini_broker.rs` is a much smaller broker, without
 //! replication or groups.
+//!
+//! # Consumer groups
+//!
+//! The first join or commit creates `__consumer_offsets`, with one partition. Members receive an assignment only after
+//! its record is replicated. After a failover, they therefore continue without a rebalance, and stale members' commits
+//! are still fenced (KIP-447).
+//!
+//! Unlike in Kafka, an empty group's rebalance is delayed only for consumers that were sent MEMBER_ID_REQUIRED
+//! (KIP-394), and by at most 3 s.
+//!
+//! Offsets expire by Kafka's rules after `--offsets-retention-ms` (7 days). Unlike in Kafka, an empty group's offset
+//! also lasts that long after its own commit.
+//!
+//! # Held requests
+//!
+//! So that clients need not back off, the server holds a request for up to `redrive.hold.max.ms` (3 s). Later requests
+//! on the same connection wait for it.
+//!
+//! | waiting for | requests | error after the limit |
+//! |---|---|---|
+//! | a coordinator load | those with a transactional id or group id, ListTransactions and ListGroups | `COORDINATOR_LOAD_IN_PROGRESS` (14) |
+//! | the id's previous transaction | InitProducerId, AddPartitionsToTxn, EndTxn, Produce | `CONCURRENT_TRANSACTIONS` (51) |
+//! | the creation, growth or deletion of a topic's partitions | Metadata for that topic | `LEADER_NOT_AVAILABLE` (5) |
+//! | an election, or the node's catching up; for at least three election timeouts | Metadata, FindCoordinator, DescribeCluster, DescribeConfigs and topic changes | the connection is closed |
+//!
+//! Some requests return other codes instead, which `StoreError::error_code_for` lists. In place of error 14, Heartbeat
+//! succeeds and SyncGroup gets `REBALANCE_IN_PROGRESS` (27).
+//!
+//! # Limits
+//!
+//! A malformed request closes only its own connection, and the log gives the peer and the reason.
+//!
+//! | limit | default | beyond it |
+//! |---|---|---|
+//! | `--max-connections` | 2,000, or fewer if descriptors are short: the limit on open files must also cover `redrive.max.open.files` and 128 others. A hard limit of 1,024 leaves 384 | new connections are closed |
+//! | `--max-request-bytes` | 16 MiB, the maximum | the connection is closed before the request is read |
+//! | fields and array elements in a request | 32,768 | the connection is closed |
+//! | `--max-in-flight-bytes` | 256 MiB each for partial requests, whole requests, responses and long polls | fetches return less or sooner; frames above 4 KiB wait, and transfers slower than 128 KiB/s are then closed |
+//! | unreplicated batches with `acks=0` | 8 MiB, or the in-flight limit if that is lower | the connection is not read until its batch is replicated |
+//! | `--transfer-timeout-ms` | 30 s for one frame | the connection is closed |
+//! | idle time; time to handle a request | 10 minutes; 2 minutes, except for a rebalance | the connection is closed |
+//! | `--max-partitions` | 2,000 over all topics | `POLICY_VIOLATION` |
+//! | `--max-transactional-id-bytes`; `--max-transactional-ids` | 512; 20 million, so up to 10 GB of ids | a new id gets `TRANSACTIONAL_ID_AUTHORIZATION_FAILED`; existing ids keep working |
+//! | `--max-groups` | 10,000 | a new group gets `POLICY_VIOLATION` |
+//! | `--max-group-members` | 1,000 in one group | `GROUP_MAX_SIZE_REACHED` |
+//! | `--max-group-bytes` | 256 MiB each for all members and all offsets | `POLICY_VIOLATION`, except for replacing what a consumer has |
+//! | a group id | 1,024 bytes | `INVALID_GROUP_ID` |
+//! | an instance id or protocol name | 1,024 bytes | `INVALID_REQUEST` |
+//! | a member's protocols | 32 | `INVALID_REQUEST` |
+//! | a member's subscription | 1 MiB | `MESSAGE_TOO_LARGE` |
+//! | a group's record | 1 MiB | `UNKNOWN_SERVER_ERROR` |
+//! | an offset's metadata | 4 KiB | `OFFSET_METADATA_TOO_LARGE` |
+//! | `session.timeout.ms` | from `--min-session-timeout-ms` (6 s) to 30 minutes | `INVALID_SESSION_TIMEOUT` |
+//!
+//! Beyond the in-flight limit, each worker thread can decompress one batch of up to 256 MiB.
+//!
+//! From 48 KiB for a partition, a response's records are sent from their segment. They count towards the in-flight
+//! limit, and hold no descriptor. Until the socket has taken them, deleting that segment frees no disk space, and
+//! truncating it makes a copy.
 
 // A request passes from `server` through `connection` and `transfer` to `api`, whose handlers call the store, `groups`
 // and `replication`.
