@@ -1,5 +1,51 @@
 //! The six kinds of checkpoint: files that redrive derives from a log to shorten a restart. This file has their names
 //! and format versions, and opens, replaces and removes them.
+//!
+//! # When a store writes them
+//!
+//! | checkpoint | written |
+//! |---|---|
+//! | index | within the write budget below |
+//! | id offsets | after 4 MiB of appends to a log of at least 32 MiB, and after each roll |
+//! | group | at `close`, and after every 4 MiB of appends. Once the checkpoint itself has 32 MiB, that becomes every 1 MiB. It waits longer if the update would write too much |
+//! | table | after a full load, at `close`, and as the log grows; `Table::checkpoint` has the thresholds |
+//! | recovery | after every 4 MiB of appends. While the tails of all logs together exceed 16 MiB, the longest ones get a checkpoint from 256 KiB on. With idle producers, also after each roll and at `close` |
+//! | cleaner's estimate | by the rule in `scheduler::payoff` |
+//!
+//! The group checkpoint is the one for `__consumer_offsets`.
+//!
+//! Writing an index checkpoint reads the log three times. The *write budget* allows one byte of checkpoint for every 8
+//! bytes appended to the log. A log below `checkpoint_bytes_min` (1 MiB) gets none.
+//!
+//! Within that budget, a checkpoint is written once the log has grown by an eighth since the last one, or at once if
+//! the last one is unusable.
+//!
+//! A log in which every record has a new id has large checkpoints, so the budget delays them most. With records of 160
+//! bytes, a restart after a crash may then have to read a third of the log. A `Store` avoids that with id offsets
+//! instead.
+//!
+//! # After a crash
+//!
+//! A store updates its group checkpoints, recovery checkpoints and id offsets by appending only what has changed. It
+//! updates recovery checkpoints and id offsets at most once a second. So the tail of each log is a few megabytes, or a
+//! second of appends, however many ids, offsets and producers the log has. These cases leave a longer tail:
+//!
+//! | case | the restart reads |
+//! |---|---|
+//! | many idle producers return | a tail of up to eight times the size of their changed blocks |
+//! | more than 32 logs need a checkpoint after 256 KiB in the same second | up to 4 MiB of each log |
+//! | small commits are scattered over millions of offsets, so that the changed blocks are larger than the appends | all of `__consumer_offsets`, unless it was idle for 10 s |
+//! | the crash interrupts the replacement of a large group checkpoint | the appends since the replacement began; if those have thousands of commits, also the whole checkpoint |
+//! | a record that the id offsets name is not in the log, or the file is damaged | all of `__transaction_state`; the file is removed |
+//!
+//! While the log is busy, an update of its group checkpoint waits until the log has grown by the size of that update.
+//! If the average commit is under 4 KiB, it waits for twice as much. The file is also rewritten from time to time,
+//! which can double the bytes written.
+//!
+//! The id offsets survive compaction. For the first second after a restart, the store uses them to look up ids and to
+//! list the unfinished transactions. Then the store loads the ids in the background, from the index checkpoint if that
+//! is still valid. A count or a list of all ids waits for such a load. While the id offsets are current, only `close`
+//! writes an index checkpoint.
 
 use std::io;
 use std::path::{Path, PathBuf};

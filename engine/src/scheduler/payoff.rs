@@ -2,6 +2,12 @@
 //!
 //! A checkpoint costs writes now, and saves the next load some reads of the log. It is written once the saving is at
 //! least the cost.
+//!
+//! The same rule decides when the cleaner's estimate is saved. There are two exceptions:
+//!
+//! - A close ignores the cost, because the next start is certain to benefit. The checkpoint need only save a minimum of
+//!   reading.
+//! - The id offsets have a schedule of their own.
 
 use super::job::{Due, Occasion};
 

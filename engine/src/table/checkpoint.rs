@@ -18,6 +18,17 @@
 //! [checked when it is used](CheckedBlocks). Besides the hash table, the contents have a
 //! [checksum for each block of the log](super::log_blocks). A load skips the log that the checkpoint covers, so those
 //! checksums let a later lookup check the record that it reads.
+//!
+//! A table's load reads the header of its checkpoint. If the rest has at most 32 KiB, the load reads that too.
+//! Otherwise each 4 KiB block of the checkpoint, and of the log that it covers, is checked when a read first uses it.
+//! The first snapshot or iteration checks the whole index.
+//!
+//! | a read finds | result |
+//! |---|---|
+//! | a damaged block of the log | the read fails with `Error::Corrupt`, which names the batch, or with `Error::Changed` if no batch's CRC shows the change. `get` still reads the batch's other blocks |
+//! | a damaged block of the checkpoint | the read scans the covered log, logs a warning and gives the right answer. The store replaces the checkpoint after the partition's next write, or when the table is closed |
+//!
+//! The store also replaces a table's checkpoint after the directory was copied.
 
 use std::ops::Range;
 use std::sync::Arc;
