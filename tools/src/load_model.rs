@@ -5,6 +5,9 @@
 //! objects die young, while the garbage collector has to copy the live ones. The time for the transaction log is
 //! therefore close to linear in five counts. The `kafka-model` benchmark fits their coefficients, and checks them on
 //! other logs. Its measurements are in `bench-harness/src/scenarios/kafka_model/fitted.json`.
+//!
+//! The brokers of the fit ran on JDK 17 with G1, two shared AMD EPYC cores and a warm page cache. They had no `-Xms`,
+//! whereas the published errors are measured on brokers that have it.
 
 use std::iter::Sum;
 use std::mem;

@@ -8,6 +8,15 @@
 //! - Two successive copies from one broker lack the same number of offsets. The cleaner only ever removes records, so
 //!   equal numbers mean that it removed nothing that the first copy has. It removes a tombstone only after the records
 //!   that the tombstone deletes. So the first copy has no record whose tombstone it missed.
+//!
+//! Tombstones and markers expire after `delete.retention.ms`. The mirror uses the smallest value that it has seen on
+//! any leader since the copy was last up to date, or one day if it may not read the setting.
+//!
+//! | an offset gap is found | the mirror |
+//! |---|---|
+//! | more than half of `delete.retention.ms` after the copy was up to date, or after a leader change during the first copy | copies the partition again, and gives up after five restarts in a row |
+//! | during the first copy, more than half of that time after it began | finishes, and repeats the copy until two in a row have the same gaps; after the fourth it records the gaps as `missed`, keeps the files and exits with 3 |
+//! | sooner, in offsets written between two runs | records it as `missed`, because the setting may have been lowered and restored; `--delete-retention-ms` with the lowest value that the topic had removes this doubt, also in a later run |
 
 use std::ops::Range;
 

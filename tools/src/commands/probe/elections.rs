@@ -8,6 +8,16 @@
 //! the same broker was seen loading it. A failover takes one epoch. A restart of an only replica takes two, and so does
 //! a failover with its failback. [`last_commit`](super::last_commit) covers the one exception, a quick restart after a crash.
 //! Where that check is not made, two epochs are in doubt too.
+//!
+//! If the load was already running when the probe started, it counts from the epoch of the partition's last record
+//! instead. An idle partition also gains epochs through ordinary restarts. So one of up to 5 MiB is ignored if another
+//! partition on its broker shows no such rise. A larger partition that has had no commit through several restarts is
+//! marked as uncertain.
+//!
+//! After an uncertain window, a second load may still be running. The gate and `--max-window` assume that it takes
+//! twice as long as the first, and the gate counts that time down. If the probe missed the start of the first load,
+//! they assume at least 1 s for every 5 MB of the uncertain partitions. That minimum is capped at 2 min. Without
+//! DESCRIBE on the cluster, the sizes are unknown, and it is 30 s.
 
 use std::collections::BTreeMap;
 

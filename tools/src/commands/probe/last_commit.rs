@@ -3,6 +3,9 @@
 //! A broker that restarts after a crash, before it has been fenced, first loads at its old epoch. It is then fenced and
 //! elected again, which takes two epochs like a clean restart. A gate therefore asks a coordinator that has just become
 //! ready for the last commit in its log. An older answer proves that it is still loading.
+//!
+//! The check is made for a partition of over 5 MiB. It needs further ACLs, and misses a group whose offset has not
+//! changed. A gate that cannot make it says so.
 
 use std::num::NonZero;
 

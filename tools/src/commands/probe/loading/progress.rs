@@ -3,6 +3,15 @@
 //! A model gives each partition a *modelled time* from its records or bytes, which serves as its size. The *pace* is
 //! the real time per unit of that size. A busy broker can be any amount slower than the model, so a time left needs a
 //! pace that was seen on this broker. Until then there is only a lower bound, which is the time on an idle machine.
+//!
+//! - A pace needs timed partitions that make up 3.5 % of the work, one of them at least a quarter of the largest
+//!   pending one. The range narrows from a factor of 16 to about 3 after four such partitions.
+//! - A partition whose start was missed counts only if the watched part alone took longer than the model allows. While
+//!   it loads, the lower bounds assume that it is nearly done.
+//! - The upper end allows for another partition as slow as the slowest so far, and is at least twice the time that the
+//!   current one has taken.
+//! - For `__consumer_offsets`, 1 MB of the largest partition is read if that has at least 50 MB, because commits in
+//!   transactions load over ten times slower than others. That needs READ on the topic.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -1,4 +1,8 @@
 //! What the sizes of a live cluster's partitions show before any copy: the largest one, its load, and the next step.
+//!
+//! A live `profile` first prints the largest partition if it has at least 50 MB, with its leader, the modelled time of
+//! its load, and the command for that broker's log directory. If the copy fails, it prints the largest partition
+//! whatever its size, and exits with 3. With JSON output, these lines go to standard error.
 
 use super::verdict::{about, time};
 use crate::cluster::StoredReplica;

@@ -1,4 +1,13 @@
 //! Divides threads and memory among the scans of a log's partitions.
+//!
+//! Each partition gets threads in proportion to its size, and the result does not depend on their number. A transaction
+//! log is read on one thread per partition if `--lenient` has skipped data, or if the cleaner has replaced a segment
+//! since the load. Segments in message formats 0 and 1 are also read on one thread.
+//!
+//! Profiling needs the memory of one load, and up to about 12 MiB for each thread. Each partition in progress adds
+//! memory in proportion to its keys, and for the transaction log at most about 150 MiB of counters. Under a memory
+//! bound, those counters get three quarters of what remains after 12 MiB and 48 bytes for each id, and fewer threads
+//! are used if necessary. `recordsError` says how far their counts can then be too low.
 
 use std::num::NonZero;
 

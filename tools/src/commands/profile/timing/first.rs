@@ -2,6 +2,10 @@
 //!
 //! The statistics need a second pass, because only the end of the load shows which records are live. A cold log would
 //! normally be loaded by direct I/O, which leaves nothing in the page cache for that pass.
+//!
+//! If a cold log fits in three quarters of the available memory, the first load uses buffered reads, so that the
+//! statistics can find it in the page cache. A larger log is read from the disk twice, and is not loaded again for
+//! timing unless you pass `--runs`. `--io` overrides the choice of reads.
 
 use std::fs;
 

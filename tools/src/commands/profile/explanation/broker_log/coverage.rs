@@ -5,6 +5,38 @@
 //!
 //! A broker logs nothing while it reads a partition, so a load that began before the log is invisible until it ends.
 //! Only two things rule out such a load: the coordinator's startup, and the end of a load that was queued after it.
+//!
+//! A pass needs one of these for each broker and coordinator:
+//!
+//! - The coordinator's "Starting up" line.
+//! - A finished load, because it was queued after any earlier one. Kafka 4's group coordinator loads partitions that
+//!   are elected together in any order. So if the log begins among the elections, its load must be elected at least 5 s
+//!   after the last of those.
+//!
+//! A log *begins among the elections* if its first election is within 5 s of the broker's first line, and follows
+//! neither a startup nor a change of leaders ("Removed fetcher for partitions" or "Transitioning … to local leaders").
+//! A quiet broker's rotated file that begins with such a change can pass. This assumes that the loads of one change do
+//! not all overtake a load of the change before it.
+//!
+//! If the broker resigned or restarted before that evidence, the covered period begins only there. With any of the
+//! following gaps, the longest window is "at least" its length, `--max-window` fails, and the verdict says which input
+//! to give instead.
+//!
+//! | `gaps` in JSON | the logs have |
+//! |---|---|
+//! | `start` | nothing that rules out a load from before a broker's first line, as in a tail that begins among the elections |
+//! | `brokers` | lines of a broker, but neither a startup nor a load of this coordinator on it; an idle broker looks the same as one in the middle of a long load |
+//! | `otherCoordinator` | no load of the other coordinator, although it has given up partitions or is missing from a startup, or the log begins among the transaction coordinator's elections, which follow the group coordinator's; this applies only without `--coordinator`, a directory or a cluster |
+//! | `finishedWindows` | only windows that a resignation or a shutdown ended before all their partitions had loaded |
+//! | `elections` | a load without its election, or an election or unload without its load, as after `tail`, `grep` or a rotation during the load |
+//! | `ends` | an `unfinished` load |
+//! | `completions` | a load of transactions without "Completed loading" |
+//! | `dates` | a load without a date |
+//! | `unparsedLines` | a line about a load that cannot be parsed |
+//! | `pages` | an export that says it was cut: by its total, a token for the next page, a failed search or Grafana's line limit; the exit status is 3 |
+//!
+//! In a file of several nodes, each is covered up to its own last line, and a start or shutdown counts only for the
+//! node that it names.
 
 use std::collections::{BTreeMap, BTreeSet};
 

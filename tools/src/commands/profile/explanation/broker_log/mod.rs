@@ -6,6 +6,15 @@
 //! 2. `entries` keeps the lines that `events`, `group_events` and `cleaner` recognize, and sorts them by time.
 //! 3. `loads` and `group_loads` pair the events of each broker into loads, and `windows` joins the loads that overlap.
 //! 4. `coverage` decides what those loads prove, and `incidents` finds a fencing before them or a full heap during them.
+//!
+//! `--broker-log` reads both coordinators' INFO messages of Kafka 3.x and 4.x, up to 5,000,000 for each coordinator.
+//! The flag is optional for a text file with dates. Files, and the lines in them, may be in any order. The layout needs
+//! a date with a year, or a Unix time in JSON; without one, windows are undated and omit the time to install the map.
+//! Times are shown in the log's own zone, and whole seconds make a window accurate to one second. Overlapping loads of
+//! one broker form a window.
+//!
+//! A log service's export can be JSON (up to 64 levels deep) or CSV, oldest or newest first. One with broken JSON, or
+//! with lines about loads without a time, is refused.
 
 mod cleaner;
 mod coverage;
