@@ -441,7 +441,7 @@ fn a_failed_scenario_loses_no_result() {
 fn a_scenario_that_only_skips_its_peer_keeps_the_earlier_result() {
     let dir = scratch_dir();
     let path = dir.path().join("out/mirror.json");
-    let mut earlier = Results::read(in_harness("results/mirror.json").as_ref()).expect("a result");
+    let mut earlier = Results::read(in_harness("archive/mirror.json").as_ref()).expect("a result");
     earlier.size = "smoke".into();
     fs::create_dir(dir.path().join("out")).expect("a directory");
     earlier.write(&path).expect("a copy");
@@ -654,7 +654,7 @@ fn the_targets_flag_shows_a_missed_target_without_failing() {
 #[test]
 fn a_range_that_includes_one_is_no_clear_difference_in_text_targets_and_html() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut results = Results::read(Path::new(&in_harness("results/profile.json"))).expect("a result");
+    let mut results = Results::read(Path::new(&in_harness("archive/profile.json"))).expect("a result");
     results.ratios.truncate(1);
     let ratio = results.ratios[0].required(10.0).clone();
     results.cases.retain(|case| [&ratio.case, &ratio.baseline].contains(&&case.name));
