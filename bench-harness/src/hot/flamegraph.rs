@@ -102,13 +102,26 @@ fn fold_stacks(samples: &Path, sections: &[Section]) -> Outcome<String> {
     Ok(String::from_utf8(folded)?.lines().filter_map(shorten).collect())
 }
 
-/// Removes type arguments and the frames of thread startup from a folded stack.
+/// Removes type arguments, the modules of types and the frames of thread startup from a folded stack.
 fn shorten(line: &str) -> Option<String> {
     let (stack, samples) = line.rsplit_once(' ')?;
     let frames: Vec<_> = stack.split(';').map(without_type_arguments).collect();
     // The first frame is the process's name. Start at the first later frame of redrive, if there is one.
     let first = (1..frames.len()).find(|&index| frames[index].contains("redrive")).unwrap_or(0);
-    Some(format!("{} {samples}\n", frames[first..].join(";")))
+    Some(format!("{} {samples}\n", without_modules(&frames[first..].join(";"))))
+}
+
+/// Removes the modules before each type and trait, so `<a::B as a::C>::f` becomes `<B as C>::f`. A picture truncates a
+/// label at its end, which is where the name is. A free function keeps its path.
+fn without_modules(stack: &str) -> String {
+    let ends_path = |c: char| !c.is_alphanumeric() && c != '_' && c != ':';
+    let mut shortened = String::new();
+    for path in stack.split_inclusive(ends_path) {
+        let mut starts = std::iter::once(0).chain(path.match_indices("::").map(|(at, _)| at + 2));
+        let first_type = starts.find(|&start| path[start..].starts_with(char::is_uppercase));
+        shortened += &path[first_type.unwrap_or(0)..];
+    }
+    shortened
 }
 
 /// Truncates a frame at its first type arguments, so `f::<u8>` becomes `f`. An `::<impl B>` is part of the path, and
@@ -163,6 +176,10 @@ mod tests {
         assert_eq!(
             shorten("bench;main;redrive::f::<u8>;a::<impl B>::c 2").expect("a stack"),
             "redrive::f;a::<impl B>::c 2\n"
+        );
+        assert_eq!(
+            shorten("bench;<redrive::cpu::Crcs as redrive::cpu::Loop>::avx2;a::B::c 1").expect("a stack"),
+            "<Crcs as Loop>::avx2;B::c 1\n"
         );
         let stacks = "main;f 1\nmain;f;fault_[k];a_[k] 1\nmain;g;fault_[k];b_[k] 2\n";
         assert_eq!(hottest(stacks), " 75.0%  fault_[k]\n 25.0%  f\n");
