@@ -52,15 +52,13 @@ struct Figures {
     /// Whether a row consists of its label alone. In the label, ` | ` then separates the cells, and placeholders stand
     /// for the figures.
     is_prose: bool,
-    /// Whether a line below the table links to the raw results, for pages that do not state the conditions.
+    /// Whether a line below the table links to the raw results.
     links_results: bool,
     /// The engines to show side by side. If there are any, a row has no ratio. It has a column for each subject, which
     /// shows the case named `SUBJECT, CASE`.
     subjects: Vec<String>,
     /// Whether ratios are rounded, and have no samples or bounds. Another block must then have those.
     has_brief_ratios: bool,
-    /// The labels of the baselines whose rows show no medians, because they measure the case of the row above again.
-    ratio_only: Vec<String>,
     /// Whether each row compares its case with `CASE, Kafka` and with `CASE, floor`. A fourth string in a row replaces
     /// the comparison with Kafka.
     has_sides: bool,
@@ -119,6 +117,19 @@ pub fn headlines(all: &[Results]) -> Outcome<String> {
     // A terminal has no other page for the samples and ranges.
     let table = table(&set, &Figures { has_brief_ratios: false, ..figures });
     Ok(aligned(&table) + &footnote(&table))
+}
+
+/// Returns the README's table of the five parts as plain text, without the rows that the results lack.
+pub(super) fn five_parts(set: &ResultSet) -> Outcome<TextTable> {
+    let mut figures = figures()?.remove("parts").ok_or("figures.toml has no parts")?;
+    let mut rows = std::mem::take(&mut figures.rows);
+    rows.retain(|row| measured_cells(set, &figures, row).is_some());
+
+    let mut table = table(set, &Figures { rows, ..figures });
+    for cell in table.iter_mut().flatten() {
+        *cell = cell.replace(['`', '*'], "");
+    }
+    Ok(table)
 }
 
 /// Returns the paragraph that explains a table's daggers, which is empty if it has none.
@@ -253,11 +264,6 @@ fn against_baseline(set: &ResultSet, figures: &Figures, row: &[String]) -> Optio
         return Some(vec![case_median, NOT_MEASURED.to_owned()]);
     };
     let comparison = comparison(results, case, baseline)?;
-    if let [label] = baseline_label
-        && figures.ratio_only.contains(label)
-    {
-        return Some(vec![String::new(), label.clone(), comparison.to_string()]);
-    }
 
     let mut ratio_cell = if figures.has_brief_ratios { comparison.brief() } else { comparison.to_string() };
     if comparison.disagrees_with(speedup_of_medians(results, case, baseline)?) {

@@ -1,4 +1,5 @@
-//! Writes `report.html`: a summary of the run, and then the charts, tables and notes of each scenario.
+//! Writes `report.html`: the outcome of the run, the five parts, an index, the charts, tables and notes of each
+//! scenario, and the conditions.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -6,9 +7,10 @@ use std::path::{Path, PathBuf};
 
 use redrive_tools::html::{self, Axis, Lines, Page, Tone};
 
+use super::docs::five_parts;
 use super::ratio_chart::ratio_chart;
 use super::set::ResultSet;
-use super::tables::{noise, notes, summary, tables};
+use super::tables::{TextTable, noise, notes, summary, tables};
 use super::timelines;
 use crate::error::{BenchError, Outcome};
 use crate::statistics::Spread;
@@ -17,7 +19,7 @@ use crate::suite::{Results, Unit};
 /// Writes `report.html` from the results in `dir`, and returns its path.
 pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
     let set = ResultSet::read(dir)?;
-    let mut page = Page::new("redrive benchmarks", &set.conditions().replace('`', ""));
+    let mut page = Page::new("redrive benchmarks", "Figures are medians, with min–max over the rounds.");
 
     let lines = summary(set.iter());
     // The first line counts the scenarios. Any further line is a failure or a caveat.
@@ -28,17 +30,17 @@ pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
     } else {
         Tone::Warning
     };
-    page.verdict(
-        tone,
-        &lines[0],
-        "Figures are medians, with min–max over the rounds. A ratio has the 95% confidence interval (CI) of its median. \
-         With fewer than six samples there is no interval, and the ratio has their number and its range instead. \
-         Only a large difference is then called a difference.",
-    );
-    for line in lines[1..].iter().chain(&noise(set.iter())) {
+    page.verdict(tone, &lines[0], "The last section has the machine, the commit and the method.");
+    for line in &lines[1..] {
         page.text(line);
     }
 
+    let parts = five_parts(&set)?;
+    if parts.len() > 1 {
+        add_table(page.heading("The five parts"), &parts);
+    }
+
+    page.heading("Index").index();
     if set.get("replay").is_some_and(|replay| !replay.cases.is_empty()) {
         page.heading("Load window").chart("Load times on the same log", &set.load_chart());
     }
@@ -50,16 +52,28 @@ pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
         }
         line_charts(&mut page, results);
         for table in tables(results) {
-            let header: Vec<_> = table[0].iter().map(String::as_str).collect();
-            page.table(&header, table[1..].iter().cloned());
+            add_table(&mut page, &table);
         }
         page.text(&notes(results).join(" ").replace('`', ""))
             .link("All samples", &format!("{}.json", benchmark.name));
     }
 
+    page.heading("Conditions and method").text(&set.conditions().replace('`', "")).text(
+        "A ratio has the 95% confidence interval (CI) of its median. With fewer than six samples there is no interval, \
+         and the ratio has their number and its range instead. Only a large difference is then called a difference.",
+    );
+    if let Some(line) = noise(set.iter()) {
+        page.text(&line);
+    }
+
     let path = dir.join("report.html");
     fs::write(&path, page.render()?).map_err(BenchError::io("write", &path))?;
     Ok(path)
+}
+
+fn add_table(page: &mut Page, table: &TextTable) {
+    let header: Vec<_> = table[0].iter().map(String::as_str).collect();
+    page.table(&header, table[1..].iter().cloned());
 }
 
 /// The contents of one line chart.

@@ -9,15 +9,13 @@ use redrive_tools::html::{self, Axis, Bars, Color};
 use crate::scenarios::ALL;
 use crate::suite::{Benchmark, Outcome, Results};
 
-/// The bars of the load time chart: scenario, case and label. All use the same log.
-const LOADS: [[&str; 3]; 7] = [
-    ["replay", "Kafka, first load", "Kafka, first load"],
-    ["replay", "Kafka, warm JVM", "Kafka, warm JVM"],
-    ["replay", "HashMap loader", "plain HashMap loader in Rust"],
-    ["replay", "redrive, 1 thread, every id decoded", "redrive, every id decoded on 1 thread"],
-    ["replay", "redrive, 1 thread", "redrive, full replay on 1 thread"],
-    ["checkpoints", "1 % tail, warm, checkpoints", "redrive, checkpoints, 1% tail, all threads"],
-    ["standby", "takeover", "redrive, warm standby, without detection"],
+/// The bars of the load time chart: a case of the scenario `replay`, and its label. All use the same log.
+const LOADS: [[&str; 2]; 5] = [
+    ["Kafka, first load", "Kafka, first load"],
+    ["Kafka, warm JVM", "Kafka, warm JVM"],
+    ["HashMap loader", "plain HashMap loader in Rust"],
+    ["redrive, 1 thread, every id decoded", "redrive, every id decoded on 1 thread"],
+    ["redrive, 1 thread", "redrive, index only on 1 thread"],
 ];
 
 /// The results in an output directory of `bench all`, in the order of the scenarios.
@@ -86,11 +84,8 @@ impl ResultSet {
     pub(super) fn load_chart(&self) -> Bars {
         let mut bars = Bars::new(Axis::new(html::Unit::Seconds).title("load time"));
         bars.series("redrive", Color::Blue).series("others", Color::Orange);
-        // Chart only the scenarios that ran at the same size as `replay`, so that all bars are for the same log.
-        let size = self.get("replay").map(|replay| &replay.size);
-        for [scenario, case, label] in LOADS {
-            let results = self.get(scenario).filter(|results| Some(&results.size) == size);
-            if let Some(spread) = results.and_then(|results| results.case(case)?.spread()) {
+        for [case, label] in LOADS {
+            if let Some(spread) = self.get("replay").and_then(|results| results.case(case)?.spread()) {
                 let series = if label.starts_with("redrive") { "redrive" } else { "others" };
                 bars.bar(label, series, spread.median, None);
             }

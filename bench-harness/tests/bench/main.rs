@@ -229,7 +229,7 @@ fn a_steady_run_has_its_timelines_and_every_figure_of_the_docs() {
 
     for page in docs_tables(dir.path(), &["steady"]) {
         let rows = page.lines().filter(|line| line.starts_with('|')).skip(2);
-        assert_eq!(rows.clone().count(), 10, "{page}");
+        assert_eq!(rows.clone().count(), 5, "{page}");
         for row in rows {
             // Only a kernel with I/O accounting counts the written bytes.
             let is_measurable = !row.contains("write amplification") || Path::new("/proc/self/io").exists();
@@ -242,16 +242,13 @@ fn a_steady_run_has_its_timelines_and_every_figure_of_the_docs() {
 #[test]
 fn a_run_adds_the_rows_of_the_docs_that_wait_for_their_cases() {
     let dir = scratch_dir();
-    let (code, output) = smoke(dir.path(), &["--only=replay,large-replay,event-log"]);
+    let (code, output) = smoke(dir.path(), &["--only=replay,large-replay"]);
     assert_eq!(code, Some(0), "{output}");
 
-    let [load, paths, log] = &docs_tables(dir.path(), &["load", "paths", "log"])[..] else {
-        panic!("three tables")
-    };
+    let [load, paths] = &docs_tables(dir.path(), &["load", "paths"])[..] else { panic!("two tables") };
     // One row comes from `replay`. The row for two threads needs a machine with two processors.
     assert!(load.matches("| compacted log of ").count() >= 2, "{load}");
     assert_eq!(paths.matches("the same load: ").count(), 1, "{paths}");
-    assert_eq!(log.matches("|  |  | a bare loop | ").count(), 2, "{log}");
 }
 
 /// Runs the scenarios that compare three sides, and returns the rows of their tables in the docs.
@@ -615,6 +612,26 @@ fn the_default_report_has_no_targets_and_names_kafkas_version_once() {
         }
         assert!(output.contains("× faster") && output.contains("× slower"));
         assert_eq!(output.matches("4.4.0").count(), 1);
+    }
+}
+
+#[test]
+fn the_report_opens_with_the_five_parts_and_its_index_links_to_each_later_section() {
+    let [_, html] = published_report();
+    let (opening, rest) = html.split_once("<nav>").expect("an index");
+    let (index, sections) = rest.split_once("</nav>").expect("its end");
+    assert!(!opening.contains("at commit") && sections.contains("at commit"));
+    for part in
+        ["segment store", "background compaction", "parallel replay", "marker appends", "read_committed"]
+    {
+        assert!(opening.contains(part), "{part}");
+    }
+
+    let headings = Vec::from_iter(sections.split("<h2>").skip(1).filter_map(|rest| rest.split('<').next()));
+    assert!(headings.len() > 20, "{headings:?}");
+    for (number, heading) in headings.iter().enumerate() {
+        assert!(index.contains(&format!("\"#section-{number}\">{heading}<")), "{heading}");
+        assert!(sections.contains(&format!("\"section-{number}\"></div>\n<h2>{heading}<")), "{heading}");
     }
 }
 

@@ -61,6 +61,9 @@ pub(super) enum Block {
     Figures(Vec<[EscapedText; 3]>),
     Part(EscapedText),
     Heading(EscapedText),
+    // The headings of the later sections. Each links to the `Anchor` that has its position in this list.
+    Index(Vec<EscapedText>),
+    Anchor(usize),
     Paragraph(EscapedText),
     Link { text: EscapedText, path: EscapedText },
     Card { title: EscapedText, badge: EscapedText, rows: Vec<[EscapedText; 2]> },
@@ -87,6 +90,8 @@ impl Display for Block {
             Self::Figures(figures) => write_figures(f, figures),
             Self::Part(text) => writeln!(f, r#"<h2 class="part">{text}</h2>"#),
             Self::Heading(text) => writeln!(f, "<h2>{text}</h2>"),
+            Self::Index(headings) => write_index(f, headings),
+            Self::Anchor(number) => writeln!(f, r#"<div id="section-{number}"></div>"#),
             Self::Paragraph(text) => writeln!(f, "<p>{text}</p>"),
             Self::Link { text, path } => writeln!(f, r#"<p><a href="./{path}">{text}</a></p>"#),
             Self::Card { title, badge, rows } => write_card(f, title, badge, rows),
@@ -99,6 +104,14 @@ impl Display for Block {
             }
         }
     }
+}
+
+fn write_index(f: &mut Formatter<'_>, headings: &[EscapedText]) -> fmt::Result {
+    writeln!(f, "<nav><ul>")?;
+    for (number, heading) in headings.iter().enumerate() {
+        writeln!(f, r##"  <li><a href="#section-{number}">{heading}</a></li>"##)?;
+    }
+    writeln!(f, "</ul></nav>")
 }
 
 fn write_figures(f: &mut Formatter<'_>, figures: &[[EscapedText; 3]]) -> fmt::Result {

@@ -55,7 +55,18 @@ impl Page {
 
     /// Starts a section.
     pub fn heading(&mut self, text: &str) -> &mut Self {
+        let index = self.blocks.iter_mut().find(|block| matches!(block, Block::Index(_)));
+        if let Some(Block::Index(headings)) = index {
+            let number = headings.len();
+            headings.push(EscapedText::new(text));
+            self.push(Block::Anchor(number));
+        }
         self.push(Block::Heading(EscapedText::new(text)))
+    }
+
+    /// Adds a list of links to all sections that are started after it. Only a page's first index gets entries.
+    pub fn index(&mut self) -> &mut Self {
+        self.push(Block::Index(Vec::new()))
     }
 
     /// Adds a paragraph.
@@ -151,6 +162,7 @@ mod tests {
         lines.line(text, [(0.0, 0.0), (1.0, 5.0)]);
         page.verdict(Tone::Bad, text, text)
             .figure(text, text, text)
+            .index()
             .part(text)
             .heading(text)
             .text(text)
