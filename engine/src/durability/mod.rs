@@ -11,6 +11,17 @@
 //! [`Syncer`] syncs the logs on its own threads: one sync serves all waiters of a log, and different logs are synced
 //! in parallel. With [write coalescing](crate::log::Log::set_write_coalescing), appends share a write too, and survive
 //! a process crash only once their ticket is done.
+//!
+//! An append reaches the disk by one of these routes:
+//!
+//! | log | the batches | become durable by |
+//! |---|---|---|
+//! | with a journal: in a `Store` without replicas | wait in the journal's queue, until `Journal::flush` has written them to the journal and then to the segment | a sync of the journal |
+//! | the same, for 64 KiB or more of records outside a small commit | bypass the journal after flushing it, and go to the segment with `pwrite` | a sync of the segment |
+//! | without a journal | go to the segment with `pwrite`, or share one with `Log::set_write_coalescing` | a sync of the segment |
+//!
+//! Group commit requests those syncs. The journaled steps of a commit take no tickets, and flush the journal
+//! themselves. A blocking large commit also syncs its segments itself, once for every 4 MiB.
 
 mod durability;
 mod group_commit;

@@ -6,6 +6,21 @@
 //!
 //! A checkpoint or an earlier load may already have the state of the start of a log. That part is *covered*, and the
 //! scan *resumes* after it.
+//!
+//! The entries of a directory are handled as follows:
+//!
+//! | entry | handling |
+//! |---|---|
+//! | `topic-N`, or a symlink of that name | a partition |
+//! | any other directory, including `-delete`, `-stray`, `-future` and non-canonical names (`topic-007`) | reported and skipped |
+//! | 20 digits followed by `.log` | a segment |
+//! | `.deleted`, `.cleaned` and `.swap` files | resolved as a broker would at startup, without changing them |
+//! | a symlinked segment | read if it points to a regular file in the same log directory |
+//! | any other symlink, a pipe or a directory with a segment's name | the partition is refused |
+//! | the same partition in two directories of one broker | the partition is refused |
+//!
+//! Zeros after the last batch count as preallocation if there was no clean shutdown, they are at or after the recovery
+//! point, and either a broker is running or the file has at least 1 MiB.
 
 use std::time::Instant;
 

@@ -6,6 +6,15 @@
 //!
 //! The thread that completes a partition's last chunk sends the partition's [outcome](super::execute) to the thread
 //! that started the load.
+//!
+//! These rules keep many cores busy:
+//!
+//! | subject | design |
+//! |---|---|
+//! | long logs | While enough is left for the other threads, each takes a whole segment. It then reads no offset index, and waits for no other chunk. |
+//! | sparse indexes | A chunk of up to 4 MiB is scanned in one step, so that the next need not wait for it to be applied. Wider gaps between entries make a segment's scan mostly sequential. |
+//! | elections | A store loads up to 16 partitions of each coordinator's topic at once, and divides the cores by their sizes. |
+//! | decoding | `PartitionMap::par_iter` reads one partition's entries on a rayon pool. |
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -3,6 +3,21 @@
 //! Batches must fill the segment exactly, and their offsets must increase and stay within the segment's range (see
 //! [`OffsetOrder`]). Anything else is [`Error::Corrupt`]. That includes a torn tail. Only recovery may meet one, so
 //! recovery uses [`Segment::visit_before_torn_tail`] instead.
+//!
+//! These changes cannot be detected:
+//!
+//! - An offset moves within a gap that compaction or recovery has left, or a batch's leader epoch changes.
+//! - Whole batches are missing, which looks like such a gap. A `Store` without replicas does notice that when it opens,
+//!   by the sizes in its journal.
+//! - Damage to the last batches of a closed log changes its log end offset. This is noticed only if a store's journal,
+//!   or the recovery point of a clean shutdown, has the right offset.
+//!
+//! `Log::records` and `Topic::read_committed` check the headers each time. A fetch checks each header only once while
+//! the log is open, and skips the headers that the process has written, so its cost does not grow with its size. **A
+//! fetch therefore misses later damage to a header,** unless it starts at that batch. The consumer's CRC check catches
+//! most such damage, but three fields are outside the CRC. A damaged length can look like an incomplete batch. A
+//! damaged base offset can make the consumer skip records or accept aborted ones; a follower refuses it. A damaged
+//! leader epoch is not noticed.
 
 use std::sync::atomic::Ordering;
 

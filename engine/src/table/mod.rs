@@ -24,6 +24,16 @@
 //! 4. `merge`, and then `checkpoint` with `load`. `checks` verifies the records that a checkpoint let a load skip.
 //! 5. What a store adds: `following` leaves merges and loads to background jobs, `interleaved` keeps transactions
 //!    whole, and `recent` finds the newest few records without a new layer.
+//!
+//! A lookup outside the page cache reads one page of the checkpoint and the pages of its record, whatever the size of
+//! the commit. Iteration, compaction, merges and checkpoints read the log in order. A lookup reads more in these cases:
+//!
+//! | case | it reads |
+//! |---|---|
+//! | a compressed batch | the whole batch |
+//! | `record`, or `get` of a key in two partitions, for a record that no checkpoint covers yet | the whole batch |
+//! | a value over 32 KiB that was read before and then evicted | the kernel's read-ahead window |
+//! | a process under `ulimit -v`, or one that has lookups or snapshots in over 4,096 open segments | the same |
 
 mod apply;
 mod batches;

@@ -62,6 +62,58 @@
 //! From 48 KiB for a partition, a response's records are sent from their segment. They count towards the in-flight
 //! limit, and hold no descriptor. Until the socket has taken them, deleting that segment frees no disk space, and
 //! truncating it makes a copy.
+//!
+//! # APIs
+//!
+//! Only these APIs are advertised. Any other request closes its connection, as in Kafka. No response has authorized
+//! operations.
+//!
+//! | API | versions | notes |
+//! |---|---|---|
+//! | ApiVersions | 0–4 | reports `transaction.version`, by default 2 |
+//! | Metadata | 0–13 | current on every node; creates missing topics if the client allows it |
+//! | CreateTopics | 2–7 | rejects unknown properties, and more replicas than there are nodes |
+//! | CreatePartitions; DeleteTopics; DeleteRecords | 0–3; 1–6; 0–2 | not for internal topics; DeleteRecords needs `cleanup.policy=delete` |
+//! | DescribeCluster; DescribeConfigs | 0–2; 1–4 | properties are read-only, and have no types or documentation |
+//! | OffsetForLeaderEpoch | 2–4 | |
+//! | FindCoordinator | 0–5 | returns the leader |
+//! | InitProducerId | 0–5 | no two-phase commit |
+//! | AddPartitionsToTxn; AddOffsetsToTxn; TxnOffsetCommit | 0–3; 0–4; 0–5 | |
+//! | EndTxn | 0–5 | responds once the decision is durable, and the markers follow |
+//! | Produce | 3–12 | `acks=1` and `acks=all` both wait until a majority has synced |
+//! | Fetch | 4–12 | both isolation levels; waits up to 30 s and returns up to 16 MiB; no sessions |
+//! | ListOffsets | 1–7 | earliest, latest, by timestamp and maximum timestamp; a follower answers replica id -2 |
+//! | WriteTxnMarkers | 1 | for `kafka-transactions.sh abort`; a coordinator epoch above the current one gets INVALID_REQUEST |
+//! | DescribeProducers, DescribeTransactions | 0 | |
+//! | ListTransactions | 0–2 | fails instead of returning an incomplete list |
+//! | JoinGroup; SyncGroup; Heartbeat; LeaveGroup | 0–9; 0–5; 0–4; 0–5 | with static members |
+//! | OffsetCommit; OffsetFetch; OffsetDelete | 2–9; 1–9; 0 | |
+//! | ListGroups; DescribeGroups; DeleteGroups | 0–5; 0–6; 0–2 | |
+//!
+//! Both transaction protocols (KIP-890) work at the same time. The request's version selects one.
+//!
+//! WriteTxnMarkers is an operator's tool. Use the producer epoch that DescribeProducers reports: a higher one fences
+//! the coordinator's own marker, and leaves that transactional id in its Prepare state.
+//!
+//! # Disk space
+//!
+//! Deleting a topic needs space for the Raft log, so the server refuses other writes before its disk is full. It keeps
+//! a *margin* of a sixteenth of the volume, but at least 2 MiB and at most 64 MiB. Clients retry both of the errors
+//! below.
+//!
+//! | free space below | result |
+//! |---|---|
+//! | twice the margin | the node logs a warning, and removes deleted topics and segments without waiting for `file.delete.delay.ms` |
+//! | the margin | Produce, CreateTopics and CreatePartitions get `KAFKA_STORAGE_ERROR` (56); consumers keep working |
+//! | 1 MiB | JoinGroup, offset commits and InitProducerId with a transactional id get `COORDINATOR_NOT_AVAILABLE` (15) |
+//!
+//! Writes resume within a second after DeleteTopics, DeleteRecords or retention has freed space. In a cluster, the
+//! leader also refuses these writes unless a majority of the nodes has its margin free. A follower outside that
+//! majority exits when its disk is full, and needs more space or replacing.
+//!
+//! A node exits if a write or sync fails, as when another program has filled the disk. Start it again, and if the disk
+//! is full, delete a topic. The deletion uses the space of `redrive-reserve`, which the node writes again once there is
+//! space. Free space is what `df` shows, so a user quota or a lack of inodes is not noticed in advance.
 
 // A request passes from `server` through `connection` and `transfer` to `api`, whose handlers call the store, `groups`
 // and `replication`.

@@ -4,6 +4,13 @@
 //! The kernel enforces the bound, so it holds whatever a command allocates. The other functions here help a command to
 //! stay below it, by choosing its threads and budgets. If their estimates are too low, the command [restarts](crate::restart)
 //! on one thread, or stops with an error.
+//!
+//! To stay within the bound, every command but `probe` works on fewer partitions or leaders at a time, with at most one
+//! thread for each 24 MiB. If several threads still run out of memory, the command says so and starts again on one
+//! thread. With `--bootstrap-server`, that repeats the copy. It cannot start again after it has printed a result, if it
+//! reads a pipe, or if it is `generate`, `mirror` or `recover --in-place`. Then only the current load is repeated on
+//! one thread, and `--threads 1` can still fit more, because ended threads keep their memory reserved. Under a bound,
+//! `abort` uses one thread.
 
 use std::fmt::Display;
 use std::num::NonZero;

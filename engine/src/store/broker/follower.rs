@@ -1,4 +1,9 @@
 //! The follower's side of replication (Kafka's ReplicaFetcherThread): builds a fetch, and applies its response.
+//!
+//! A follower that has lagged for `delete.retention.ms` copies the whole log again if it meets a compacted range. After
+//! a restart or a truncation, it does not know when it was last up to date. It then takes its last segment's newest
+//! timestamp or modification time, whichever is earlier. So a follower that restarts while it copies old records begins
+//! the copy again.
 
 use super::fetch::FetchedPartition;
 use crate::batch::BatchFrame;

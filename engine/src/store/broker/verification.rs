@@ -1,5 +1,17 @@
 //! Both sides of a [verification](VerificationSender): the partition's leader that asks, and the coordinator that
 //! answers.
+//!
+//! If a verification fails, the client gets the same error code as from Kafka:
+//!
+//! | the coordinator | Produce | TxnOffsetCommit |
+//! |---|---|---|
+//! | still loads after `redrive.hold.max.ms` | NOT_ENOUGH_REPLICAS (19) | COORDINATOR_LOAD_IN_PROGRESS (14); before version 2, COORDINATOR_NOT_AVAILABLE (15) |
+//! | is unreachable, or silent for `request.timeout.ms` | NOT_ENOUGH_REPLICAS | as above |
+//! | is unknown | NOT_ENOUGH_REPLICAS | COORDINATOR_NOT_AVAILABLE |
+//! | has moved | NOT_ENOUGH_REPLICAS | NOT_COORDINATOR (16) |
+//! | has fenced the producer | INVALID_PRODUCER_EPOCH (47) | INVALID_PRODUCER_EPOCH |
+//! | lacks the partition in the transaction | TRANSACTION_ABORTABLE (120); before version 11, INVALID_TXN_STATE (48) | TRANSACTION_ABORTABLE; before version 4, INVALID_TXN_STATE |
+//! | is on another broker, and `verifications` is not set | NOT_LEADER_OR_FOLLOWER (6) | NOT_COORDINATOR |
 
 use std::time::Instant;
 

@@ -4,6 +4,10 @@
 //!
 //! `settings` finds the files that the properties name, or else takes the CAs from `system`. `format` recognises a file
 //! and passes it to `jks`, `pkcs12` or `pem`. Each returns a `Store`, whose keys `decrypt` opens.
+//!
+//! Stores can have current or legacy ciphers, except RC4. A truststore needs its password only if it is encrypted.
+//! Chains may be in any order. If the keystore has several client certificates, redrive sends one that is currently
+//! valid, and is from a CA that the broker asks for.
 
 mod decrypt;
 mod error;

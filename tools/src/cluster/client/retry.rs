@@ -2,6 +2,12 @@
 //!
 //! A transient error of a broker or token endpoint is retried until it has lasted for `--timeout`. A fatal one never is.
 //! An absent topic is awaited only if the user has given a timeout, so that a mistyped name is reported at once.
+//!
+//! | error | every live command |
+//! |---|---|
+//! | transient: no connection, no leader, a retriable error code or -1, a quota, a failing token endpoint, a limit on logins | retries every 0.1 to 1 s until the error has lasted for `--timeout` (30 s) |
+//! | an absent topic | exits with 3 at once, or waits for the topic if `--timeout` is given; a gate and an exporter always wait |
+//! | final: a missing ACL, a rejected certificate or first login, an unsupported API | does not retry |
 
 use std::time::{Duration, Instant};
 

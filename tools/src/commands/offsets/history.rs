@@ -1,5 +1,8 @@
 //! `offsets --history`: lists when a group's offsets were first set, rewound, skipped or deleted. The ordinary commits
 //! with which consumers advance are left out.
+//!
+//! The table ends with a time for `--as-of`, just before the last incident; changes less than 5 minutes apart count as
+//! one incident.
 
 use std::io::{self, Write};
 

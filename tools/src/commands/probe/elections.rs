@@ -9,7 +9,7 @@
 //! a failover with its failback. [`last_commit`](super::last_commit) covers the one exception, a quick restart after a crash.
 //! Where that check is not made, two epochs are in doubt too.
 //!
-//! If the load was already running when the probe started, it counts from the epoch of the partition's last record
+//! If the load was already running when the probe started, the rise counts from the epoch of the partition's last record
 //! instead. An idle partition also gains epochs through ordinary restarts. So one of up to 5 MiB is ignored if another
 //! partition on its broker shows no such rise. A larger partition that has had no commit through several restarts is
 //! marked as uncertain.

@@ -1,4 +1,6 @@
 //! The Prometheus endpoint: a minimal HTTP server with a thread for each connection.
+//!
+//! A request may have 16 KiB and take 10 s, and a 33rd connection closes the oldest.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Read, Write};

@@ -2,6 +2,10 @@
 //!
 //! A *window* runs from a partition's first failed probe to its next successful one, and is *open* until then. It has
 //! one *phase* for each change of cause. Time is *unobserved* if the probe was too late to know the partition's state.
+//!
+//! A probe that is over 1 s late because of throttling, a handshake, a missing token or a pause of its process is
+//! reported as unobserved time. That time counts towards a window only if the probes before and after it both failed. A
+//! window that is next to unobserved time, or still open at the end, is reported as "at least" its length.
 
 use std::collections::VecDeque;
 

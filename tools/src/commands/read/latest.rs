@@ -4,6 +4,18 @@
 //! and printed one at a time, so the command needs memory only for the largest table and for [`SharedKeys`].
 //!
 //! A partition's `Coverage` lists its gaps, which are the offsets that the input cannot show.
+//!
+//! The search for keys in several partitions takes up to 100 bytes per key. Beyond 14 million keys or an eighth of the
+//! memory, the command warns that not all keys were compared.
+//!
+//! The number of partitions comes from a mirror or from the KRaft metadata log in a log directory. Without either, the
+//! command notices a missing partition only if it leaves a gap in the numbering, or if a checkpoint file names it. A
+//! warning says that more may be missing.
+//!
+//! In a mirror, `read --latest` keeps a checkpoint for each partition and isolation level. It scans everything again
+//! after the log start offset has moved. A batch that a checkpoint covers is checked only if a record is read from it,
+//! so corruption there can end the output partway or go unnoticed; `verify` checks every batch. No checkpoint is
+//! written if it would not fit in memory.
 
 use std::ffi::OsString;
 use std::io::{self, Write};

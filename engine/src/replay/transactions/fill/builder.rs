@@ -17,6 +17,9 @@
 //!
 //! Candidates arrive in a `CandidateList`, whatever the form. The *free budget* is the memory that the load may still
 //! use.
+//!
+//! A log stays mapped for this purpose only if its partition has at most 256 segments. An unmapped load could read the
+//! older keys from the files instead, but that would take a random read for every updated id.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 

@@ -4,6 +4,8 @@
 //! the real time per unit of that size. A busy broker can be any amount slower than the model, so a time left needs a
 //! pace that was seen on this broker. Until then there is only a lower bound, which is the time on an idle machine.
 //!
+//! The estimate follows these rules:
+//!
 //! - A pace needs timed partitions that make up 3.5 % of the work, one of them at least a quarter of the largest
 //!   pending one. The range narrows from a factor of 16 to about 3 after four such partitions.
 //! - A partition whose start was missed counts only if the watched part alone took longer than the model allows. While

@@ -9,6 +9,8 @@
 //! A window is a broker's time to load all its partitions, and the logged loads may cover only a part of it. That part
 //! gets the measured factor. For the other partitions, the loads are only a sample, and early ones are from a JVM that
 //! has not warmed up. [`pace`] extrapolates from the sample to those partitions, with a range that allows for this.
+//!
+//! A load of the last 24 hours narrows the range of its own partition to a factor of 1.5.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;

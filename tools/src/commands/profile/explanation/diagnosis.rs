@@ -18,6 +18,37 @@
 //! A *mirror* is a copy of the log that was fetched from a live cluster, and does not show the segment boundaries.
 //!
 //! This file has the causes that both coordinators share. `transactions` and `groups` have those of one coordinator.
+//!
+//! # Thresholds
+//!
+//! The causes from `stateOnlyInMemory` to `heap` are faults, and always listed. Any other is listed if the window
+//! exceeds 2 s or `--max-window`, the cause accounts for over a tenth of the time that depends on the log's content,
+//! and its action saves at least 1 % of the window.
+//!
+//! | `cause` | log | evidence |
+//! |---|---|---|
+//! | `cleanerLagging` | both | superseded records in closed segments, or in a larger follower |
+//! | `activeSegment` | both | superseded records that cannot be removed until the active segment rolls |
+//! | `tombstones` | both | the records that delete keys, and transaction markers |
+//! | `idExplosion` | transaction | a group with at least 1,000 ids that have no open transaction |
+//! | `expiredIds` | transaction | ids unused for an hour longer than `--id-expiration` |
+//! | `partitionSkew` | transaction | a partition takes over 3 times as long as the median |
+//! | `wideTransactions` | transaction | records that list at least 100 partitions |
+//! | `frequentCommits` | group | consumer groups that commit a partition more than once a second |
+//! | `frequentRebalances` | group | groups with at least 20 superseded records about their members |
+//! | `abandonedGroups` | group | consumer groups without members, and without a commit for a day |
+//! | `groupExplosion` | group | 1,000 or more groups whose ids begin alike, without members, and last used between 5 minutes and a day ago |
+//! | `stateOnlyInMemory` | both | a replica's log start offset is above 0, unless every key of a live coordinator has a record from there on, or is an id without an open transaction that matches `--accept-lost-ids`; an ACL that hides one particular group, id or topic is not detected |
+//! | `retention` | both | `cleanup.policy` is `compact,delete`, with a limit |
+//! | `replicaNotCompacted` | both | a replica exceeds the sum of its leader's size and `segment.bytes` by a factor of 1 / (1 - `min.cleanable.dirty.ratio`), and at least 2 |
+//! | `cleanerBlocked` | group | an offset commit's transaction is past its own timeout or older than 15 minutes; without the transaction log, older than `transaction.max.timeout.ms` |
+//! | `cleanerStalled` | both | closed segments have been over half dirty for an hour, by `cleaner-offset-checkpoint` and offset gaps; a live broker's cleaner is off; or the broker log shows its failure |
+//! | `cleanerRestricted` | both | `cleanup.policy` lacks `compact`; `min.compaction.lag.ms` is over an hour; or at `log.cleaner.io.max.bytes.per.second`, reading the superseded records takes over an hour |
+//! | `segmentTooSmall` | transaction | a live topic's `segment.bytes` is below `max.message.bytes` or `replica.fetch.max.bytes` |
+//! | `heap` | both | live data exceeds 60 % of `--broker-heap` |
+//!
+//! Ids are grouped with numbers, UUIDs and random suffixes replaced by `*`, so applications whose ids differ only in a
+//! number share a group.
 
 mod groups;
 mod replicas;

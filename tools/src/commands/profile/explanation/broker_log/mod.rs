@@ -15,6 +15,17 @@
 //!
 //! A log service's export can be JSON (up to 64 levels deep) or CSV, oldest or newest first. One with broken JSON, or
 //! with lines about loads without a time, is refused.
+//!
+//! | the log shows | result |
+//! |---|---|
+//! | a resignation, new election or shutdown during a load | the load counts until then, as `interrupted` |
+//! | a crash or the end of the log during a load, or no sign of its length | the load is `unfinished` and its time a lower bound; `--max-window` fails |
+//! | a line about a load that cannot be parsed | the line is counted and the first one named; `--max-window` fails |
+//! | a group coordinator that answered before its load | the load is `ignored`; the verdict names the partitions and the period, and the exit status is 1 |
+//! | the end of a cleaner thread, or an uncleanable partition | always named, for any topic and also without a load; for a coordinator's log, `cleanerStalled` is the first cause; if your version writes a `log-cleaner.log`, pass that too |
+//! | an `OutOfMemoryError` of any thread during a load | the error and its remedy come first, and no time left is given |
+//! | a fencing after a session timeout, which the active controller logs | it is named as the cause of that broker's next load, and of other brokers' loads within 10 s |
+//! | an error during a load | the load is `failed`: Kafka then serves the ids that it had read so far; for groups, the window lasts until a load succeeds |
 
 mod cleaner;
 mod coverage;
