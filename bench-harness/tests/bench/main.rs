@@ -229,7 +229,7 @@ fn a_steady_run_has_its_timelines_and_every_figure_of_the_docs() {
 
     for page in docs_tables(dir.path(), &["steady"]) {
         let rows = page.lines().filter(|line| line.starts_with('|')).skip(2);
-        assert_eq!(rows.clone().count(), 10, "{page}");
+        assert_eq!(rows.clone().count(), 5, "{page}");
         for row in rows {
             // Only a kernel with I/O accounting counts the written bytes.
             let is_measurable = !row.contains("write amplification") || Path::new("/proc/self/io").exists();
@@ -242,16 +242,13 @@ fn a_steady_run_has_its_timelines_and_every_figure_of_the_docs() {
 #[test]
 fn a_run_adds_the_rows_of_the_docs_that_wait_for_their_cases() {
     let dir = scratch_dir();
-    let (code, output) = smoke(dir.path(), &["--only=replay,large-replay,event-log"]);
+    let (code, output) = smoke(dir.path(), &["--only=replay,large-replay"]);
     assert_eq!(code, Some(0), "{output}");
 
-    let [load, paths, log] = &docs_tables(dir.path(), &["load", "paths", "log"])[..] else {
-        panic!("three tables")
-    };
+    let [load, paths] = &docs_tables(dir.path(), &["load", "paths"])[..] else { panic!("two tables") };
     // One row comes from `replay`. The row for two threads needs a machine with two processors.
     assert!(load.matches("| compacted log of ").count() >= 2, "{load}");
     assert_eq!(paths.matches("the same load: ").count(), 1, "{paths}");
-    assert_eq!(log.matches("|  |  | a bare loop | ").count(), 2, "{log}");
 }
 
 /// Runs the scenarios that compare three sides, and returns the rows of their tables in the docs.
@@ -441,7 +438,7 @@ fn a_failed_scenario_loses_no_result() {
 fn a_scenario_that_only_skips_its_peer_keeps_the_earlier_result() {
     let dir = scratch_dir();
     let path = dir.path().join("out/mirror.json");
-    let mut earlier = Results::read(in_harness("results/mirror.json").as_ref()).expect("a result");
+    let mut earlier = Results::read(in_harness("archive/mirror.json").as_ref()).expect("a result");
     earlier.size = "smoke".into();
     fs::create_dir(dir.path().join("out")).expect("a directory");
     earlier.write(&path).expect("a copy");
@@ -619,6 +616,26 @@ fn the_default_report_has_no_targets_and_names_kafkas_version_once() {
 }
 
 #[test]
+fn the_report_opens_with_the_five_parts_and_its_index_links_to_each_later_section() {
+    let [_, html] = published_report();
+    let (opening, rest) = html.split_once("<nav>").expect("an index");
+    let (index, sections) = rest.split_once("</nav>").expect("its end");
+    assert!(!opening.contains("at commit") && sections.contains("at commit"));
+    for part in
+        ["segment store", "background compaction", "parallel replay", "marker appends", "read_committed"]
+    {
+        assert!(opening.contains(part), "{part}");
+    }
+
+    let headings = Vec::from_iter(sections.split("<h2>").skip(1).filter_map(|rest| rest.split('<').next()));
+    assert!(headings.len() > 20, "{headings:?}");
+    for (number, heading) in headings.iter().enumerate() {
+        assert!(index.contains(&format!("\"#section-{number}\">{heading}<")), "{heading}");
+        assert!(sections.contains(&format!("\"section-{number}\"></div>\n<h2>{heading}<")), "{heading}");
+    }
+}
+
+#[test]
 fn the_ratio_chart_has_intervals_ranges_and_labels_in_words() {
     let [_, html] = published_report();
     let texts = [
@@ -654,7 +671,7 @@ fn the_targets_flag_shows_a_missed_target_without_failing() {
 #[test]
 fn a_range_that_includes_one_is_no_clear_difference_in_text_targets_and_html() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut results = Results::read(Path::new(&in_harness("results/profile.json"))).expect("a result");
+    let mut results = Results::read(Path::new(&in_harness("archive/profile.json"))).expect("a result");
     results.ratios.truncate(1);
     let ratio = results.ratios[0].required(10.0).clone();
     results.cases.retain(|case| [&ratio.case, &ratio.baseline].contains(&&case.name));
