@@ -111,9 +111,9 @@ pub(super) fn find_keys(
                 while walk.position() < end && scanned.records.len() < PART_RECORDS_MAX.get() {
                     scanner.scan(reader, walk, end, &mut scanned)?;
                 }
-                Ok((start, walk.position(), scanned))
+                Ok((start, walk.position(), walk.order().next, scanned))
             },
-            |_, (start, end, scanned)| {
+            |_, (start, end, end_offset, scanned)| {
                 pace.spend(end - start.position())?;
                 let first_number = key_scan.dirty.flags.len();
                 key_scan.dirty.parts.push(DirtyPart {
@@ -121,7 +121,11 @@ pub(super) fn find_keys(
                     bytes: start.position()..end,
                     first_number,
                 });
-                key_scan.add(&start, &scanned)
+                key_scan.add(&start, &scanned)?;
+                if !key_scan.is_full {
+                    key_scan.dirty.end_offset = end_offset;
+                }
+                Ok(())
             },
         )?;
 
@@ -202,7 +206,7 @@ impl KeyScan<'_> {
             unreachable!("a record has not fitted");
         };
         let mut walk = start.clone();
-        let mut end_offset = self.dirty.end_offset.max(walk.order().next);
+        let mut end_offset = self.dirty.end_offset;
         while walk.next()?.is_some_and(|found| found.frame.last_offset() < refused.offset) {
             end_offset = end_offset.max(walk.order().next);
         }
