@@ -29,6 +29,9 @@ const WRITE_BYTES: Threshold<usize> = Threshold::new(1 << 20, &[256, 2048]);
 const SMALL_RUN_DIVISOR: usize = 16;
 /// Bytes per write and sync while commits arrive. A commit's sync has to wait for any output that is queued for the disk.
 const BUSY_SYNC_BYTES: Threshold<usize> = Threshold::new(256 << 10, &[128, 500]);
+/// The bytes of output for each appended byte below which a pass stops giving way to commits. So the logs grow by at
+/// most a sixteenth of the output while it does.
+const LEAD_MIN: u64 = 16;
 /// Bytes per sync at other times, which bounds the wait of the first commit.
 const SYNC_BYTES: Threshold<u64> = Threshold::new(4 << 20, &[1000]);
 
@@ -52,6 +55,8 @@ pub(super) struct Output<'a> {
     is_dry_run: bool,
     is_begun: bool,
     pacer: Pacer,
+    /// The part of `bytes` that is in the files.
+    written_bytes: u64,
 }
 
 impl<'a> Output<'a> {
@@ -68,6 +73,7 @@ impl<'a> Output<'a> {
             aborted: Vec::new(),
             bytes: 0,
             pacer: Pacer::default(),
+            written_bytes: 0,
         }
     }
 
@@ -126,7 +132,10 @@ impl<'a> Output<'a> {
         while !batches.is_empty()
             && let Some(writer) = &mut self.writer
         {
-            let is_busy = self.pacer.is_busy();
+            // Small steps are slow, so they are taken only while the output stays well ahead of the appends.
+            let is_ahead =
+                self.written_bytes + WRITE_BYTES.get() as u64 >= LEAD_MIN * self.pacer.appended_bytes();
+            let is_busy = self.pacer.is_busy() && is_ahead;
             let piece =
                 whole_batches(batches, if is_busy { BUSY_SYNC_BYTES.get() } else { WRITE_BYTES.get() });
             pace.spend(piece as u64)?;
@@ -142,6 +151,7 @@ impl<'a> Output<'a> {
             };
 
             batches = &batches[written..];
+            self.written_bytes += written as u64;
             if is_busy {
                 // The time that the sweep has taken since the last sync counts as a pause.
                 if let Some(pause) = self.pacer.pause() {

@@ -92,7 +92,7 @@ impl Freeing {
         // The caller may hold locks, so make space without pauses.
         let files_max = FILES_MAX.get().min(FileCache::default_limit().get().div_ceil(8));
         while backlog.files.len() >= files_max {
-            if !backlog.shorten_one(STEP_BYTES.get()) {
+            if !backlog.shorten_one(STEP_BYTES.get() << DOUBLINGS_MAX) {
                 backlog.files.pop_front();
             }
         }

@@ -38,7 +38,7 @@ pub(crate) use freeing::Freeing;
 pub(crate) use identity::FileChanged;
 pub use identity::FileId;
 pub use overlay::Overlay;
-pub(crate) use pacer::{Pacer, note_commit};
+pub(crate) use pacer::{Pacer, note_appended, note_commit};
 pub use preserving::PreservingFileSystem;
 pub use region::{FileRange, Region};
 pub(crate) use storage::clone_error;

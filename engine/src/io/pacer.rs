@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 /// The number of commits. It covers the whole process, because logs that know nothing of each other share a disk.
 static COMMITS: AtomicU64 = AtomicU64::new(0);
+/// The bytes of all [large](note_appended) appends.
+static APPENDED_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// For how long after a commit more are expected.
 const BUSY_TIME: Duration = Duration::from_millis(250);
@@ -19,6 +21,14 @@ pub(crate) fn note_commit() {
     COMMITS.fetch_add(1, Ordering::Relaxed);
 }
 
+/// Counts the bytes of an append. Small ones are left out, because threads would contend for the counter.
+#[inline]
+pub(crate) fn note_appended(bytes: usize) {
+    if bytes >= 4096 {
+        APPENDED_BYTES.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+}
+
 /// Spaces out the steps of one piece of background work.
 #[derive(Debug)]
 pub(crate) struct Pacer {
@@ -26,11 +36,17 @@ pub(crate) struct Pacer {
     /// When `commits` was last found to have changed.
     busy_at: Option<Instant>,
     pause_end: Option<Instant>,
+    appended_at_start: u64,
 }
 
 impl Default for Pacer {
     fn default() -> Self {
-        Self { commits: COMMITS.load(Ordering::Relaxed), busy_at: None, pause_end: None }
+        Self {
+            commits: COMMITS.load(Ordering::Relaxed),
+            busy_at: None,
+            pause_end: None,
+            appended_at_start: APPENDED_BYTES.load(Ordering::Relaxed),
+        }
     }
 }
 
@@ -43,6 +59,11 @@ impl Pacer {
             self.busy_at = Some(Instant::now());
         }
         self.busy_at.is_some_and(|busy_at| busy_at.elapsed() < BUSY_TIME)
+    }
+
+    /// The bytes that were appended to all logs since the pacer was created.
+    pub(crate) fn appended_bytes(&self) -> u64 {
+        APPENDED_BYTES.load(Ordering::Relaxed) - self.appended_at_start
     }
 
     /// The time that must still pass before the next step, if any.

@@ -16,7 +16,7 @@ use super::facts::{AbortDigest, Fact, Facts};
 use super::files::{JournalFile, JournalFiles};
 use super::format::{FrameBuilder, FrameEntry, LogEnd, LogEntry, LogTable, Origin};
 use crate::error::Error;
-use crate::io::{clone_error, note_commit};
+use crate::io::{clone_error, note_appended, note_commit};
 use crate::machine::sync::{AtomicI64, AtomicU64, Mutex, OnceLock};
 use crate::pool::map_on_threads;
 use crate::threshold::Threshold;
@@ -393,6 +393,7 @@ impl Journal {
             let changes_files = std::mem::take(needs_sync);
             if self.is_synced && writes.len() > 0 {
                 note_commit();
+                note_appended(frame.bytes().len());
             }
             if changes_files || self.is_synced {
                 file.sync()?;

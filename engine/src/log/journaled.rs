@@ -16,6 +16,7 @@ use super::writer::{Bypass, Writer};
 use crate::batch::mutable::MutableBatch;
 use crate::batch::{BatchFrame, TimestampType};
 use crate::error::Error;
+use crate::io::note_appended;
 use crate::journal::{Journal, LogEnd, LogEntry, SyncedLog};
 use crate::producer_state::rules::ProducerAppendOrigin;
 use crate::producer_state::{ProducerRejection, VerificationGuard};
@@ -251,6 +252,7 @@ impl Log {
             // The log has no journal. An append may wait in the buffer only if a later sync will write that buffer out.
             let may_wait = coalesces && self.core.is_in_synced_mode() && !self.core.syncs_each_append();
             let route = if may_wait { Route::Coalesced } else { Route::Direct };
+            note_appended(bytes.len());
             return active.append_through(route, bytes, facts).map(drop);
         };
 
@@ -262,6 +264,7 @@ impl Log {
         }
 
         if bypass == Bypass::IfLarge && bytes.len() >= BYPASS_BYTES_MIN.get() {
+            note_appended(bytes.len());
             return journal.bypass(|| {
                 active.append(bytes, facts)?;
                 Ok(LogEnd {
