@@ -42,8 +42,7 @@ fn measure_new_store(b: &mut Bench, round: u32, keys: u64) -> Outcome {
     // Neither side should pay for the work that follows the fill, such as the cleaner's first estimate.
     store.sync()?;
     thread::sleep(Duration::from_millis(b.size(0, 1500, 3000)));
-    let log_bytes = || topic.partition(0).map(|partition| partition.log().size());
-    let bytes_before = log_bytes()?;
+    let filled = topic.offsets(0)?;
 
     let write = || commit(&producer, &topic, keys, 0..1);
     let settle_time = settle_time(b);
@@ -67,7 +66,7 @@ fn measure_new_store(b: &mut Bench, round: u32, keys: u64) -> Outcome {
     let (compacted, alone) = alternate(round, compact_and_free, || write_during(SYNCED_PERIOD, write, wait));
     let (pass, freeing) = compacted?;
 
-    if log_bytes()? > bytes_before / 4 * 3 || !is_free(&store, dir.path()) {
+    if topic.read_committed(0, filled)?.count() as u64 > keys || !is_free(&store, dir.path()) {
         return Err("the store has not freed the space of the superseded records".into());
     }
     b.same_answer("the keys after the pass", topic.table()?.len()? as u64, keys)?;
