@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use redrive::io::{EntryKind, Storage};
-use redrive::store::{Store, StoreError, Topic, TopicConfig};
+use redrive::store::{Store, Topic, TopicConfig};
 use redrive::testing::{CrashStorage, ManualClock};
 use redrive_tests::harness::stop_flag::SetOnDrop;
 
@@ -49,7 +49,7 @@ const REMOVALS: [(&str, &str, Removal); 3] = [
 
 #[test]
 fn a_removed_record_is_in_no_file_after_a_close_or_remove_deleted() -> Outcome {
-    let endings: [fn(&Store) -> Result<(), StoreError>; 2] = [Store::close, Store::remove_deleted];
+    let endings = [Store::close, Store::remove_deleted];
     for (name, policy, remove) in REMOVALS {
         for end in endings {
             let disk = CrashStorage::new(0);
