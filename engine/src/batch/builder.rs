@@ -281,6 +281,11 @@ impl BatchBuilder {
         })
     }
 
+    /// The records added so far.
+    pub(crate) fn records_count(&self) -> usize {
+        self.records_count as usize
+    }
+
     /// Starts another batch, as [`new`](Self::new) does, and keeps the buffers.
     pub(crate) fn restart(&mut self, base_offset: Offset) {
         let mut records = std::mem::take(&mut self.records);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::dirty::Dirty;
 use super::filter::{ALL_FINAL, BatchFlags, BatchVerdict, Rules};
 use super::key_map::KeyMap;
-use super::parts::PartReader;
+use super::parts::{PartReader, bounded_end};
 use super::plan::{Plan, Planner, Step};
 use super::record_flags::RecordFlags;
 use super::records::{Decompressed, RecordReader};
@@ -88,7 +88,8 @@ impl Liveness for ByKeys<'_> {
         let mut walk = segment.walk_at(sweep.bytes, 0);
         let mut writer = PlanWriter { sweep, rules, transactions: &mut self.transactions, report, pace };
 
-        // The clean part. The scanner stops after each compressed batch, so a rewrite finds it decompressed.
+        // The clean part. The scanner stops after each compressed batch, so a rewrite finds it decompressed,
+        // unless it has magic 0 or 1.
         let clean_end = dirty_parts.first().map_or(size, |first| first.bytes.start);
         let clean_ends = parts.split(segment, 0..clean_end)?;
         let scanner = Scanner { segment, hasher };
@@ -97,6 +98,7 @@ impl Liveness for ByKeys<'_> {
             &clean_ends,
             |reader, walk, end| {
                 let start = walk.position();
+                let end = bounded_end(walk, end);
                 let mut plan = Plan::default();
                 let mut scanned = Scanned::with_space_for(end.saturating_sub(start));
                 let mut flags = RecordFlags::default();
@@ -109,6 +111,9 @@ impl Liveness for ByKeys<'_> {
                     flags.clear();
                     flags.extend(&scanned.records);
                     map.look_up_all(&scanned.records, &mut flags);
+                    if reader.checked.is_some() && !map.supersedes_all_dead(&scanned.records, &flags) {
+                        return Err(reader.differs("a clean record is flagged as dead, but has no successor"));
+                    }
                     let records = BatchFlags { flags: &flags, numbers: 0..0, mapped_end: ALL_FINAL };
                     planner.plan(
                         reader,

@@ -91,7 +91,8 @@ impl Cleaner {
     /// from the first rename on, [poisons](Log::is_poisoned) the log.
     ///
     /// Cost: one read of the log up to the end of the range, and a second of the dirty range's headers and retained data.
-    /// Memory: the key map, 2 bits per dirty record and up to 20 MiB, plus a few MiB for each further thread.
+    /// Memory: the key map, 2 bits per dirty record and up to 20 MiB, plus a few MiB for each further thread. A large batch
+    /// takes its decompressed size, and 32 bytes per record.
     /// Disk space: the old and the new copy of one group of segments.
     ///
     /// # Errors

@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use super::key_map::KeyMap;
-use super::parts::PartReader;
+use super::parts::{PartReader, bounded_end};
 use super::record_flags::RecordFlags;
 use super::scanner::{Scanned, ScannedRecord, Scanner};
 use super::transactions::{BatchRole, CleanedTransactions};
@@ -18,7 +18,7 @@ use crate::segment::SegmentWalk;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// A part ends once it has this many records, which only compressed batches can give it. They take 2 MiB.
+/// A part ends once it has this many records. They take 2 MiB.
 const PART_RECORDS_MAX: Threshold<usize> = Threshold::new(1 << 16, &[3]);
 
 /// The result of scanning the dirty range.
@@ -107,6 +107,7 @@ pub(super) fn find_keys(
             &ends,
             |reader, walk, end| {
                 let start = walk.clone();
+                let end = bounded_end(walk, end);
                 let mut scanned = Scanned::with_space_for(end.saturating_sub(start.position()));
                 while walk.position() < end && scanned.records.len() < PART_RECORDS_MAX.get() {
                     scanner.scan(reader, walk, end, &mut scanned)?;

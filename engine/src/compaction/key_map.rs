@@ -292,6 +292,14 @@ impl KeyMap {
         }
     }
 
+    /// Checks the result of [`look_up_all`](Self::look_up_all) by plain lookups: the map must have each dead key.
+    pub(super) fn supersedes_all_dead(&self, records: &[ScannedRecord], flags: &RecordFlags) -> bool {
+        let lines = self.lines_used();
+        flags
+            .dead_numbers()
+            .all(|number| !records[number].has_key || latest(lines, records[number].hash).is_some())
+    }
+
     /// The number of each key's latest record, in no particular order.
     pub(super) fn latest_numbers(&self) -> impl Iterator<Item = usize> {
         self.entries().filter_map(number_of)

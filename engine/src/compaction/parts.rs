@@ -20,6 +20,15 @@ const PART_BYTES: Threshold<u64> = Threshold::new(256 << 10, &[200, 1000]);
 /// The results that a thread may have ready.
 const PARTS_AHEAD: usize = 4;
 
+/// Other threads leave a batch that decompresses to more than this to the pass, so that only one is in memory at a time.
+const SHARED_DECOMPRESSED_BYTES_MAX: usize = 4 << 20;
+
+/// Where one call of a `read` function should stop, given the `end` of its part. A sparse offset index makes parts of any
+/// size.
+pub(super) fn bounded_end(walk: &SegmentWalk<'_>, end: u64) -> u64 {
+    end.min(walk.position() + 4 * PART_BYTES.get())
+}
+
 /// The reader and the threads of a pass.
 #[derive(Debug)]
 pub(super) struct PartReader {
@@ -65,7 +74,7 @@ impl PartReader {
             let mut receivers = Vec::new();
             for first_part in 0..other_threads {
                 let (sender, receiver) = sync_channel(PARTS_AHEAD);
-                let mut reader = self.reader.for_other_thread();
+                let mut reader = self.reader.for_other_thread(SHARED_DECOMPRESSED_BYTES_MAX);
                 let first_walk = walk.clone();
                 let read_parts = move || {
                     for part in (first_part..ends.len()).step_by(other_threads) {

@@ -89,6 +89,9 @@ impl<'s> Planner<'s, '_> {
         decompressed: Decompressed,
         plan: &mut Plan<'s>,
     ) -> Result<(), Error> {
+        let first_number = records.numbers.end;
+        // The live records that the plan retains, or removes because their delete horizon has passed.
+        let mut accounted = 0;
         while walk.position() < end {
             prefetch_ahead(walk.rest(), AHEAD);
             let Some(found) = walk.next_usual_first()? else { break };
@@ -108,9 +111,34 @@ impl<'s> Planner<'s, '_> {
                 _ => plan.steps.push(Step { old: batch.range(), outcome, retained, in_transaction }),
             }
 
-            records.numbers.end = plan_singles(walk, end, &records, plan);
+            if !batch.is_control() {
+                accounted += retained + self.expired_tombstones(&batch, &records);
+            }
+
+            let (next_number, retained) = plan_singles(walk, end, &records, plan);
+            records.numbers.end = next_number;
+            accounted += retained;
+        }
+
+        let numbers = first_number..records.numbers.end;
+        if reader.checked.is_some() && accounted + records.flags.dead_count(numbers.clone()) != numbers.len()
+        {
+            return Err(reader.differs("the sweep does not retain exactly the live records"));
         }
         Ok(())
+    }
+
+    /// The number of a data batch's live tombstones that this pass removes.
+    fn expired_tombstones(self, batch: &SegmentBatch<'_>, records: &BatchFlags<'_>) -> usize {
+        let is_past_horizon = match &batch.frame {
+            Frame::Batch(frame) => self.rules.is_past_horizon(frame),
+            Frame::Legacy(_) => !self.keeps_legacy_tombstones,
+        };
+        if !is_past_horizon {
+            return 0;
+        }
+        let mapped = records.numbers.clone().filter(|number| *number < records.mapped_end);
+        mapped.filter(|number| records.flags.is_tombstone(*number) && !records.flags.is_dead(*number)).count()
     }
 
     /// Decides about one batch, and returns the outcome and the number of records retained.
@@ -141,7 +169,8 @@ impl<'s> Planner<'s, '_> {
 }
 
 /// The fast path: steps over the single-record batches after `records` without reading them, and keeps the live ones.
-/// It stops at a live tombstone, which needs a delete horizon. Returns the number of the next record.
+/// It stops at a live tombstone, which needs a delete horizon. Returns the number of the next record, and how many it
+/// has kept.
 ///
 /// No header of such a batch has to outlive its record. It has no producer, and the batch that ends at the high
 /// watermark is the last of the range, which nothing supersedes.
@@ -151,7 +180,7 @@ fn plan_singles(
     end: u64,
     records: &BatchFlags<'_>,
     plan: &mut Plan<'_>,
-) -> usize {
+) -> (usize, usize) {
     let flags = records.flags;
     let bytes = walk.rest();
     let start = walk.position() as usize;
@@ -161,10 +190,12 @@ fn plan_singles(
     // The run of live batches that ends at `position`.
     let mut live_start = position;
     let mut live_first = number;
+    let mut kept = 0;
     let mut keep_run = |live: Range<usize>, count| {
         if count > 0 {
             prefetch_ahead(bytes, live.start - start);
             plan.keep(live, count);
+            kept += count;
         }
     };
     while position < end as usize
@@ -185,5 +216,5 @@ fn plan_singles(
     plan.records += number - records.numbers.end;
     // The walk's next offset stays too low. That is harmless, because the scanner has checked these offsets.
     walk.jump_to(position as u64, walk.order().next);
-    number
+    (number, kept)
 }

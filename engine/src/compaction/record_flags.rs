@@ -1,5 +1,7 @@
 //! What the sweep knows about each record: whether it is dead, whether it is a tombstone, and the size of its batch.
 
+use std::iter::successors;
+use std::num::NonZero;
 use std::ops::Range;
 
 use super::scanner::ScannedRecord;
@@ -94,6 +96,15 @@ impl RecordFlags {
     #[inline]
     pub(super) fn single_size(&self, number: usize) -> Option<usize> {
         self.single_sizes.get(number).map(|size| usize::from(*size)).filter(|size| *size > 0)
+    }
+
+    pub(super) fn dead_numbers(&self) -> impl Iterator<Item = usize> {
+        self.dead.iter().zip((0..).step_by(WORD)).flat_map(|(word, first)| {
+            // Each step clears the lowest bit that is set.
+            let without_lowest = |bits: &NonZero<u64>| NonZero::new(bits.get() & (bits.get() - 1));
+            successors(NonZero::new(*word), without_lowest)
+                .map(move |bits| first + bits.trailing_zeros() as usize)
+        })
     }
 
     pub(super) fn live_count(&self) -> usize {

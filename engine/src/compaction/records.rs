@@ -1,12 +1,13 @@
 //! Gives compaction one view of the batches and records of every message format, and rebuilds a batch from its retained
 //! records.
 
+use std::iter::successors;
 use std::ops::Range;
 
 use crate::batch::legacy::{LegacyMessage, LegacyRecord};
 use crate::batch::{
     BatchBuilder, BatchFrame, BuildError, Compression, Compressor, Decompressor, HEADER_LEN, Limits, Record,
-    Records, only_record, single_header,
+    Records, only_record, record_span, single_header,
 };
 use crate::error::{Error, Reason};
 use crate::log::LogConfig;
@@ -18,7 +19,7 @@ use super::filter::{BatchVerdict, rewrite, rewrite_legacy};
 use super::transactions::{BatchRole, CleanedTransactions};
 
 /// Prefetch distance in bytes.
-pub(super) const AHEAD: usize = 2048;
+pub(super) const AHEAD: usize = 4096;
 
 /// A batch of any message format, and its position in its segment.
 #[derive(Clone, Copy, Debug)]
@@ -146,9 +147,17 @@ impl Default for RecordReader {
 }
 
 impl RecordReader {
-    /// A reader with the same settings and buffers of its own.
-    pub(super) fn for_other_thread(&self) -> Self {
-        Self { limits: self.limits.clone(), checked: self.checked.clone(), ..Self::default() }
+    /// A reader with the same settings and buffers of its own, and perhaps a lower limit.
+    pub(super) fn for_other_thread(&self, decompressed_bytes_max: usize) -> Self {
+        let bytes_max = decompressed_bytes_max.min(self.limits.decompressed_bytes_max);
+        let limits = self.limits.clone().with_decompressed_bytes_max(bytes_max);
+        Self { limits, checked: self.checked.clone(), ..Self::default() }
+    }
+
+    /// The error for a failed check of a [`checked`](Self::checked) pass.
+    pub(super) fn differs(&self, reason: &str) -> Error {
+        let partition = self.checked.clone().expect("only a checked pass makes checks");
+        Error::CleaningDiffers { partition, reason: reason.to_owned() }
     }
 
     /// Verifies a batch's CRC. Without this check, a rewrite would give corrupt records a valid CRC.
@@ -253,7 +262,9 @@ impl RecordReader {
                     self.decompress(batch, frame)?;
                 }
                 self.rewrite(batch, frame, config, delete_horizon_ms, &stays, out)?;
-                (0..count).filter(|index| stays(*index)).count()
+                let retained = (0..count).filter(|index| stays(*index)).count();
+                assert_eq!(self.builder.records_count(), retained, "a batch that was scanned can be parsed");
+                retained
             }
         };
         Ok((Outcome::Replace(start..out.len()), retained))
@@ -269,16 +280,13 @@ impl RecordReader {
         stays: &impl Fn(usize) -> bool,
         out: &mut Vec<u8>,
     ) -> Result<(), Error> {
-        let records = Records::resume(frame, record_bytes(&self.decompressor, frame), 0);
-        let kept = records.enumerate().filter(|(index, _)| stays(*index)).map(|(_, record)| record);
-
-        // Stop at the first record that cannot be parsed, and keep its error in `fault`.
-        let mut fault = None;
-        let parsed = kept.clone().map_while(|record| record.map_err(|error| fault = Some(error)).ok());
-        let added = rewrite(&mut self.builder, frame, delete_horizon_ms, parsed);
-        if let Some(fault) = fault {
-            return Err(batch.corrupt(Reason::Record(fault)));
-        }
+        // The pass has parsed all of these records before.
+        let bytes = record_bytes(&self.decompressor, frame);
+        let span_at = |start| if start < bytes.len() { record_span(bytes, start) } else { None };
+        let spans = successors(span_at(0), |previous| span_at(previous.end));
+        let kept =
+            spans.enumerate().filter(|(index, _)| stays(*index)).map(|(_, span)| span.record(frame, bytes));
+        let added = rewrite(&mut self.builder, frame, delete_horizon_ms, kept.clone());
 
         let start = out.len();
         let level = config.compression_level(frame.compression().unwrap_or(Compression::None));
@@ -287,7 +295,7 @@ impl RecordReader {
             .map_err(|fault| not_built(batch, &fault))?;
 
         let Some(partition) = &self.checked else { return Ok(()) };
-        let expected = kept.flatten().map(RecordFields::from);
+        let expected = kept.map(RecordFields::from);
         check_rewritten(partition, batch, &out[start..], expected, &mut self.check_decompressor)
     }
 

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use super::Pace;
-use super::parts::PartReader;
+use super::parts::{PartReader, bounded_end};
 use super::records::{AHEAD, RecordReader};
 use crate::batch::{LOG_OVERHEAD, has_valid_crc};
 use crate::error::Error;
@@ -47,6 +47,7 @@ impl Sum {
                 &ends,
                 |reader, walk, end| {
                     let start = walk.position();
+                    let end = bounded_end(walk, end);
                     let sum = cpu.run(SumBatches { segment, reader, walk, end })?;
                     Ok((sum, walk.position() - start))
                 },
