@@ -17,7 +17,7 @@
 //! - A `.cleaned` file is created only in a log that is not poisoned, and after earlier renames are durable.
 //!
 //! A swap holds the `segment_files` lock throughout. Appends wait only between steps 2 and 3, while the new segments
-//! are published and a store's journal records their size.
+//! are published and a store's journal records their size. Their syncs do not wait for those of the directory.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -225,8 +225,15 @@ impl Log {
         self.journal_segments()
     }
 
+    /// Syncs the directory without the sync lock, for which every synced append would wait. The directory's storage
+    /// orders its syncs by itself, and repeats a failure to each thread that needs a name to be durable.
     fn sync_directory(&self) -> Result<(), Error> {
-        self.with_syncs(|_| self.core.storage.sync(&self.directory()))
+        let synced = self.core.storage.sync(&self.directory());
+        if synced.is_err() {
+            return self.with_syncs(|_| synced);
+        }
+        // Another thread's failed sync may have lost the renames so far.
+        self.core.check_can_sync()
     }
 
     /// Takes the sync lock for one step, so that tickets complete between the steps.

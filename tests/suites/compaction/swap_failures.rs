@@ -1,14 +1,17 @@
 //! A failure at each step of a segment swap, followed by a retry, a restart or a power loss.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak, mpsc};
+use std::time::Duration;
 
 use redrive::compaction::Cleaner;
+use redrive::durability::Durability;
 use redrive::io::Storage;
 use redrive::log::{Log, LogConfig};
 use redrive::testing::{CrashFault, CrashStorage, Operation};
 use redrive::types::TopicPartition;
 use redrive_tests::harness::faults::{Case, Ending, KILL, POWER_LOSS, Sweep, disk_with};
+use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{Fixture, NOW, bounds, every_batch, log_name, range, state};
 use redrive_tests::logs::{BatchSpec, TransactionValue, encode_key};
 use redrive_tests::scale::{is_deep, scaled};
@@ -89,6 +92,33 @@ fn assert_nothing_is_lost(dir: &Fixture) {
     // The superseded record may or may not be left.
     found.retain(|offset| *offset != 0);
     assert_eq!(found, LIVE);
+}
+
+#[test]
+fn a_synced_append_completes_while_a_swap_syncs_the_directory() {
+    let compacting = Arc::new(OnceLock::<Weak<Log>>::new());
+    let hook_log = Arc::clone(&compacting);
+    let storage = hooked(Arc::new(disk_with("/log", 0)), move |call, _| {
+        let log = hook_log.get().and_then(Weak::upgrade).filter(|_| call == "sync_directory");
+        let Some(log) = log else { return Ok(()) };
+        let (appended, done) = mpsc::channel();
+        std::thread::spawn(move || {
+            NotationWriter::default().append(&log, "n y");
+            appended.send(())
+        });
+        done.recv_timeout(Duration::from_secs(60)).expect("the append does not wait for the swap");
+        Ok(())
+    });
+    let log = Arc::new(Fixture::on(storage, DIRECTORY).open(&compacted()));
+    NotationWriter::default().append(&log, LOG);
+    log.flush(log.log_end_offset()).expect("flushed");
+    log.set_durability(Durability::EachAppend, None).expect("a mode");
+
+    compacting.set(Arc::downgrade(&log)).expect("the first log");
+    assert_eq!(pass(&log).expect("a pass"), 1);
+
+    // The log had 13 records, and the swap has synced the directory four times.
+    assert_eq!(log.durable_offset().0, 17);
 }
 
 #[test]
