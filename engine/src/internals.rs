@@ -19,11 +19,13 @@ pub use crate::io::storage::{ReplaceError, read_full_at, read_small, remove_if_t
 pub use crate::journal::parse_journal;
 pub use crate::log::append::CoordinatorRecord;
 pub use crate::log::core::LogOwner;
+pub use crate::log::manifest_file::discard_manifest;
 pub use crate::log::validate::follower::{FollowerAppend, FollowerScan, StoredBatch};
 pub use crate::log::validate::leader::{LeaderAppend, LogValidator, ValidatedBatch};
 pub use crate::log_dir::changed_files::{ChangeTracker, FileChange};
 pub use crate::log_dir::files::identity::java_properties;
 pub use crate::log_dir::journal_recovery::mark_compacted_copy;
+pub use crate::log_dir::manager::open_for_recovery;
 pub use crate::machine::mapping::evict_file;
 pub use crate::machine::memory::{free_container_memory, memory_limit};
 pub use crate::machine::memory_bound::{

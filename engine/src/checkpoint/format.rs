@@ -50,7 +50,7 @@ impl Format {
     }
 
     /// Opens a file and reads its header. Checks the magic number, the version and the body's checksum.
-    pub(super) fn open(&self, storage: &dyn Storage, path: &Path) -> Result<HeaderBytes, Mismatch> {
+    pub(crate) fn open(&self, storage: &dyn Storage, path: &Path) -> Result<HeaderBytes, Mismatch> {
         let file = match storage.open(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Err(Mismatch::Absent),
             file => file?,

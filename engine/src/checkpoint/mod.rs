@@ -27,7 +27,7 @@ mod updates;
 pub(crate) use blocks::{BlockChecksums, BlockLayout, BlockSet, CheckedBlocks, block_bits};
 pub use checkpoint::Checkpoint;
 pub(crate) use damage::Damage;
-pub(crate) use format::{HeaderBytes, TRUNCATED, checked, count, read};
+pub(crate) use format::{Format, HeaderBytes, TRUNCATED, checked, count, read};
 pub(crate) use mismatch::Mismatch;
 pub use store_file::{AfterDamage, FileFacts, StoreFile};
 pub(crate) use tree::{

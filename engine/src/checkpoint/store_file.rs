@@ -72,6 +72,10 @@ pub enum StoreFile {
     Staged,
     /// Bytes that a salvage has removed.
     Removed,
+    /// The sealed segments of a log.
+    Manifest,
+    /// Keeps the manifest beside it valid. It is named like a [`Witness`](Self::Witness), but any managed log has one.
+    ManifestWitness,
 }
 
 /// The meaning of damage to a file, or of its loss.
@@ -130,6 +134,9 @@ impl StoreFile {
         Self::Settings,
         Self::ProducerIds,
         Self::TopicChanges,
+        Self::Manifest,
+        // This comes first, because the pattern of the other witness files matches it too.
+        Self::ManifestWitness,
         Self::Witness,
         Self::CleanShutdown,
         Self::SyncFailed,
@@ -175,6 +182,12 @@ impl StoreFile {
                     .tied_by("the size of the sampled batches")
             }
 
+            Self::Manifest => FileFacts::new("redrive-manifest", Rebuilt)
+                .checked_by("a CRC of the file")
+                .tied_by("the tag in its witness file"),
+            Self::ManifestWitness => {
+                FileFacts::new("09223372036854775805.index.deleted", Rebuilt).tied_by("the manifest's tags")
+            }
             Self::OffsetIndex => FileFacts::new("#.index", Rebuilt)
                 .tied_by("its name, and the batch at each entry that is used"),
             Self::TimeIndex => FileFacts::new("#.timeindex", Rebuilt).tied_by("its name, and spot checks"),

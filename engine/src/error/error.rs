@@ -295,8 +295,7 @@ pub enum Error {
 /// Offsets that are absent from a log although another file shows that they existed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{} is incomplete: records from offset {} up to {} are missing, according to {}; restore the missing segments or use \
-     another replica",
+    "{} is incomplete: records from offset {} up to {} are missing, according to {}; {remedy}",
     directory.display(), offsets.start, offsets.end, evidence.display()
 )]
 #[non_exhaustive]
@@ -309,6 +308,24 @@ pub struct MissingRecords {
     pub evidence: PathBuf,
     /// Whether a power failure could explain the loss: the shutdown was unclean and the offsets were not yet flushed.
     pub may_be_unflushed: bool,
+    pub(crate) remedy: &'static str,
+}
+
+impl MissingRecords {
+    pub(crate) fn new(
+        directory: PathBuf,
+        offsets: std::ops::Range<Offset>,
+        evidence: PathBuf,
+        may_be_unflushed: bool,
+    ) -> Self {
+        let remedy = if evidence.ends_with("redrive-manifest") {
+            "restore the missing segments or use another replica; if this directory was copied over an older copy, copy it \
+             again to an empty one"
+        } else {
+            "restore the missing segments or use another replica"
+        };
+        Self { directory, offsets, evidence, may_be_unflushed, remedy }
+    }
 }
 
 /// The `operation` of an [`Error::Io`] from a failed sync.

@@ -1,14 +1,12 @@
 //! Keeps a truncation from looking like a loss.
 //!
 //! The recovery point, the high watermark, the producer snapshots and the leader epochs all show how far a log has
-//! reached. [`LogDir::check_complete`](crate::log_dir::LogDir::check_complete) refuses a log whose batches end earlier.
-//! So a truncation lowers this evidence before it removes a record.
+//! reached. [`LogDir::check_complete`](crate::log_dir::LogDir::check_complete) refuses a log whose batches end earlier,
+//! unless it has a [manifest](super::manifest), with which only the recovery point counts. A log need not have one, so a
+//! truncation lowers all this evidence before it removes a record.
 
-use std::io::ErrorKind;
 use std::ops::Range;
-use std::path::PathBuf;
 
-use super::compaction_marker::marker_path;
 use super::log::Log;
 use super::state_files::{list_snapshots, remove_snapshot};
 use super::writer::Writer;
@@ -50,30 +48,6 @@ impl Log {
         let has_dropped_epoch = writer.epochs.truncate_from_end(offset.min(data_end.next()));
         if has_dropped_epoch || writer.are_epochs_dirty {
             writer.write_epochs(storage)?;
-        }
-        Ok(())
-    }
-
-    /// Durably creates a [compaction marker](super::compaction_marker), so that no offset gap below `offset` counts as
-    /// a lost segment. Returns its path. A marker of the cleaner is left alone, because its pass may still be running.
-    pub(super) fn explain_gaps_below(&self, writer: &Writer, offset: Offset) -> Result<PathBuf, Error> {
-        let path = marker_path(&writer.directory, offset);
-        if let Err(error) = self.directory_storage().create_file(&path)
-            && error.kind() != ErrorKind::AlreadyExists
-        {
-            return Err(Error::io("create", path)(error));
-        }
-        self.core.storage.sync(&writer.directory)?;
-        Ok(path)
-    }
-
-    /// Prepares a roll at `base_offset`. After a truncation inside a batch, the active segment ends below the log end
-    /// offset, and the roll leaves a gap between two segments.
-    pub(super) fn explain_truncated_gap(&self, writer: &Writer, base_offset: Offset) -> Result<(), Error> {
-        let gap = self.core.truncated_gap.lock().clone();
-        let has_owner = self.core.owner.lock().is_some();
-        if has_owner && !gap.is_empty() && gap.end == base_offset {
-            self.explain_gaps_below(writer, base_offset)?;
         }
         Ok(())
     }

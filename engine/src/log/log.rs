@@ -16,6 +16,7 @@ use super::compaction_gate::CompactionGate;
 use super::config::{ConfigError, LogConfig};
 use super::core::{Core, LogOwner};
 use super::epochs::LeaderEpochFileCache;
+use super::manifest_file::ManifestFile;
 use super::offsets::LogOffsets;
 use super::recovery::{Extent, WrittenFile, check_transaction_indexes, producers_at, remove_stray_snapshots};
 use super::state_files::list_snapshots;
@@ -53,6 +54,7 @@ pub struct Log {
     /// The recovery checkpoint's file, if the next checkpoint can be written as an update of that file. This lock is
     /// taken after `deferred_snapshot`.
     pub(super) written_checkpoint: Mutex<Option<WrittenFile>>,
+    pub(super) manifest: ManifestFile,
     pub(crate) compaction: CompactionGate,
     /// The process that opened the log.
     pub(super) process: Process,
@@ -542,6 +544,7 @@ impl Log {
             if writer.are_epochs_dirty {
                 writer.write_epochs(&*self.core.storage)?;
             }
+            self.manifest.write_if_outdated()?;
 
             // Seal before the flush, so that the flush also covers the closing index entry and the trimmed lengths.
             let active = writer.active();

@@ -46,7 +46,7 @@
 //! | [durability](Log::set_durability) | **appends are not synced** | group commit |
 //! | [cleanup policy](LogConfig::cleanup_policy) of `__consumer_offsets` | `delete` | `compact` |
 //! | [transaction verification](Log::set_transaction_verification) | off | on |
-//! | lost segments | not detected by [`Log::open`] | refused |
+//! | lost segments | refused by a [`LogManager`](crate::log_dir::LogManager), but not by [`Log::open`] | refused |
 //! | settings | not stored | stored |
 //! | the high watermark, retention and compaction | the caller's task | automatic |
 //!
@@ -55,8 +55,8 @@
 //!
 //! # Syncs in every mode
 //!
-//! A truncation, retention and a close are durable when they return. A roll syncs the producer snapshot, and in the
-//! synced modes the previous segment too. Compaction, or a truncation below the cleaner offset, syncs
+//! A truncation, retention and a close are durable when they return. A roll syncs the producer snapshot and any
+//! manifest, and in the synced modes the previous segment too. Compaction, or a truncation below the cleaner offset, syncs
 //! `cleaner-offset-checkpoint`.
 //!
 //! A new leader epoch is synced before its first batch is written. A replicated `Store` that does not sync writes the
@@ -89,7 +89,8 @@
 
 // To read this directory, start with `log`, whose state is in `writer` (under the writer lock) and `core` (shared).
 // Writes are in `append`, `markers` and `roll`, and reads in `view`, `fetch` and `records`. `truncate`, `retention` and
-// `replace` remove data. `journaled`, `facts`, `upkeep` and `store_guard` serve a `Store`, and `recovery` opens a log.
+// `replace` remove data, and `manifest` records the segments that remain. `journaled`, `facts`, `upkeep` and `store_guard`
+// serve a `Store`, and `recovery` opens a log.
 
 mod abort_counts;
 mod addresses;
@@ -110,6 +111,8 @@ mod journaled;
 pub(crate) mod leader_epoch_file;
 mod listing;
 mod log;
+pub(crate) mod manifest;
+pub(crate) mod manifest_file;
 mod markers;
 mod offsets;
 mod producers;

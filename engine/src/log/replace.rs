@@ -7,7 +7,8 @@
 //! | 3 | `.swap` | their own, then `.deleted` | continues with step 4 |
 //! | 4 | their own | `.deleted` | removes the old ones |
 //!
-//! The directory is synced between the steps, so that a power loss cannot reorder them.
+//! The directory is synced between the steps, so that a power loss cannot reorder them. Before step 2, the
+//! [manifest](super::manifest) records the new segments beside the old ones.
 //!
 //! Recovery takes a `.cleaned` file as the sign of an unfinished step 2, and discards the `.swap` files from its offset
 //! on. But in step 3, the `.swap` files are the only copy of their records. Two rules keep a new `.cleaned` file from
@@ -136,6 +137,8 @@ impl Log {
             let new_bases: Vec<Offset> = new.iter().map(|segment| segment.base_offset()).collect();
             // Remove any other `.cleaned` files, which a failed pass has left.
             remove_left_over(&*self.core.storage, &view.directory, &new_bases)?;
+            let offsets = view.segments[range.start].base_offset()..view.segments[range.end].base_offset();
+            self.manifest.begin_swap(offsets, new).or_else(|error| self.with_syncs(|_| Err(error)))?;
             self.sync_directory()?;
 
             self.rename_to_swap(new)
@@ -207,6 +210,7 @@ impl Log {
             segment.rename(SegmentFileState::Live)?;
             self.sync_directory()?;
         }
+        self.manifest.end_swap();
 
         let counts = new.iter().map(|segment| Ok((segment.base_offset(), segment.transactions_count()?)));
         let counts = counts.collect::<Result<Vec<_>, Error>>()?;

@@ -77,7 +77,7 @@ impl Log {
     /// [`delete_segments_below_start`](Self::delete_segments_below_start).
     ///
     /// The files are durably renamed to `.deleted`, and [`remove_deleted`](Self::remove_deleted) removes them later.
-    /// Readers are unaffected. Cost: one directory sync per segment, concurrent with appends.
+    /// Readers are unaffected. Cost: one directory sync per segment and one write of any manifest, concurrent with appends.
     ///
     /// # Errors
     /// [`Error::Io`], which keeps earlier deletions and leaves no gap; [`Error::Closed`]; [`Error::Poisoned`].
@@ -190,13 +190,15 @@ impl Log {
     /// Deletes the first segment, if all of it is below the log start.
     fn delete_first_segment(&self, now_ms: i64) -> Result<Option<Arc<Segment>>, Error> {
         let second_base = self.core.view.load().segments.get(1).map(|second| second.base_offset());
-        let is_below_start = second_base.is_some_and(|base| base <= self.log_start_offset());
-        if !is_below_start {
-            return Ok(None);
-        }
+        let log_start = self.log_start_offset();
+        let Some(first_end) = second_base.filter(|base| *base <= log_start) else { return Ok(None) };
         // Load the producers that are still only in the recovery checkpoint. If a block of that file is damaged, its
         // rebuild may need this segment or its snapshot.
         self.read_checkpointed_producers()?;
+        self.check_writable(&self.lock())?;
+        self.manifest
+            .begin_deletion(first_end, log_start)
+            .inspect_err(|error| self.core.fail_unless_transient(error))?;
         let Some(first) = self.change_unnotified(|writer| self.unpublish_first(writer))? else {
             return Ok(None);
         };
@@ -204,6 +206,7 @@ impl Log {
         self.core.storage.require_sync();
         self.sync_directory_if_required()?;
         self.core.leaving_segments.lock().remove(&first.base_offset());
+        self.manifest.end_deletion(first.base_offset());
         Ok(Some(first))
     }
 

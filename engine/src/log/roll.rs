@@ -3,7 +3,6 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use super::compaction_marker::raise_marker;
 use super::log::Log;
 use super::recovery::CheckpointFile;
 use super::state_files::remove_snapshot;
@@ -43,8 +42,8 @@ impl Log {
     /// Starts a segment for batches with these offsets. On a follower, they may come after a gap that the leader's
     /// cleaner has left.
     ///
-    /// Kafka starts the segment after the gap. But a gap between two segments looks like a lost segment, because the
-    /// follower's own cleaner has not been there. So the gap becomes the start of the new segment.
+    /// Kafka starts the segment after the gap. But without a manifest, a gap between two segments looks like a lost
+    /// segment, because the follower's own cleaner has not been there. So the gap becomes the start of the new segment.
     pub(super) fn roll_for(
         &self,
         writer: &mut Writer,
@@ -54,25 +53,16 @@ impl Log {
         let log_end = self.log_end_offset();
         let is_compacted =
             writer.config.cleanup_policy.compact || self.topic_partition().topic == TRANSACTION_STATE_TOPIC;
-        if !is_compacted {
-            // Here a gap is a loss, and must stay visible.
-            return self.roll_at(writer, log_end.max(*offsets.start()), now_ms);
-        }
         let fits_in_segment = i32::try_from(offsets.end().0 - log_end.0).is_ok();
-        if fits_in_segment || *offsets.start() <= log_end {
-            return self.roll_at(writer, log_end, now_ms);
-        }
-
-        // No segment can span this gap, so the cleaner's marker must explain it.
-        raise_marker(&*self.core.storage, &writer.directory, *offsets.start())?;
-        self.core.storage.sync(&writer.directory)?;
-        self.roll_at(writer, *offsets.start(), now_ms)
+        // In a log that is not compacted, a gap is a loss of the leader's, and stays where Kafka would leave it.
+        let starts_with_gap = is_compacted && fits_in_segment;
+        let base_offset = if starts_with_gap { log_end } else { log_end.max(*offsets.start()) };
+        self.roll_at(writer, base_offset, now_ms)
     }
 
     /// Starts a segment at `base_offset`. After a transient error, the log continues in the old segment.
     pub(super) fn roll_at(&self, writer: &mut Writer, base_offset: Offset, now_ms: i64) -> Result<(), Error> {
         self.finish_snapshot_writes()?;
-        self.explain_truncated_gap(writer, base_offset)?;
         let newest_snapshot = writer.newest_snapshot;
         let rolled = self.start_segment(writer, base_offset, now_ms);
         if let Some(active) = &writer.active
@@ -106,6 +96,9 @@ impl Log {
         } else {
             let sealed = active.seal_in_place()?;
             self.sync_sealed(&sealed, base_offset)?;
+            let is_synced = self.core.is_in_synced_mode();
+            let synced_below = if is_synced { base_offset } else { self.core.durable_offset() };
+            self.manifest.begin_roll(&sealed, base_offset, synced_below)?;
 
             // A store's journal keeps a digest of the transaction index, which recovery will no longer rebuild.
             self.queue_abort_digest(&sealed)?;
@@ -121,6 +114,8 @@ impl Log {
             if !defers_snapshot && !follows_truncated_gap {
                 writer.take_snapshot(&*self.core.storage)?;
             }
+            // The snapshot has usually synced the directory already.
+            self.manifest.sync()?;
         }
 
         let config = SegmentConfig { segment_jitter_ms: jitter(writer.config.segment_jitter_ms), ..config };

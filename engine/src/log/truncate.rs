@@ -10,6 +10,8 @@ use std::sync::Arc;
 use super::core::{SegmentList, Syncing, TruncationKind};
 use super::end_evidence::data_end_after_truncation;
 use super::log::{Failure, Log, check_offset};
+use super::manifest::SegmentSize;
+use super::manifest_file::sizes_of;
 use super::offsets::LogOffsets;
 use super::recovery::{
     Extent, drop_compacted_transactions, drop_compacted_transactions_in_snapshots, rebuild_producers,
@@ -17,7 +19,6 @@ use super::recovery::{
 use super::state_files::{list_snapshots, remove_snapshot};
 use super::writer::{NO_JITTER, SEGMENT_DESCRIPTORS, Writer, jitter, segment_config};
 use crate::error::Error;
-use crate::io::storage::remove_if_there;
 use crate::segment::SegmentFileState;
 use crate::segment::segment::Segment;
 use crate::segment::writer::SegmentWriter;
@@ -25,6 +26,8 @@ use crate::types::Offset;
 
 /// The offset of a truncation that affects every record.
 const WHOLE_LOG: Offset = Offset(0);
+/// The offset of a truncation that deletes every segment.
+const BELOW_ALL_SEGMENTS: Offset = Offset(-1);
 
 impl Log {
     /// Removes every batch with a record at or after `offset`, which becomes the log end offset, and returns whether
@@ -127,6 +130,7 @@ impl Log {
         }
         self.core.set_recovery_point(self.recovery_point().min(offset));
         self.lower_end_evidence(writer, offset, planned_end)?;
+        let changes_sealed = self.manifest.begin_truncation(offset)?;
 
         // Then remove the records.
         if removes_segments {
@@ -144,6 +148,9 @@ impl Log {
             return self.cover_log_start(writer, now_ms);
         }
         self.core.sync_locked(syncing)?;
+        if changes_sealed {
+            self.manifest.set_segments(sizes_of(&self.core.view.load().segments), offset)?;
+        }
         self.core.record_truncated(syncing, offset, TruncationKind::Suffix);
         *self.core.truncated_gap.lock() = data_end..offset;
 
@@ -246,7 +253,9 @@ impl Log {
         let config = segment_config(&writer.config, NO_JITTER);
         let empty = SegmentWriter::create(storage, directory, log_start, config, now_ms)?.close()?;
         self.core.storage.sync(directory)?;
-        self.publish(writer, vec![empty, active]);
+        let segments = vec![empty, active];
+        self.manifest.set_segments(sizes_of(&segments), self.log_end_offset())?;
+        self.publish(writer, segments);
         Ok(())
     }
 
@@ -408,17 +417,14 @@ impl Log {
         // If it overlaps, a crash can leave no segment at all.
         let lowest_end = if overlaps_old { WHOLE_LOG } else { offset };
         self.lower_end_evidence(writer, offset, lowest_end)?;
-        // If it follows the old records, a crash can leave a gap before it.
-        let follows_records = !overlaps_old && first_base < self.log_end_offset().min(offset);
-        let gap_marker = follows_records.then(|| self.explain_gaps_below(writer, offset)).transpose()?;
+        self.manifest.begin_truncation(BELOW_ALL_SEGMENTS)?;
 
         let created_early = if overlaps_old { None } else { Some(create(&writer.directory)?) };
         let newest_first: Vec<_> = view.segments.iter().rev().cloned().collect();
         writer.delete_in_order(&self.core.storage, &newest_first, now_ms)?;
         self.lower_cleaner_offset(offset)?;
-        if let Some(path) = gap_marker {
-            remove_if_there(&*self.core.storage, &path).map_err(Error::io("remove", path))?;
-        }
+        // The new segment may get the base offset of an old one, so the manifest must forget those first.
+        self.manifest.set_segments(vec![SegmentSize { base_offset: offset, bytes: 0 }], offset)?;
 
         writer.producers.truncate_fully_and_start_at(offset);
         for snapshot in list_snapshots(&*self.core.storage, &writer.directory)? {

@@ -13,7 +13,7 @@ pub(crate) mod changed_files;
 mod compat;
 pub mod files;
 pub(crate) mod journal_recovery;
-mod manager;
+pub(crate) mod manager;
 #[cfg(test)]
 pub(crate) mod test_log;
 mod txn_markers;
@@ -28,7 +28,7 @@ pub(crate) use journal_recovery::{
 };
 pub use manager::{AddedMarkers, LogDirRecovery, LogManager, OpenOptions, StoppedLog, check_duplicates};
 pub(crate) use manager::{
-    create_directory, discard_partition, refuse_foreign_directory, remove_tree, sync_parent,
+    OpenPlan, create_directory, discard_partition, refuse_foreign_directory, remove_tree, sync_parent,
 };
 pub use txn_markers::{EndedResult, EndedTransaction, LedLog, MarkerError, WrittenMarker, end_transactions};
 pub use view::{

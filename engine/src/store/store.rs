@@ -19,6 +19,7 @@ use super::salvage::refuse_unfinished;
 use super::task::block_on;
 use super::topic::Topic;
 use super::topic::catalog::{Directory, TopicState};
+use crate::error::MissingRecords;
 use crate::log_dir::files::Uuid;
 use crate::machine::fork::ProcessBound;
 
@@ -79,8 +80,8 @@ impl Store {
     /// A topic that no store has configured, such as a broker's, keeps all its records until [`topic`](Self::topic)
     /// sets a policy.
     ///
-    /// A partition that has lost flushed segments is refused, except in a replicated store, which can fetch them from
-    /// its leader.
+    /// A partition that has lost flushed segments is refused. A replicated store accepts the loss of a log's end, which it
+    /// fetches again.
     ///
     /// # Errors
     /// [`StoreError::Locked`]; [`StoreError::InvalidConfig`]; [`StoreError::Storage`] or [`StoreError::Unavailable`]
@@ -170,6 +171,16 @@ impl Store {
             return Metrics::default();
         }
         Metrics::collect(&self.0.requests, &self.0.cleaner)
+    }
+
+    /// The offset gaps that the open has accepted, although they may be lost segments; see
+    /// [`LogManager::suspected_losses`](crate::log_dir::LogManager::suspected_losses).
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`]
+    pub fn suspected_losses(&self) -> Result<Vec<MissingRecords>> {
+        self.0.context().check_process()?;
+        Ok(self.0.catalog().directory()?.root.suspected_losses().to_vec())
     }
 
     /// Syncs every log, so that none depends on the journal, and checkpoints the high watermarks. The default

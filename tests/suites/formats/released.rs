@@ -269,6 +269,22 @@ fn a_compacted_table_opens_with_its_latest_values() -> Result<(), Box<dyn std::e
 }
 
 #[test]
+fn a_follower_that_has_rolled_at_its_leaders_gap_opens_whole() -> Result<(), Box<dyn std::error::Error>> {
+    for options in [Store::options(), Store::options().read_only(), Store::options().replicated()] {
+        let dir = copy("released-bb092c73/follower-gap");
+        let store = options.open(&dir)?;
+
+        let records = store.get_topic("stock").ok_or("no topic")?.read_committed(0, ..)?;
+        let offsets =
+            records.map(|record| record.map(|record| record.offset())).collect::<Result<Vec<_>, _>>()?;
+        assert_eq!(offsets, Vec::from_iter((0..40).chain(60..80)));
+        assert_eq!(store.suspected_losses()?[0].offsets, Offset(40)..Offset(60));
+        store.close()?;
+    }
+    Ok(())
+}
+
+#[test]
 fn renamed_methods_work_under_their_old_names() -> Result<(), Box<dyn std::error::Error>> {
     struct Observer(Mutex<Vec<(i32, String)>>);
     impl CoordinatorObserver for Observer {

@@ -1,12 +1,14 @@
 //! The check for lost segments at an open: it refuses a log that has lost records, and no log that was only truncated.
+//!
+//! `manifest` has more tests of the exact rule.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use redrive::internals::{RecoverOptions, recover_store};
+use redrive::internals::{RecoverOptions, discard_manifest, recover_store};
 use redrive::io::{FileSystem, Storage};
 use redrive::log::Log;
-use redrive::log_dir::{LogDir, LogManager, PartitionDir};
+use redrive::log_dir::{LogDir, LogManager, MissingRecords, PartitionDir};
 use redrive::{Durability, Error, Offset, Store};
 use redrive_tests::harness::faults::{IO_ERROR, KILL, POWER_LOSS, Sweep, disk_with};
 use redrive_tests::harness::log::{NOW, bounds, lead_at, log_name, range, timed};
@@ -24,7 +26,7 @@ fn file_system() -> Arc<dyn Storage> {
 }
 
 /// Writes a closed log of 80 records, in segments at 0, 20, 40 and 60. Batch number `n` has leader epoch `n`.
-fn write_log(storage: &Arc<dyn Storage>, path: &Path) {
+pub(super) fn write_log(storage: &Arc<dyn Storage>, path: &Path) {
     let (manager, _) = open(storage, path).unwrap();
     let log = create(&manager, 0);
     for epoch in 0..8 {
@@ -37,11 +39,16 @@ fn write_log(storage: &Arc<dyn Storage>, path: &Path) {
     manager.close(NO_BROKER_EPOCH).unwrap();
 }
 
-fn remove_segment(storage: &dyn Storage, path: &Path, base_offset: i64) {
+pub(super) fn remove_segment(storage: &dyn Storage, path: &Path, base_offset: i64) {
     let segment = path.join("t-0").join(log_name(base_offset));
     for extension in ["log", "index", "timeindex"] {
         storage.remove_file(&segment.with_extension(extension)).unwrap();
     }
+}
+
+/// Leaves the log as a broker or release 0.8.0 would.
+fn remove_manifest(path: &Path) {
+    discard_manifest(&FileSystem, &path.join("t-0")).unwrap();
 }
 
 /// A directory whose log lacks the offsets from 20 up to 40.
@@ -61,13 +68,13 @@ fn open_with_check(
 }
 
 /// Opens a directory as the documentation of `LogManager` shows.
-fn open_checked(storage: &Arc<dyn Storage>, path: &Path) -> LogManager {
+pub(super) fn open_checked(storage: &Arc<dyn Storage>, path: &Path) -> LogManager {
     let found = LogDir::open_or_create(Arc::clone(storage), path).unwrap();
     open_with_check(storage, path, &|log| found.check_complete(log))
 }
 
 #[track_caller]
-fn assert_refused(manager: &LogManager, lost: std::ops::Range<i64>) {
+pub(super) fn assert_refused(manager: &LogManager, lost: std::ops::Range<i64>) {
     let Some(Error::MissingRecords(missing)) = manager.failed().get(&partition(0)) else {
         panic!("the loss was not reported: {:?}", manager.failed());
     };
@@ -165,40 +172,86 @@ fn a_store_refuses_a_lost_middle_segment_without_a_journal_until_the_loss_is_acc
         assert!(error.contains("records from offset 20 up to 40 are missing"), "{error}");
 
         options.clone().accept_data_loss().open(&dir).unwrap().close().unwrap();
-        // The compaction of any log writes this file, which makes a gap in an uncompacted log count as a loss.
-        std::fs::write(dir.path().join("cleaner-offset-checkpoint"), "0\n0\n").unwrap();
         options.open(&dir).unwrap().close().unwrap();
     }
 }
 
 /// A follower of 0.7.0 could leave these files, if its leader had compacted the records of the gap away.
-#[test]
-fn a_replicated_store_opens_with_a_gap_between_segments() {
+fn with_doubtful_gap() -> TempDir {
     let dir = without_middle_segment();
+    remove_manifest(dir.path());
+    std::fs::write(dir.path().join("cleaner-offset-checkpoint"), "0\n0\n").unwrap();
+    dir
+}
 
-    let store = Store::options().replicated().open(&dir).unwrap();
-
-    let partition = store.get_topic("t").unwrap().partition(0).unwrap();
-    assert_eq!(partition.log().log_end_offset(), Offset(80));
+fn offsets_of(losses: &[MissingRecords]) -> Vec<(i64, i64)> {
+    losses.iter().map(|loss| (loss.offsets.start.0, loss.offsets.end.0)).collect()
 }
 
 #[test]
-fn a_marker_file_lets_a_store_without_replicas_open_a_followers_gap_and_keep_its_epochs() {
-    for options in [Store::options(), Store::options().read_only()] {
-        // A follower that has rolled after the gap has no snapshot at its start.
-        let dir = without_middle_segment();
-        let log_dir = dir.path().join("t-0");
-        std::fs::remove_file(log_dir.join(log_name(20)).with_extension("snapshot")).unwrap();
-        std::fs::write(dir.path().join("cleaner-offset-checkpoint"), "0\n0\n").unwrap();
-        let error = options.clone().open(&dir).map(drop).unwrap_err().to_string();
-        assert!(error.contains("records from offset 20 up to 40 are missing"), "{error}");
+fn without_a_manifest_a_store_opens_with_a_gap_and_reports_it() {
+    for options in [Store::options(), Store::options().read_only(), Store::options().replicated()] {
+        let dir = with_doubtful_gap();
 
-        std::fs::write(log_dir.join("redrive-compacting-40"), "").unwrap();
         let store = options.open(&dir).unwrap();
 
+        assert_eq!(offsets_of(&store.suspected_losses().unwrap()), [(20, 40)]);
         let partition = store.get_topic("t").unwrap().partition(0).unwrap();
         assert_eq!(bounds(partition.log()), [(0, 9), (10, 19), (40, 49), (50, 59), (60, 69), (70, 79)]);
         assert_eq!(partition.log().leader_epochs().epoch_for_offset(Offset(50)), Some(5));
+    }
+}
+
+#[test]
+fn without_a_manifest_a_gap_fails_a_reader_but_an_open_only_reports_it() {
+    let dir = with_doubtful_gap();
+    let found = LogDir::open(file_system(), dir.path()).unwrap();
+    assert_eq!(offsets_of(&found.all_missing_records(&found.partitions()[0]).unwrap()), [(20, 40)]);
+
+    let manager = open_checked(&file_system(), dir.path());
+
+    assert!(manager.failed().is_empty(), "{:?}", manager.failed());
+    assert_eq!(offsets_of(manager.suspected_losses()), [(20, 40)]);
+}
+
+#[test]
+fn the_marker_of_an_earlier_release_explains_its_gap() {
+    let dir = with_doubtful_gap();
+    std::fs::write(dir.path().join("t-0/redrive-compacting-40"), "").unwrap();
+
+    let manager = open_checked(&file_system(), dir.path());
+
+    assert!(manager.failed().is_empty() && manager.suspected_losses().is_empty());
+}
+
+#[test]
+fn without_a_manifest_an_orphaned_index_refuses_every_open() {
+    let dir = changed_log(|_| {});
+    remove_manifest(dir.path());
+    std::fs::remove_file(dir.path().join("t-0").join(log_name(20))).unwrap();
+
+    for options in [Store::options(), Store::options().replicated()] {
+        let error = options.open(&dir).map(drop).unwrap_err().to_string();
+        assert!(error.contains("records from offset 20 up to 40 are missing"), "{error}");
+    }
+    assert_refused(&open_checked(&file_system(), dir.path()), 20..40);
+}
+
+/// After a crash, a lost start that was never flushed is accepted. The close then makes the log count as flushed.
+#[test]
+fn without_a_manifest_a_lost_start_that_one_open_accepts_does_not_refuse_the_next() {
+    let dir = changed_log(|_| {});
+    remove_segment(&FileSystem, dir.path(), 0);
+    remove_manifest(dir.path());
+    for name in [CLEAN, "recovery-point-offset-checkpoint"] {
+        std::fs::remove_file(dir.path().join(name)).unwrap();
+    }
+
+    for _ in 0..2 {
+        let store = Store::open(&dir).unwrap();
+        assert_eq!(store.get_topic("t").unwrap().offsets(0).unwrap(), 20..80);
+        store.close().unwrap();
+        remove_manifest(dir.path());
     }
 }
 
@@ -333,7 +386,7 @@ fn changed_log(change: impl FnOnce(&Log)) -> TempDir {
     dir
 }
 
-fn append_batch(log: &Log) {
+pub(super) fn append_batch(log: &Log) {
     let next_epoch = 8;
     lead_at(log, &range(0, RECORDS_PER_BATCH - 1), next_epoch, NOW).unwrap().unwrap();
 }
@@ -374,6 +427,7 @@ fn a_lost_compacted_segment_is_refused_again_after_an_exit_without_a_close() {
 #[test]
 fn a_kill_while_retention_renames_a_compacted_segment_is_no_loss() {
     let dir = without_replaced_log_file(0);
+    remove_manifest(dir.path());
     std::fs::remove_file(dir.path().join(CLEAN)).unwrap();
 
     assert_opens_with_end(dir.path(), 80);
@@ -402,6 +456,7 @@ fn files_that_a_truncation_has_left_hide_no_lost_middle_segment() {
 fn a_high_watermark_from_before_a_truncation_and_a_kill_is_no_loss() {
     // Version 0.7.0 lowered the stored high watermark only at the next checkpoint.
     let dir = changed_log(|log| assert!(log.truncate_to(Offset(50), NOW).unwrap()));
+    remove_manifest(dir.path());
     std::fs::write(dir.path().join("replication-offset-checkpoint"), "0\n1\nt 0 80\n").unwrap();
     std::fs::remove_file(dir.path().join(CLEAN)).unwrap();
 
@@ -411,6 +466,7 @@ fn a_high_watermark_from_before_a_truncation_and_a_kill_is_no_loss() {
 #[test]
 fn a_high_watermark_without_a_recovery_point_shows_a_loss_at_every_open() {
     let dir = changed_log(|_| {});
+    remove_manifest(dir.path());
     std::fs::write(dir.path().join("replication-offset-checkpoint"), "0\n1\nt 0 100\n").unwrap();
     std::fs::remove_file(dir.path().join("recovery-point-offset-checkpoint")).unwrap();
 
@@ -420,7 +476,7 @@ fn a_high_watermark_without_a_recovery_point_shows_a_loss_at_every_open() {
 }
 
 #[test]
-fn a_roll_after_a_truncation_inside_a_batch_marks_its_gap_as_no_loss() {
+fn a_roll_after_a_truncation_inside_a_batch_leaves_a_gap_that_is_no_loss() {
     let dir = changed_log(|log| {
         log.truncate_to(Offset(35), NOW).unwrap();
         log.roll(NOW).unwrap();
@@ -432,13 +488,8 @@ fn a_roll_after_a_truncation_inside_a_batch_marks_its_gap_as_no_loss() {
     for _ in 0..2 {
         assert_opens_with_end(dir.path(), 45);
     }
-
-    // Version 0.7.0 wrote no marker, so its user must create one.
-    let marker = dir.path().join("t-0/redrive-compacting-35");
-    std::fs::remove_file(&marker).unwrap();
-    assert_refused(&open_checked(&file_system(), dir.path()), 30..35);
-    std::fs::write(marker, "").unwrap();
-    assert_opens_with_end(dir.path(), 45);
+    let found = LogDir::open(file_system(), dir.path()).unwrap();
+    found.check_complete(&found.partitions()[0]).unwrap();
 }
 
 #[test]
@@ -480,10 +531,10 @@ fn a_refused_log_opens_once_its_segment_is_restored() {
     assert_eq!(bounds(&manager.log(&partition(0)).unwrap()).len(), 8);
 }
 
-/// The log of [`write_log`], with an offset gap from 32 up to 39 that is no loss. The segment at 20 ends with the
+/// The log of [`write_log`] without a manifest, with an offset gap from 32 up to 39 that is no loss. The segment at 20 ends with the
 /// batches at 30 and 31, and the second of them has its largest timestamp.
 fn with_gap_after_rising_timestamps() -> TempDir {
-    changed_log(|log| {
+    let dir = changed_log(|log| {
         let next_epoch = 8;
         log.truncate_to(Offset(30), NOW).unwrap();
         for timestamp in [NOW + 1, NOW + 2] {
@@ -494,7 +545,9 @@ fn with_gap_after_rising_timestamps() -> TempDir {
         log.truncate_to(Offset(39), NOW).unwrap();
         log.roll(NOW).unwrap();
         append_batch(log);
-    })
+    });
+    remove_manifest(dir.path());
+    dir
 }
 
 #[test]

@@ -12,6 +12,7 @@ use redrive::types::Offset;
 use redrive_tests::harness::log::NOW;
 use redrive_tests::thread_probe::spawn_until_blocked;
 
+use super::manifest::MANIFEST_WITNESS;
 use super::support::{LOG_DIR, config, create, filled, memory_storage, opened, partition};
 use crate::support::{
     BROKER_EPOCH, append_timestamps, create_log, empty_storage, open_manager, record_at, stop_refusing,
@@ -96,7 +97,7 @@ fn deleted_partitions_and_segments_are_removed_despite_a_clock_set_back() {
         let names =
             |directory| storage.list(directory).expect("a directory").into_iter().map(|entry| entry.name);
         let names = names(Path::new(LOG_DIR)).chain(names(&log.directory()));
-        names.filter(|name| name.to_string_lossy().contains("delete")).count()
+        names.filter(|name| name.to_string_lossy().contains("delete") && name != MANIFEST_WITNESS).count()
     };
 
     let earlier = NOW - 10 * delay_ms;

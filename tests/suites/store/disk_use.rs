@@ -235,11 +235,11 @@ fn an_explicit_delete_delay_keeps_replaced_segments_that_long() -> Outcome {
         topic.compact()?;
     }
 
-    eventually(|| sizes(&disk, "b", ".deleted").is_empty());
+    eventually(|| sizes(&disk, "b", ".log.deleted").is_empty());
     assert_eq!(sizes(&disk, "a", ".log.deleted").len(), 1);
 
     clock.advance(60_000);
-    eventually(|| sizes(&disk, "a", ".deleted").is_empty());
+    eventually(|| sizes(&disk, "a", ".log.deleted").is_empty());
     Ok(())
 }
 

@@ -404,3 +404,40 @@ fn two_runs_from_one_backup_issue_different_producer_ids() -> Outcome {
     }
     Ok(())
 }
+
+#[test]
+fn a_follower_that_has_lost_a_segment_is_refused_until_it_gives_up_the_later_ones_and_fetches_them() -> Outcome
+{
+    for lost_number in [0, 1] {
+        let [leader, mut follower] = replicas();
+        leader.partition.become_leader(1)?;
+        for number in 0..50 {
+            leader.commit(&format!("key-{number}"))?;
+        }
+        follower.follow(&leader)?;
+        let lost = follower.partition.log().segment_base_offsets()[lost_number];
+        follower.store.close()?;
+        for extension in ["log", "index", "timeindex"] {
+            follower.storage.remove_file(format!("{DIR}/orders-0/{:020}.{extension}", lost.0).as_ref())?;
+        }
+
+        let options = options(&follower.storage).clock(follower.clock.clone());
+        let error = options.clone().open(DIR).err().ok_or("the replica opens")?.to_string();
+        assert!(
+            error.contains(&format!("from offset {lost} ")) && error.contains("accept_data_loss"),
+            "{error}"
+        );
+
+        options.clone().accept_data_loss().open(DIR)?.close()?;
+        follower.store = options.open(DIR)?;
+        follower.topic = follower.store.get_topic("orders").ok_or("no topic")?;
+        follower.partition = follower.topic.partition(0)?;
+        let offsets = follower.partition.offsets();
+        assert_eq!((offsets.log_start_offset, offsets.log_end_offset), (Offset(0), lost));
+
+        follower.follow(&leader)?;
+        assert_eq!(follower.words(), leader.words());
+        assert_eq!(values(&follower.topic, 0).len(), 50);
+    }
+    Ok(())
+}

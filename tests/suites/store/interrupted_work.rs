@@ -290,11 +290,12 @@ fn another_program_may_compact_a_log_after_an_interrupted_open() -> Outcome {
 
     // As if its cleaner had removed all records of that segment.
     let storage = restore(&without_third_segment(open_until_journal(&capture(&storage))));
-    // The other program opens the transaction log, which deletes the witness file.
-    let state = TopicPartition::new(STATE, 0);
-    let path = Path::new(DIR).join(state.to_string());
-    let config = LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
-    Log::open(Arc::new(storage.clone()), &path, state, config, &LogState::default())?.0.close()?;
+    // The other program opens the logs, which deletes their witness files.
+    for partition in [STATE, "orders"].map(|topic| TopicPartition::new(topic, 0)) {
+        let path = Path::new(DIR).join(partition.to_string());
+        let config = LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
+        Log::open(Arc::new(storage.clone()), &path, partition, config, &LogState::default())?.0.close()?;
+    }
 
     let store = without_cleaner(&storage).open(DIR)?;
     assert_eq!(values_of(&store, "orders", 0)?, ["a", "b", "c", "f"]);

@@ -94,6 +94,28 @@ fn a_large_commit_of_several_batches_takes_three_syncs() -> Outcome {
     Ok(())
 }
 
+#[test]
+fn a_restart_and_a_commit_change_no_manifest() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let store = quiet(&storage).open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 1024))?;
+    while orders.partition(0)?.log().segments_count() < 3 {
+        orders.append(0, "key", "value")?;
+    }
+    store.close()?;
+    let changes =
+        || storage.trace().iter().filter(|one| format!("{one:?}").contains("redrive-manifest")).count();
+    let before = changes();
+
+    let store = quiet(&storage).open(DIR)?;
+    commit(&store.producer("p")?, &store.get_topic("orders").ok_or("no topic")?, "value")?;
+    store.close()?;
+
+    assert!(before > 0);
+    assert_eq!(changes(), before);
+    Ok(())
+}
+
 /// Such a sync could take an error that the log must see.
 #[test]
 fn an_index_checkpoint_does_not_sync_its_partitions_directory() -> Outcome {

@@ -26,6 +26,8 @@ use crate::inspect::scan::Scan;
 use crate::inspect::server_nodes::is_installing_snapshot;
 use crate::io::storage::read_small;
 use crate::io::{EntryKind, Storage};
+use crate::journal::WITNESS;
+use crate::log::manifest::MANIFEST_WITNESS;
 use crate::log::{
     LeaderEpochCheckpoint, LeaderEpochFileCache, LogListing, RecoveryPoint, RecoveryState, SegmentInfo,
 };
@@ -33,6 +35,7 @@ use crate::log_dir::files::PartitionMetadata;
 use crate::log_dir::files::layout::{LEADER_EPOCHS, PARTITION_METADATA};
 use crate::log_dir::{LogDir, Notice, NoticeKind, PartitionDir, PinnedLog};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::segment::OPENING_WITNESS;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
 
@@ -279,7 +282,7 @@ fn check_names(
     for entry in entries {
         // A store keeps witness files, which show that no other program has opened the partition. They are named like
         // deleted segments, but are not leftovers.
-        if entry.name == crate::journal::WITNESS || entry.name == crate::segment::OPENING_WITNESS {
+        if [WITNESS, OPENING_WITNESS, MANIFEST_WITNESS].iter().any(|witness| entry.name == *witness) {
             continue;
         }
         let path = directory.join(&entry.name);

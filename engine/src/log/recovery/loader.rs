@@ -10,13 +10,14 @@
 //!    newest snapshot and the batches after it.
 //!
 //! This file has steps 1 and 4, and selects the segments for steps 2 and 3. `loader/scan.rs` recovers one segment, and
-//! `loader/finish.rs` has step 5.
+//! `loader/finish.rs` has step 5. `loader/recorded.rs` compares the segments with the log's manifest.
 //!
 //! A store's [journal](crate::journal) records how far each log was acknowledged. A store refuses any repair that would
 //! change acknowledged bytes. Batch lengths and base offsets have no checksum, so a flipped bit can look like a torn
 //! write, an overlap or an offset overflow, and the repair would lose valid records.
 
 mod finish;
+mod recorded;
 mod scan;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,6 +39,8 @@ use crate::io::{EntryKind, Storage};
 use crate::log::LogConfig;
 use crate::log::abort_counts::AbortCounts;
 use crate::log::directory_storage::DirectoryStorage;
+use crate::log::manifest::{MANIFEST_WITNESS, Manifest};
+use crate::log::manifest_file::Recording;
 use crate::log::state_files::{is_failed_sync_noted, read_epochs, remove_snapshot, snapshot_crc};
 use crate::log::validate::leader::LogValidator;
 use crate::log::writer::{DeferredSnapshot, Writer, can_rebuild_snapshot, jitter, segment_config};
@@ -83,6 +86,12 @@ pub(super) struct LogLoader {
     ends: BTreeMap<Offset, Offset>,
     /// The recorded number of entries in each segment's transaction index, which reveals lost entries.
     abort_counts: AbortCounts,
+    recording: Recording,
+    /// The valid manifest that the directory has.
+    manifest: Option<Manifest>,
+    has_manifest_witness: bool,
+    /// Whether the leader epochs before the first segment must stay, because their records may be in remote storage.
+    may_be_tiered: bool,
     /// The recovery checkpoint's position, where the scan of its segment starts. The writer's newest savepoint (a copy
     /// of the producer state in memory) has the producers at that position.
     resume: Option<ResumePoint>,
@@ -171,6 +180,10 @@ impl LogLoader {
             needs_recovery: BTreeMap::new(),
             ends: BTreeMap::new(),
             abort_counts,
+            recording: Recording::Never,
+            manifest: None,
+            has_manifest_witness: false,
+            may_be_tiered,
             resume: None,
             is_resumed: false,
             is_state_from_checkpoint: false,
@@ -181,8 +194,17 @@ impl LogLoader {
         })
     }
 
-    /// Opens every segment and finds those that need recovery.
-    pub(super) fn load_segments(&mut self) -> Result<(), Error> {
+    /// Opens the segments for the first time, and compares them with the manifest.
+    pub(super) fn load_first(&mut self, recording: Recording) -> Result<(), Error> {
+        self.recording = recording;
+        let orphans = self.load_segments()?;
+        // The orphans show a loss too, so they stay until it has been dealt with.
+        self.compare_with_manifest()?;
+        self.remove_orphaned_indexes(&orphans)
+    }
+
+    /// Opens every segment and finds those that need recovery. Returns the index files that have no `.log` file.
+    fn load_segments(&mut self) -> Result<Vec<SegmentFileName>, Error> {
         let entries =
             list_names(&*self.storage, &self.directory).map_err(Error::io("list", &self.directory))?;
         let mut kinds_by_offset: BTreeMap<Offset, Vec<SegmentFileKind>> = BTreeMap::new();
@@ -210,6 +232,9 @@ impl LogLoader {
             self.writer.recovery_checkpoint = CheckpointFile::Unchecked;
         }
 
+        self.has_manifest_witness = entries.iter().any(|entry| entry.name == MANIFEST_WITNESS);
+
+        let mut orphans = Vec::new();
         for (base_offset, kinds) in kinds_by_offset {
             if kinds.contains(&SegmentFileKind::Snapshot) {
                 self.snapshots.insert(base_offset);
@@ -217,20 +242,17 @@ impl LogLoader {
             if kinds.contains(&SegmentFileKind::Log) {
                 self.open_segment(base_offset, &kinds)?;
             } else {
-                self.remove_orphaned_indexes(base_offset, &kinds)?;
+                // A snapshot needs no segment.
+                let indexes = kinds.into_iter().filter(|kind| *kind != SegmentFileKind::Snapshot);
+                let state = SegmentFileState::Live;
+                orphans.extend(indexes.map(|kind| SegmentFileName { offset: base_offset, kind, state }));
             }
         }
-        Ok(())
+        Ok(orphans)
     }
 
-    /// Removes the index files of a base offset that has no `.log` file. A snapshot stays, because it needs no segment.
-    fn remove_orphaned_indexes(
-        &mut self,
-        base_offset: Offset,
-        kinds: &[SegmentFileKind],
-    ) -> Result<(), Error> {
-        for kind in kinds.iter().copied().filter(|kind| *kind != SegmentFileKind::Snapshot) {
-            let name = SegmentFileName { offset: base_offset, kind, state: SegmentFileState::Live };
+    fn remove_orphaned_indexes(&mut self, orphans: &[SegmentFileName]) -> Result<(), Error> {
+        for name in orphans {
             let path = self.directory.join(name.to_string());
             self.storage.remove_file(&path).map_err(Error::io("remove", path))?;
             self.report.tidied.push(name.to_string());
@@ -351,6 +373,7 @@ impl LogLoader {
 
             let needs_split = self.recover_segments(first_unclean)?;
             if let Some(number) = needs_split {
+                self.prepare_change_from(self.segments[number].base_offset())?;
                 let parts = split(&self.storage, &self.directory, &self.segments[number])?;
                 self.needs_recovery.extend(parts.iter().map(|base| (*base, RecoveryReason::Split)));
                 // Earlier segments are already recovered.
@@ -361,7 +384,8 @@ impl LogLoader {
                     return Ok(());
                 }
             }
-            self.load_segments()?;
+            let orphans = self.load_segments()?;
+            self.remove_orphaned_indexes(&orphans)?;
         }
     }
 
@@ -369,8 +393,8 @@ impl LogLoader {
     /// loaded again.
     fn repair_overlaps(&mut self) -> Result<bool, Error> {
         for number in 1..self.segments.len() {
-            let earlier = &self.segments[number - 1];
-            let later = &self.segments[number];
+            let earlier = &Arc::clone(&self.segments[number - 1]);
+            let later = &Arc::clone(&self.segments[number]);
             let Some(&end) = self.ends.get(&earlier.base_offset()).filter(|end| **end > later.base_offset())
             else {
                 continue;
@@ -378,6 +402,7 @@ impl LogLoader {
             let first_byte = 0;
             let fault = format!("it ends at offset {end}, inside the next segment");
             self.check_may_change(earlier, first_byte, &fault)?;
+            self.prepare_change_from(earlier.base_offset())?;
             match overlap::repair(&*self.storage, &self.directory, earlier, end, later)? {
                 OverlapRepair::Done => {
                     self.report.tidied.push(format!("{:020}.log", later.base_offset().0));
@@ -492,6 +517,19 @@ impl LogLoader {
             self.snapshots.remove(&segment.base_offset());
         }
         self.writer.delete_segments(&self.directory_storage, segments, self.state.now_ms)
+    }
+
+    /// Durably deletes segment `number` and all later ones.
+    fn drop_segments_from(&mut self, number: usize) -> Result<(), Error> {
+        let mut dropped = self.segments.split_off(number);
+        if dropped.is_empty() {
+            return Ok(());
+        }
+        self.report.dropped.extend(dropped.iter().map(|segment| segment.base_offset()));
+        // Delete from the end, so that a crash leaves no gap.
+        dropped.reverse();
+        self.delete_segments(&dropped)?;
+        self.directory_storage.sync(&self.directory)
     }
 
     fn remove_snapshots_above(&mut self, offset: Offset) -> Result<(), Error> {

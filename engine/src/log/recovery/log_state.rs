@@ -37,14 +37,17 @@ pub(crate) enum Opener {
         resumes: bool,
         /// The end of the batches that recovery must leave as they are.
         acknowledged: Option<LogEnd>,
+        /// The offset at which a replica has lost records. Recovery deletes the later segments, so that the replica
+        /// fetches everything from there on again.
+        accepted_loss: Option<Offset>,
     },
 }
 
 impl Opener {
-    /// Sets the end of the acknowledged batches, if this opener is a store.
-    pub(crate) fn keeping(self, acknowledged: Option<LogEnd>) -> Self {
+    /// Sets what a store has found out about the log, if this opener is a store.
+    pub(crate) fn knowing(self, acknowledged: Option<LogEnd>, accepted_loss: Option<Offset>) -> Self {
         match self {
-            Self::Store { resumes, .. } => Self::Store { resumes, acknowledged },
+            Self::Store { resumes, .. } => Self::Store { resumes, acknowledged, accepted_loss },
             other => other,
         }
     }

@@ -11,6 +11,8 @@ use super::report::LogRecovery;
 use crate::error::Error;
 use crate::io::Storage;
 use crate::journal::WITNESS;
+use crate::log::manifest::MANIFEST_WITNESS;
+use crate::log::manifest_file::Recording;
 use crate::log::state_files::note_if_failed_sync;
 use crate::log::{Log, LogConfig};
 use crate::segment::OPENING_WITNESS;
@@ -20,7 +22,8 @@ use crate::types::TopicPartition;
 impl Log {
     /// Opens or creates a partition directory, and recovers the log if necessary. The caller must have exclusive
     /// access. Index files that contradict their segment are rebuilt, and overlapping segments are repaired. Lost
-    /// segments are not detected; [`LogDir::check_complete`](crate::log_dir::LogDir::check_complete) does that.
+    /// segments are not detected, and the log keeps no record of its segments; a
+    /// [`LogManager`](crate::log_dir::LogManager) does both.
     ///
     /// The last 512 entries of each offset and time index, and every transaction index entry, are checked against the
     /// end of their segment. A mismatch never truncates the log. If the repair of an overlap truncates a segment, it
@@ -40,18 +43,31 @@ impl Log {
         config: LogConfig,
         state: &LogState,
     ) -> Result<(Self, LogRecovery), Error> {
+        Self::open_recording(Recording::Never, storage, directory, topic_partition, config, state)
+    }
+
+    /// Like [`open`](Self::open), for a log that may keep a manifest.
+    pub(crate) fn open_recording(
+        recording: Recording,
+        storage: Arc<dyn Storage>,
+        directory: &Path,
+        topic_partition: TopicPartition,
+        config: LogConfig,
+        state: &LogState,
+    ) -> Result<(Self, LogRecovery), Error> {
         config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
         match storage.create_dir(directory) {
             Ok(()) => {}
             Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
             Err(e) => return Err(Error::io("create", directory)(e)),
         }
-        Self::open_as(Opener::Standalone, storage, directory, topic_partition, config, state)
+        Self::open_as(Opener::Standalone, recording, storage, directory, topic_partition, config, state)
     }
 
-    /// Like [`open`](Self::open), but for any [`Opener`], and the directory must exist.
+    /// Like [`open_recording`](Self::open_recording), but for any [`Opener`], and the directory must exist.
     pub(crate) fn open_as(
         opener: Opener,
+        recording: Recording,
         storage: Arc<dyn Storage>,
         directory: &Path,
         topic_partition: TopicPartition,
@@ -66,12 +82,14 @@ impl Log {
             state.log_start_offset.is_some() && topic_partition.topic != TRANSACTION_STATE_TOPIC;
         // A store keeps a witness file in its transaction log; see `log_dir::journal_recovery`. The file is named like
         // a deleted segment, but the store's own open must keep it, and has already removed the outdated ones. In any
-        // other partition, a witness file is left from a topic's deletion, and is removed.
+        // other partition, a witness file is left from a topic's deletion, and is removed. The manifest has a witness
+        // file of its own, which stays if this log is going to keep the manifest up to date.
         let witnesses: &[&str] = match opener {
             Opener::Store { .. } if topic_partition.topic == TRANSACTION_STATE_TOPIC => {
-                &[OPENING_WITNESS, WITNESS]
+                &[MANIFEST_WITNESS, OPENING_WITNESS, WITNESS]
             }
-            _ => &[],
+            _ if recording == Recording::Never => &[],
+            _ => &[MANIFEST_WITNESS],
         };
 
         // A failed sync leaves a marker file, which makes the next open rewrite the unflushed data.
@@ -89,7 +107,7 @@ impl Log {
                 opener,
             )
             .map_err(note_failed_sync)?;
-            loader.load_segments()?;
+            loader.load_first(recording).map_err(note_failed_sync)?;
 
             // The partition directory's name must be durable before its first segment is created. The name may be
             // unsynced in two cases. A directory without a segment is new, or an earlier open has failed at this sync.

@@ -13,6 +13,7 @@ use crate::batch::BatchBuilder;
 use crate::error::Error;
 use crate::io::Storage;
 use crate::io::storage::list_names;
+use crate::log::manifest_file::discard_manifest;
 use crate::log::{LogListing, SegmentInfo, compacting_below, raise_marker};
 use crate::log_dir::view::{LogDir, PartitionDir, end_of};
 use crate::types::Offset;
@@ -28,6 +29,9 @@ pub fn mark_compacted_copy(
 ) -> Result<(), Error> {
     let storage = &**dir.storage();
     let (listing, _) = dir.listing(partition)?;
+    // The sizes are going to change. The store records them when it opens the copy.
+    discard_manifest(storage, &partition.path)?;
+
     let epochs = dir.leader_epochs(partition);
     for pair in listing.segments.windows(2) {
         let [segment, next] = pair else { unreachable!("a window has two segments") };

@@ -26,6 +26,7 @@ use crate::cold::{ColdCollect, ColdSort};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::journal::{Contents, JournalFiles, StoredJournal};
+use crate::log::manifest_file::discard_manifest;
 use crate::log::{RECOVERY_CHECKPOINT, note_if_failed_sync};
 use crate::log_dir::files::layout::{CLEAN_SHUTDOWN, CLEANER_OFFSETS, LEADER_EPOCHS, RECOVERY_POINTS};
 use crate::log_dir::view::{LogDir, RootOwner, lock_root, refuse_symlink};
@@ -434,12 +435,13 @@ impl JournalRecovery {
     }
 
     /// Accepts a loss. It makes crash recovery scan every log from its start and truncate it at the first bad batch. It
-    /// also removes the checkpoints and leader epochs, which would otherwise keep reporting the loss.
+    /// also removes the manifests, checkpoints and leader epochs, which would otherwise keep reporting the loss.
     pub(crate) fn distrust_logs(&mut self, dir: &LogDir) -> Result<(), Error> {
         self.repair_files()?;
         self.fate = JournalFate::LossAccepted;
 
         for partition in dir.partitions() {
+            discard_manifest(&*self.storage, &partition.path)?;
             for name in [RECOVERY_CHECKPOINT, LEADER_EPOCHS] {
                 remove_durably(&*self.storage, &partition.path.join(name))?;
             }

@@ -8,11 +8,11 @@ use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::storage::{list_names, remove_if_there};
 use crate::io::{Entry, EntryKind, Storage};
-use crate::log::raise_marker;
+use crate::log::manifest_file::discard_manifest;
 use crate::log_dir::files::directory_name::deleted_name;
 use crate::log_dir::files::layout::check_level;
 use crate::log_dir::files::layout::{has_log_files, is_partition_file};
-use crate::log_dir::view::{LogDir, PartitionDir, RootOwner};
+use crate::log_dir::view::{LogDir, RootOwner};
 use crate::types::TopicPartition;
 
 /// Durably creates a directory in an existing one, unless it is there.
@@ -51,33 +51,6 @@ impl LogDir {
     pub fn open_or_create(storage: Arc<dyn Storage>, path: &Path) -> Result<Self, Error> {
         let root = create_log_directory(&*storage, path)?;
         Self::open_root(storage, &root, RootOwner::Detect)
-    }
-
-    /// If a log has lost a middle segment, marks its offset gaps as explained, so that no later check refuses it for
-    /// them. A corrupt log is left for recovery to report.
-    pub(crate) fn accept_gaps(&self, partition: &PartitionDir) -> Result<(), Error> {
-        let losses = match self.all_missing_records(partition) {
-            Ok(losses) if !losses.is_empty() => losses,
-            Err(error @ Error::Io { .. }) => return Err(error),
-            _ => return Ok(()),
-        };
-        let (log, _) = self.listing(partition)?;
-        let [first, .., last] = &log.segments[..] else { return Ok(()) };
-        let sealed = first.base_offset..last.base_offset;
-        if !losses.iter().any(|loss| sealed.contains(&loss.offsets.start)) {
-            return Ok(());
-        }
-
-        // The marker also hides any later loss below it, so it goes no higher than it must.
-        let gap_end = match self.last_gap_end(&log) {
-            Ok(Some(gap_end)) => gap_end,
-            Ok(None) => return Ok(()),
-            Err(error @ Error::Io { .. }) => return Err(error),
-            // A gap may follow a corrupt segment.
-            Err(_) => sealed.end,
-        };
-        raise_marker(&**self.storage(), &partition.path, gap_end)?;
-        self.storage().sync_directory(&partition.path).map_err(Error::sync(&partition.path))
     }
 }
 
@@ -135,6 +108,7 @@ pub(super) fn is_immovable(error: &Error) -> bool {
 
 /// Removes a partition under its own name. A mount point is only emptied.
 pub(super) fn remove_in_place(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
+    discard_manifest(storage, path)?;
     // Remove the `.log` files durably before any other file. A store has put a witness file in the directory (see
     // `journal_recovery`), and its recovery completes the deletion only if that file exists. If a crash left segments
     // without the witness file, recovery would keep them.

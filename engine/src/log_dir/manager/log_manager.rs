@@ -18,22 +18,20 @@ use super::inactive::InactiveLog;
 use super::offset_checkpoints::{
     CheckpointFile, CheckpointedOffsets, Entries, OffsetCheckpoints, read_checkpoint,
 };
-use crate::error::Error;
+use crate::error::{Error, MissingRecords};
 use crate::io::Storage;
 use crate::io::storage::{list_names, read_small, remove_if_there, replace_file};
 use crate::journal::Fact;
 use crate::log::core::LogOwner;
+use crate::log::manifest_file::Recording;
 use crate::log::{Log, LogConfig, LogRecovery, LogState, Opener};
+use crate::log_dir::AcknowledgedEnds;
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
 use crate::log_dir::files::layout::{
     CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
 };
 use crate::log_dir::files::{PartitionMetadata, Uuid};
-use crate::log_dir::view::{
-    LockedView, LogDir, Notice, NoticeKind, PartitionDir, RootOwner, lock_root, refuse_symlink,
-    with_locked_view,
-};
-use crate::log_dir::{AcknowledgedEnds, JournalRecovery};
+use crate::log_dir::view::{LogDir, Notice, NoticeKind, PartitionDir, RootOwner, lock_root, refuse_symlink};
 use crate::machine::fork::Process;
 use crate::machine::sync::{AtomicUsize, Mutex, ReentrantMutex, RwLock};
 use crate::pool::map_on_threads;
@@ -67,8 +65,8 @@ impl fmt::Debug for OpenOptions<'_> {
 /// A log directory that this process writes to exclusively, holding the broker's lock. A partition that fails to open
 /// does not affect the others.
 ///
-/// Open it with [`open_checked`](Self::open_checked) and [`LogDir::check_complete`], so that a log that has lost
-/// segments is refused. This also creates a new directory:
+/// Each log records its sealed segments in `redrive-manifest`, and every open refuses a log that has lost one. Use
+/// [`open_checked`](Self::open_checked) and [`LogDir::check_complete`] to check the logs without that file too. This also creates a new directory:
 ///
 /// ```
 /// use redrive::log_dir::{LogDir, LogManager, OpenOptions};
@@ -112,6 +110,8 @@ pub struct LogManager {
     pub(super) deleted: Mutex<BTreeMap<OsString, PendingRemoval>>,
     failed: BTreeMap<TopicPartition, Error>,
     notices: Vec<Notice>,
+    suspected_losses: Vec<MissingRecords>,
+    recording: Recording,
     /// The recovery points, log start offsets and high watermarks of partitions that are not open, which are written
     /// back unchanged.
     unopened_entries: Mutex<CheckpointedOffsets>,
@@ -165,78 +165,36 @@ pub struct LogDirRecovery {
     pub partitions: BTreeMap<TopicPartition, LogRecovery>,
 }
 
+/// What was found out about a directory before its logs are opened.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct OpenPlan {
+    /// The ends below which crash recovery may change no log.
+    pub(crate) acknowledged: AcknowledgedEnds,
+    /// The offset from which a replica has to fetch each of its damaged logs again.
+    pub(crate) accepted_losses: BTreeMap<TopicPartition, Offset>,
+    pub(crate) suspected_losses: Vec<MissingRecords>,
+}
+
+/// The decision about one partition. An error refuses it. Otherwise it is opened, even if it has this suspect gap.
+pub(crate) type Admission = Result<Option<MissingRecords>, Error>;
+/// Makes that decision, from a view of the directory that was read under its lock.
+pub(crate) type PartitionCheck<'a> = dyn Fn(&LogDir, &PartitionDir) -> Admission + Sync + 'a;
+
 /// Size limit for `partition.metadata`, which normally has 43 bytes.
 const PARTITION_METADATA_BYTES_MAX: usize = 4096;
 /// The thread count of a checkpoint while the directory is open. Only a close writes the files in parallel.
 const ONE_THREAD: usize = 1;
 
 impl LogManager {
-    /// Opens or creates a log directory. Takes the lock, removes the clean-shutdown marker and recovers every
-    /// partition. After an unclean shutdown, `-future`, `-stray` and `-delete` logs are also recovered, but not kept
-    /// open. The journal of a crashed [`Store`](crate::Store) is applied first, and then removed.
-    ///
-    /// **Like a broker, this accepts a log that has lost segments, and overwrites the checkpoints that show the loss.**
-    /// Use [`open_checked`](Self::open_checked) unless the log can be fetched again from a leader.
-    ///
-    /// # Errors
-    /// [`Error::HeldByBroker`]; [`Error::NotALogDirectory`] for the parent of a log directory; [`Error::Checkpoint`]
-    /// for a malformed checkpoint, in which case the logs and the marker are unchanged; [`Error::Inconsistent`];
-    /// [`Error::Io`].
-    pub fn open(
-        storage: Arc<dyn Storage>,
-        path: &Path,
-        options: &OpenOptions<'_>,
-    ) -> Result<(Self, LogDirRecovery), Error> {
-        Self::open_checked(storage, path, options, &|_| Ok(()))
-    }
-
-    /// Like [`open`](Self::open), but calls `check` before opening each partition. A rejected partition is reported in
-    /// [`failed`](Self::failed), and its files and checkpoint entries stay unchanged.
-    ///
-    /// Pass [`LogDir::check_complete`] to refuse a log that has lost segments, as [above](Self). Call it directly in
-    /// the `check` closure, as that example does. It then uses the checkpoints that this call has read under the
-    /// directory's lock. If the closure hands it to another thread, it may take that lock for a running broker's, and
-    /// miss a loss.
-    ///
-    /// # Errors
-    /// As [`open`](Self::open).
-    pub fn open_checked(
-        storage: Arc<dyn Storage>,
-        path: &Path,
-        options: &OpenOptions<'_>,
-        check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
-    ) -> Result<(Self, LogDirRecovery), Error> {
-        Self::open_with(storage, path, options, check, Opener::Manager { resumes: false }, &mut take_over)
-    }
-
-    /// Like [`open_checked`](Self::open_checked), but crash recovery scans only the batches after each log's last
-    /// [recovery checkpoint](Log::checkpoint_recovery). Earlier batches are trusted, as those in flushed segments
-    /// always are. A log without a matching checkpoint is recovered as usual.
-    ///
-    /// A checkpoint does not match if its checksum is wrong, the batches just before its position have changed, an
-    /// index has lost entries, or a sync has failed. A truncation below its position, or one that removes whole
-    /// segments, deletes it.
-    ///
-    /// # Errors
-    /// As [`open`](Self::open).
-    pub fn open_resuming(
-        storage: Arc<dyn Storage>,
-        path: &Path,
-        options: &OpenOptions<'_>,
-        check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
-    ) -> Result<(Self, LogDirRecovery), Error> {
-        Self::open_with(storage, path, options, check, Opener::Manager { resumes: true }, &mut take_over)
-    }
-
     /// Opens the directory. `prepare` runs under the lock, before anything is changed, and must repair or refuse a
-    /// malformed checkpoint.
+    /// malformed checkpoint. `check` then decides about each partition.
     pub(crate) fn open_with(
         storage: Arc<dyn Storage>,
         path: &Path,
         options: &OpenOptions<'_>,
-        check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
+        check: Option<&PartitionCheck<'_>>,
         opener: Opener,
-        prepare: &mut dyn FnMut(&LogDir) -> Result<AcknowledgedEnds, Error>,
+        prepare: &mut dyn FnMut(&LogDir) -> Result<OpenPlan, Error>,
     ) -> Result<(Self, LogDirRecovery), Error> {
         let path = create_log_directory(&*storage, path)?;
         let lock = lock_root(&*storage, &path)?;
@@ -246,7 +204,7 @@ impl LogManager {
             Opener::Store { .. } => LogDir::open_root(Arc::clone(&storage), &path, RootOwner::Store),
             _ => LogDir::open_root(Arc::clone(&storage), &path, RootOwner::Detect),
         };
-        let acknowledged = prepare(&list()?)?;
+        let mut plan = prepare(&list()?)?;
         let recovery_points = read(RECOVERY_POINTS)?;
         let log_starts = read(LOG_STARTS)?;
         let high_watermarks = read(HIGH_WATERMARKS)?;
@@ -254,12 +212,18 @@ impl LogManager {
         // `prepare` may have removed partitions or the clean shutdown marker.
         let found = list()?;
 
+        // The checks come first, because one that reads the directory itself must still find the marker.
+        let refused = check.map(|check| check_all(&found, options, check, &mut plan)).unwrap_or_default();
+        for gap in &plan.suspected_losses {
+            tracing::warn!(directory = ?gap.directory, offsets = ?gap.offsets, "an offset gap may be a lost segment");
+        }
+
         let was_clean = found.is_clean_shutdown();
         remove_clean_shutdown_marker(&*storage, &path)?;
 
         let mut offsets = CheckpointedOffsets { recovery_points, log_starts, high_watermarks };
         let OpenedLogs { logs, reports, failed, remote_starts } =
-            Self::open_partitions(&storage, &found, options, check, opener, &acknowledged, &offsets);
+            Self::open_partitions(&storage, &found, options, refused, opener, &plan, &offsets);
 
         // Only the entries of partitions that are not open are kept. The open logs supply their own.
         for entries in offsets.files_mut() {
@@ -290,6 +254,8 @@ impl LogManager {
             deleted: Mutex::new(deleted),
             failed,
             notices,
+            suspected_losses: plan.suspected_losses,
+            recording: recording_in(&found, opener),
             remote_starts: Mutex::new(remote_starts),
             reopening: ReentrantMutex::default(),
             unopened_entries: Mutex::new(offsets),
@@ -308,14 +274,14 @@ impl LogManager {
         Ok((manager, LogDirRecovery { was_clean, partitions: reports }))
     }
 
-    /// Opens and recovers each partition of `found` that passes `check`, starting from its checkpointed `offsets`.
+    /// Opens and recovers each partition of `found` that was not `refused`, starting from its checkpointed `offsets`.
     fn open_partitions(
         storage: &Arc<dyn Storage>,
         found: &LogDir,
         options: &OpenOptions<'_>,
-        check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
+        refused: BTreeMap<TopicPartition, Error>,
         opener: Opener,
-        acknowledged: &AcknowledgedEnds,
+        plan: &OpenPlan,
         offsets: &CheckpointedOffsets,
     ) -> OpenedLogs {
         let was_clean = found.is_clean_shutdown();
@@ -327,15 +293,18 @@ impl LogManager {
             may_reset: options.may_reset,
             now_ms: options.now_ms,
         };
-        let locked = Arc::new(found.under_own_lock());
+        let refused = Mutex::new(refused);
         let results = open_all(found.partitions(), options, |partition| {
             let PartitionDir { topic_partition: name, path } = partition;
+            if let Some(error) = refused.lock().remove(name) {
+                return Err(error);
+            }
             refuse_symlink(&**storage, path)?;
+            let recording = recording_in(found, opener);
+            let opener =
+                opener.knowing(plan.acknowledged.get(name).copied(), plan.accepted_losses.get(name).copied());
             let config = (options.config)(name);
-            let view = LockedView { dir: Arc::clone(&locked), has_retention: config.cleanup_policy.delete };
-            with_locked_view(view, || check(partition))?;
-            let opener = opener.keeping(acknowledged.get(name).copied());
-            Log::open_as(opener, Arc::clone(storage), path, name.clone(), config, &state_of(name))
+            Log::open_as(opener, recording, Arc::clone(storage), path, name.clone(), config, &state_of(name))
         });
         OpenedLogs::new(results, &state_of)
     }
@@ -385,6 +354,13 @@ impl LogManager {
         &self.notices
     }
 
+    /// The offset gaps that the open has accepted, although they may be lost segments. Compaction on a leader or a
+    /// truncation can leave the same gap. Only a log without a manifest has such doubts, and the open usually writes one,
+    /// so a gap is reported once.
+    pub fn suspected_losses(&self) -> &[MissingRecords] {
+        &self.suspected_losses
+    }
+
     /// Creates a partition and stores its topic id, if given. If the partition exists, returns its log with its current
     /// settings, after [reopening](Self::reopen) it if it is poisoned.
     ///
@@ -431,7 +407,7 @@ impl LogManager {
         self.checkpoints.forget_cleaner_offsets(std::slice::from_ref(partition))?;
 
         let state = LogState { clean_shutdown: true, now_ms, ..LogState::default() };
-        let (log, _) = Log::open(Arc::clone(&self.storage), &path, partition.clone(), config, &state)?;
+        let (log, _) = self.open_log(&path, partition, config, &state)?;
         if let Some(topic_id) = topic_id {
             self.keep_topic_id(&log, topic_id)?;
         }
@@ -478,8 +454,7 @@ impl LogManager {
             now_ms,
             ..LogState::default()
         };
-        let (log, _) =
-            Log::open(Arc::clone(&self.storage), &old.directory(), partition.clone(), old.config(), &state)?;
+        let (log, _) = self.open_log(&old.directory(), partition, old.config(), &state)?;
         let end = log.log_end_offset();
         if end < start {
             return Err(Error::EndsBelowLogStart { partition: partition.clone(), end, log_start: start });
@@ -495,6 +470,17 @@ impl LogManager {
         let log = Arc::new(log);
         self.logs.write().insert(partition.clone(), Arc::clone(&log));
         Ok(Some(log))
+    }
+
+    /// Opens or creates one log while the directory is open.
+    fn open_log(
+        &self,
+        path: &Path,
+        name: &TopicPartition,
+        config: LogConfig,
+        state: &LogState,
+    ) -> LogOrError {
+        Log::open_recording(self.recording, Arc::clone(&self.storage), path, name.clone(), config, state)
     }
 
     /// Writes `partition.metadata`, or checks the existing one.
@@ -707,12 +693,33 @@ fn remove_clean_shutdown_marker(storage: &dyn Storage, root: &Path) -> Result<()
     storage.sync_directory(root).map_err(Error::sync(root))
 }
 
-/// Applies and removes the journal of a crashed store. Returns no ends that the logs must reach, because recovery by
-/// Kafka's rules may truncate a log anywhere.
-fn take_over(dir: &LogDir) -> Result<AcknowledgedEnds, Error> {
-    let accepts_loss = false;
-    JournalRecovery::take_over(dir, accepts_loss)?;
-    Ok(AcknowledgedEnds::new())
+/// Checks the partitions in parallel. Returns the errors of those that are refused, and adds the suspect gaps to `plan`.
+fn check_all(
+    found: &LogDir,
+    options: &OpenOptions<'_>,
+    check: &PartitionCheck<'_>,
+    plan: &mut OpenPlan,
+) -> BTreeMap<TopicPartition, Error> {
+    let locked = found.under_own_lock();
+    let admissions = map_on_threads(found.partitions(), options.threads.get(), |partition| {
+        refuse_symlink(&**found.storage(), &partition.path)?;
+        check(&locked, partition)
+    });
+
+    let mut refused = BTreeMap::new();
+    for (partition, admission) in found.partitions().iter().zip(admissions) {
+        match admission {
+            Ok(gap) => plan.suspected_losses.extend(gap),
+            Err(error) => _ = refused.insert(partition.topic_partition.clone(), error),
+        }
+    }
+    refused
+}
+
+/// Decides when the logs of a directory get their manifests.
+fn recording_in(dir: &LogDir, opener: Opener) -> Recording {
+    let is_brokers = dir.meta_properties().is_some() && !matches!(opener, Opener::Store { .. });
+    if is_brokers { Recording::FromFirstChange } else { Recording::FromOpen }
 }
 
 /// Finds the `-delete` directories in `root`. As in a broker, the delay of each starts again at an open.

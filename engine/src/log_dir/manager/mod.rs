@@ -1,6 +1,6 @@
 //! Writing to a log directory while holding its lock.
 //!
-//! Start with `log_manager`. It uses `offset_checkpoints` for the checkpoint files, `retention` and `directories` to
+//! Start with `log_manager`, and `opening` for the calls that open a directory. They use `offset_checkpoints` for the checkpoint files, `retention` and `directories` to
 //! delete data, `inactive` to recover the logs that are not served, and `close` to shut down. `stopped_log` is
 //! separate: it appends markers to one log of a stopped broker.
 
@@ -9,11 +9,14 @@ mod directories;
 mod inactive;
 mod log_manager;
 mod offset_checkpoints;
+mod opening;
 mod retention;
 mod stopped_log;
 
 pub(crate) use directories::{
     create_directory, discard_partition, refuse_foreign_directory, remove_tree, sync_parent,
 };
+pub(crate) use log_manager::OpenPlan;
 pub use log_manager::{LogDirRecovery, LogManager, OpenOptions, check_duplicates};
+pub use opening::open_for_recovery;
 pub use stopped_log::{AddedMarkers, StoppedLog};

@@ -2,8 +2,7 @@
 //!
 //! Start with `log_dir`, which lists partitions with the help of `segments`, `pinned_log` and `foreign_directories`.
 //! `log_copy` opens a log for reading, `completion` looks up its markers, `missing_segments` detects lost records, and
-//! `cluster` chooses among replicas. `own_lock` keeps a manager from taking itself for a running broker. `notice`
-//! has the remarks about skipped files.
+//! `cluster` chooses among replicas. `notice` has the remarks about skipped files.
 
 mod cluster;
 mod completion;
@@ -12,7 +11,6 @@ mod log_copy;
 mod log_dir;
 mod missing_segments;
 mod notice;
-mod own_lock;
 mod pinned_log;
 mod segments;
 
@@ -24,6 +22,5 @@ pub(crate) use log_dir::{Lengths, ListedSegments, RootOwner};
 pub use log_dir::{LogDir, PartitionDir};
 pub(crate) use log_dir::{lock_root, refuse_symlink};
 pub use notice::{Notice, NoticeKind};
-pub(super) use own_lock::{LockedView, with_locked_view};
 pub use pinned_log::PinnedLog;
 pub(super) use segments::end_of;

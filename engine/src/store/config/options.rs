@@ -100,6 +100,9 @@ impl StoreOptions {
     /// Opens a directory even if acknowledged records are missing or its files are from different moments. Each log
     /// keeps its intact start, a missing partition is created empty, and transactions that the coordinator has lost are
     /// aborted. A transaction may then be in only some of its partitions. Copy the directory first.
+    ///
+    /// A [replica](Self::replicated) deletes the segments after a lost one, and fetches them again. It must not be in the
+    /// ISR then.
     pub fn accept_data_loss(mut self) -> Self {
         self.accepts_data_loss = true;
         self

@@ -17,7 +17,7 @@
 //! |---|---|---|
 //! | [`JournalRecovery::check_repairable`] | malformed log start offsets, of which the journal has no copy | no |
 //! | [`topics::missing_partitions`] | a stored topic that lacks a partition | no |
-//! | [`LogDir::missing_records`] | a log that lacks flushed records, according to Kafka's own files | no |
+//! | [`LogDir::missing_records`] | a log that lacks flushed records, according to its manifest or else Kafka's own files | no |
 //! | [`JournalRecovery::plan_for_store`] | a damaged journal, or logs that do not match it; `log_dir/journal_recovery/case.rs` has the cases | no |
 //! | [`log_start::check_copied_in`] | a partition that was copied in without its log start offset | no |
 //! | [`consistency::check`] | a data log ahead of `__transaction_state`, where the journal cannot rule that out | no |
@@ -30,6 +30,8 @@
 //! - a missing partition is still there, as a `-stray` directory;
 //! - crash recovery cannot read a log;
 //! - `__transaction_state` has another partition count than the configured one.
+//!
+//! A store with replicas has only the check in [`replica`].
 //!
 //! The losses that no check can see are listed in `docs/design/crash-recovery.md`.
 
@@ -45,15 +47,15 @@ use super::interrupted::Interrupted;
 use super::leftovers::{self, Leftovers};
 use super::phases::Phases;
 use super::topics::{self, FoundTopics};
-use super::{consistency, copied, log_start};
-use crate::error::Error;
+use super::{consistency, copied, log_start, replica};
+use crate::error::{Error, MissingRecords};
 use crate::io::storage::exists;
 use crate::io::{FileCache, Storage};
 use crate::journal::Journal;
 use crate::log::{Log, LogConfig, LogRecovery, Opener};
 use crate::log_dir::files::change_file::Change;
 use crate::log_dir::{
-    self, AcknowledgedEnds, JournalRecovery, LogDir, LogManager, OpenOptions, PartitionDir,
+    self, AcknowledgedEnds, JournalRecovery, LogDir, LogManager, OpenOptions, OpenPlan, PartitionDir,
 };
 use crate::machine::descriptors::reserve_descriptors;
 use crate::pool::map_on_threads;
@@ -208,7 +210,7 @@ fn attempt(
         }
         phases.finish("journal");
         leftovers = leftovers::hold(dir);
-        Ok(prepared.acknowledged.clone())
+        Ok(prepared.open.clone())
     };
     let config = |partition: &TopicPartition| log_config(&partition.topic, &file, &settings);
     let files = FileCache::new(Arc::clone(&options.storage), settings.open_files_max);
@@ -217,11 +219,11 @@ fn attempt(
         path,
         &open_options(options, &settings, purpose, &config),
         // `before_recovery` has all the checks, so none is needed for a single partition.
-        &|_| Ok(()),
-        Opener::Store { resumes: settings.has_checkpoints(), acknowledged: None },
+        None,
+        Opener::Store { resumes: settings.has_checkpoints(), acknowledged: None, accepted_loss: None },
         &mut before_recovery,
     );
-    let Prepared { interrupted, plan, unused_from, repairs, acknowledged } = prepared;
+    let Prepared { interrupted, plan, unused_from, repairs, open } = prepared;
     if has_repaired_settings {
         return Ok(Attempt::RepairedSettings(repairs));
     }
@@ -253,7 +255,12 @@ fn attempt(
         next_producer_id,
         deletions: interrupted.deletions,
         leftovers,
-        work: RecoveryWork { repairs, logs: recovery.partitions, acknowledged, stray_losses },
+        work: RecoveryWork {
+            repairs,
+            logs: recovery.partitions,
+            acknowledged: open.acknowledged,
+            stray_losses,
+        },
     })))
 }
 
@@ -356,8 +363,8 @@ struct Prepared {
     /// A lower bound for new producer ids.
     unused_from: Option<ProducerId>,
     repairs: RepairReasons,
-    /// The ends below which crash recovery may change no log. There are none if a loss is accepted.
-    acknowledged: AcknowledgedEnds,
+    /// It has no acknowledged ends if a loss is accepted.
+    open: OpenPlan,
 }
 
 /// Checks the directory, and fails if it must be refused. If it passes, completes its logs from the journal, and
@@ -370,17 +377,18 @@ fn prepare(
     phases: &mut Phases,
 ) -> Result<Prepared, Error> {
     let interrupted = Interrupted::find(dir, file)?;
-    // A replica gets missing records from its leader.
+    let threads =
+        settings.recovery_threads.get().min(dir.partitions().len() / PARTITIONS_PER_CHECKING_THREAD);
+    let locked = dir.under_own_lock();
     if options.is_replicated {
+        let open = replica::check(&locked, &interrupted.remaining(dir), options.accepts_data_loss, threads)?;
         phases.finish("check");
         JournalRecovery::take_over_replica(dir, &interrupted.partitions, options.accepts_data_loss)?;
         interrupted.remove(dir)?;
-        return Ok(Prepared { interrupted, ..Prepared::default() });
+        return Ok(Prepared { interrupted, open, ..Prepared::default() });
     }
 
     topics::refuse_strays(dir, file)?;
-    let threads =
-        settings.recovery_threads.get().min(dir.partitions().len() / PARTITIONS_PER_CHECKING_THREAD);
     let mut plan =
         JournalRecovery::plan_for_store(dir, settings.has_checkpoints(), &interrupted.partitions, threads)?;
     if !options.accepts_data_loss {
@@ -390,16 +398,18 @@ fn prepare(
     let repairs = plan.repair_reasons();
 
     // The checks see the small files as they will be after their repair.
-    let locked = dir.under_own_lock();
     let repaired = plan.repaired(&locked)?;
     let repaired = repaired.as_ref().unwrap_or(&locked);
+    let mut open = OpenPlan::default();
     let unused_from = match check_directory(repaired, options, file, &interrupted, &mut plan, threads) {
-        Ok(unused_from) => Some(unused_from),
+        Ok((unused_from, gaps)) => {
+            open.suspected_losses = gaps;
+            Some(unused_from)
+        }
         // Do not accept these errors as a loss. The directory may be intact once their cause is removed.
         Err(error @ (Error::Io { .. } | Error::Checkpoint { .. })) => return Err(error),
         Err(error) if options.accepts_data_loss => {
             tracing::warn!(%error, "accepting data loss");
-            dir.partitions().iter().try_for_each(|partition| locked.accept_gaps(partition))?;
             plan.distrust_logs(dir)?;
             topics::create_missing(dir, file)?;
             None
@@ -414,9 +424,10 @@ fn prepare(
     if !options.is_read_only && !dir.partitions().is_empty() && !plan.is_original()? {
         copied::sync_all(dir, &interrupted.remaining(dir), settings.recovery_threads.get())?;
     }
-    let acknowledged =
-        if options.accepts_data_loss { AcknowledgedEnds::new() } else { plan.acknowledged_ends() };
-    Ok(Prepared { interrupted, plan: Some(plan), unused_from, repairs, acknowledged })
+    if !options.accepts_data_loss {
+        open.acknowledged = plan.acknowledged_ends();
+    }
+    Ok(Prepared { interrupted, plan: Some(plan), unused_from, repairs, open })
 }
 
 fn is_transaction_state(partition: &TopicPartition) -> bool {
@@ -428,7 +439,8 @@ fn coordinates_alone(options: &StoreOptions) -> bool {
     options.markers.is_none() && options.producer_ids.is_none()
 }
 
-/// Refuses a directory that is incomplete, or returns a lower bound for new producer ids. It only reads.
+/// Refuses a directory that is incomplete. Otherwise returns a lower bound for new producer ids, and the offset gaps that
+/// may be losses. It only reads.
 fn check_directory(
     dir: &LogDir,
     options: &StoreOptions,
@@ -436,7 +448,7 @@ fn check_directory(
     interrupted: &Interrupted,
     plan: &mut JournalRecovery,
     threads: usize,
-) -> Result<ProducerId, Error> {
+) -> Result<(ProducerId, Vec<MissingRecords>), Error> {
     if let Some(partition) = topics::missing_partitions(dir, file)?.first() {
         return Err(if plan.lists(partition) {
             topics::lost_partition_error(dir.root(), partition)
@@ -447,19 +459,22 @@ fn check_directory(
 
     let partitions = interrupted.remaining(dir);
     let check_partition = |partition: &PartitionDir| {
-        let mut found = dir.missing_records(partition);
-        if matches!(found, Ok(Some(_))) && plan.lists(&partition.topic_partition) {
-            // The journal reveals a lost segment by its size. A gap that it does not mind was accepted earlier.
-            found = dir.missing_apart_from_gaps(partition);
-        }
-        match found {
-            Ok(Some(missing)) if !missing.may_be_unflushed => Err(Error::MissingRecords(Box::new(missing))),
+        let checks_end = true;
+        match dir.examine_before_open(partition, checks_end) {
+            Ok(examined) => match examined.losses.into_iter().find(|loss| !loss.may_be_unflushed) {
+                Some(loss) => Err(Error::MissingRecords(Box::new(loss))),
+                // The journal has the size of the sealed segments, and so leaves no doubt about a gap.
+                None => Ok(examined.gap.filter(|_| !plan.lists(&partition.topic_partition))),
+            },
             // Recovery overwrites the evidence of a loss, so an error that may not recur must not skip this check.
             Err(error @ Error::Io { .. }) => Err(error),
-            _ => Ok(()),
+            Err(_) => Ok(None),
         }
     };
-    map_on_threads(&partitions, threads, check_partition).into_iter().collect::<Result<(), Error>>()?;
+    let mut gaps = Vec::new();
+    for checked in map_on_threads(&partitions, threads, check_partition) {
+        gaps.extend(checked?);
+    }
     if let Some(refusal) = plan.take_refusal() {
         return Err(refusal);
     }
@@ -476,9 +491,9 @@ fn check_directory(
     // only if the logs have all of the journal's records, and if this store is their only coordinator.
     let logs_are_known_to_agree = plan.shows_logs_agree();
     if !logs_are_known_to_agree && plan.is_applied() && has_own_ids && coordinates_alone(options) {
-        consistency::check(dir, &partitions)
+        Ok((consistency::check(dir, &partitions)?, gaps))
     } else {
-        Ok(ProducerId(0))
+        Ok((ProducerId(0), gaps))
     }
 }
 

@@ -173,11 +173,12 @@ fn needless_salvage(
     let in_memory: Arc<dyn Storage> = Arc::new(tracker.clone());
     let (recovery, report) = run_salvage(&in_memory, root, options).ok()?;
 
-    let is_journal = |path: &PathBuf| {
-        let name = path.file_name().and_then(|name| name.to_str());
-        name.and_then(StoreFile::of) == Some(StoreFile::Journal)
+    // A manifest's bytes depend on its history too, and the check above has shown that it accepts the logs.
+    let is_rewritten_anyway = |path: &PathBuf| {
+        let kind = path.file_name().and_then(|name| name.to_str()).and_then(StoreFile::of);
+        matches!(kind, Some(StoreFile::Journal | StoreFile::Manifest | StoreFile::ManifestWitness))
     };
-    let is_needless = report == SalvageReport::default() && tracker.changes().keys().all(is_journal);
+    let is_needless = report == SalvageReport::default() && tracker.changes().keys().all(is_rewritten_anyway);
     is_needless.then_some(recovery)
 }
 

@@ -9,9 +9,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redrive::Error;
+use redrive::internals::discard_manifest;
 use redrive::io::FileSystem;
 use redrive::log::LogConfig;
-use redrive::log_dir::{LogDir, LogManager, OpenOptions};
+use redrive::log_dir::{LogDir, LogManager, OpenOptions, PartitionDir};
 use redrive::types::TopicPartition;
 
 use super::replica::PartitionCopy;
@@ -66,14 +67,19 @@ impl MirrorDirectory {
             now_ms: now_ms(),
             progress: None,
         };
-        let (manager, _) =
-            LogManager::open(within_file_limit(FileSystem), path, &options).map_err(|error| match error {
-                Error::HeldByBroker { .. } => Failure::Input(format!(
-                    "another process is writing to {}; stop it, or choose another --out",
-                    path.display()
-                )),
-                error => error.into(),
-            })?;
+        // A damaged log is copied again, so the record of its segments must not refuse it.
+        let accept = |log: &PartitionDir| match damaged.contains(&log.topic_partition) {
+            true => discard_manifest(&FileSystem, &log.path),
+            false => Ok(()),
+        };
+        let (manager, _) = LogManager::open_checked(within_file_limit(FileSystem), path, &options, &accept)
+            .map_err(|error| match error {
+            Error::HeldByBroker { .. } => Failure::Input(format!(
+                "another process is writing to {}; stop it, or choose another --out",
+                path.display()
+            )),
+            error => error.into(),
+        })?;
 
         let mut directory = Self { manager, manifests, copies: Vec::new() };
         directory.add_copies(topology, &damaged)?;

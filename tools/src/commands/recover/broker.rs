@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::internals::{ColdSort, SalvageReport, read_small};
+use redrive::internals::{ColdSort, SalvageReport, discard_manifest, open_for_recovery, read_small};
 use redrive::io::Storage;
 use redrive::log::LogConfig;
 use redrive::log_dir::files::CleanShutdown;
@@ -70,8 +70,8 @@ pub(super) fn recover(
         now_ms: 0,
         progress: Some(progress),
     };
-    let check = |partition: &PartitionDir| check_partition(found, partition, &losses, settings);
-    let (root, recovery) = LogManager::open_checked(Arc::clone(storage), found.root(), &options, &check)?;
+    let check = |partition: &PartitionDir| check_partition(&**storage, found, partition, &losses, settings);
+    let (root, recovery) = open_for_recovery(Arc::clone(storage), found.root(), &options, &check)?;
 
     let report = Report {
         root: root.path().to_path_buf(),
@@ -94,6 +94,7 @@ pub(super) fn recover(
 
 /// Refuses a partition that has an unknown control record, or a loss that the user has not accepted.
 fn check_partition(
+    storage: &dyn Storage,
     found: &LogDir,
     partition: &PartitionDir,
     losses: &Losses,
@@ -105,8 +106,11 @@ fn check_partition(
     let Some(loss) = losses.get(&partition.topic_partition) else { return Ok(()) };
     // With `--reset`, the user has accepted that a log which ends before its log start offset is emptied.
     let is_reset = settings.may_reset && log.log_start_checkpoint > Some(loss.offsets.start);
-    if settings.accepts_loss || loss.may_be_unflushed || is_reset {
+    if loss.may_be_unflushed {
         return Ok(());
+    }
+    if settings.accepts_loss || is_reset {
+        return discard_manifest(storage, &partition.path);
     }
     Err(Error::MissingRecords(Box::new(loss.clone())))
 }

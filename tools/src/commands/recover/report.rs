@@ -198,8 +198,16 @@ pub(super) fn participle(change: FileChange) -> &'static str {
 fn is_routine(path: &Path, change: FileChange) -> bool {
     use StoreFile::{CleanShutdown, HighWatermarks, Journal, Lock, LogStarts, RecoveryPoints, SpareJournal};
     let kind = path.file_name().and_then(|name| StoreFile::of(name.to_str()?));
-    // These two caches are written whenever they are absent. Replacing or removing one is a repair.
-    if matches!(kind, Some(StoreFile::ProducerSnapshot | StoreFile::AbortCounts)) {
+    // These files are written whenever they are absent. Replacing or removing one is a repair.
+    if matches!(
+        kind,
+        Some(
+            StoreFile::ProducerSnapshot
+                | StoreFile::AbortCounts
+                | StoreFile::Manifest
+                | StoreFile::ManifestWitness
+        )
+    ) {
         return change == FileChange::Created;
     }
     matches!(

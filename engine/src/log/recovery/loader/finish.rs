@@ -15,6 +15,7 @@ use std::sync::Arc;
 use super::LogLoader;
 use crate::error::Error;
 use crate::log::core::{Core, SegmentList};
+use crate::log::manifest_file::Recording;
 use crate::log::recovery::checkpoint_source::can_leave_unread;
 use crate::log::recovery::first_epochs::with_first_epochs;
 use crate::log::recovery::producer_state::{Extent, rebuild_producers, remove_stray_snapshots};
@@ -67,7 +68,7 @@ impl LogLoader {
             tracing::warn!(partition = %topic_partition, ?dropped, was_reset, "recovery deleted segments");
         }
         tracing::debug!(partition = %topic_partition, %log_start, log_end = %end, "opened log");
-        Ok(self.into_log(topic_partition, offsets))
+        self.into_log(topic_partition, offsets)
     }
 
     /// Returns the log end offset. A log that ends below its log start offset is emptied, or refused if the caller
@@ -88,6 +89,7 @@ impl LogLoader {
             return Err(Error::EndsBelowLogStart { partition: topic_partition.clone(), end, log_start });
         }
 
+        self.prepare_change_from(Offset(0))?;
         let newest_first: Vec<Arc<Segment>> = self.segments.drain(..).rev().collect();
         self.delete_segments(&newest_first)?;
         self.report.epochs_changed |= self.writer.epochs.clear();
@@ -142,7 +144,10 @@ impl LogLoader {
             self.report.epochs_changed = true;
         }
         self.report.epochs_changed |= self.writer.epochs.truncate_from_end(end);
-        if let Some(start) = self.state.log_start_offset {
+        // An epoch before the first segment looks like a loss. An open that records the segments has accepted them, so
+        // it must not leave that for a later open to refuse.
+        let accepts_start = self.recording == Recording::FromOpen && !self.may_be_tiered;
+        if let Some(start) = if accepts_start { Some(log_start) } else { self.state.log_start_offset } {
             self.report.epochs_changed |= self.writer.epochs.truncate_from_start(start.min(end));
         }
 
@@ -189,7 +194,11 @@ impl LogLoader {
         Ok(())
     }
 
-    fn into_log(mut self, topic_partition: TopicPartition, offsets: LogOffsets) -> (Log, LogRecovery) {
+    fn into_log(
+        mut self,
+        topic_partition: TopicPartition,
+        offsets: LogOffsets,
+    ) -> Result<(Log, LogRecovery), Error> {
         let end = offsets.log_end_offset;
         let recovery_point = if self.state.clean_shutdown {
             end
@@ -199,6 +208,7 @@ impl LogLoader {
         // After a failed sync, recovery has rewritten and synced every batch from the recovery point on.
         let is_durable = self.state.clean_shutdown || self.report.sync_had_failed;
         let durable_offset = if is_durable { end } else { recovery_point };
+        let manifest = self.record_segments(durable_offset)?;
 
         let view = SegmentList::new(self.directory, self.segments);
         // The directory's file names may not be durable, so the next sync of records must also sync the directory.
@@ -220,9 +230,10 @@ impl LogLoader {
             writer: PoisoningMutex::new(self.writer),
             deferred_snapshot: self.deferred_snapshot.into(),
             written_checkpoint: Default::default(),
+            manifest,
             compaction: Default::default(),
             process: Process::current(),
         };
-        (log, self.report)
+        Ok((log, self.report))
     }
 }

@@ -78,12 +78,13 @@ impl LogLoader {
                 return Ok(SegmentOutcome::Kept);
             }
             self.check_may_change(&segment, position, &format!("at byte {position}, {reason}"))?;
+            self.prepare_change_from(base_offset)?;
             if resume.is_none() {
                 self.discard_checkpoint_from(base_offset)?;
             }
             if is_unclean {
                 // Delete before truncating: after a crash in between, recovery would keep the later segments and a gap.
-                self.drop_after(number)?;
+                self.drop_segments_from(number + 1)?;
             }
         }
 
@@ -251,19 +252,6 @@ impl LogLoader {
         }
         self.forget_recovery_checkpoint();
         self.writer.recovery_checkpoint.truncate(&*self.storage, &self.directory, base_offset)
-    }
-
-    /// Deletes the segments after segment `number`, which is being truncated.
-    fn drop_after(&mut self, number: usize) -> Result<(), Error> {
-        let mut dropped = self.segments.split_off(number + 1);
-        if dropped.is_empty() {
-            return Ok(());
-        }
-        self.report.dropped.extend(dropped.iter().map(|segment| segment.base_offset()));
-        // Delete from the end, so that a crash leaves no gap.
-        dropped.reverse();
-        self.delete_segments(&dropped)?;
-        self.directory_storage.sync(&self.directory)
     }
 
     /// Keeps the producer state at `end`, the end of a recovered segment, for the next step:

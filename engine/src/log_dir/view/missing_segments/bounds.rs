@@ -14,11 +14,16 @@ use crate::types::Offset;
 const CHECKPOINT_NEWER_MS_MIN: i64 = 5000;
 
 impl Evidence<'_> {
+    /// Checks that the log, which ends at `end`, reaches its recovery point.
+    pub(super) fn lost_flushed_end(&self, log: &LogListing, end: Offset) -> Option<MissingRecords> {
+        let flushed = log.recovery.recovery_point.as_broker();
+        (flushed > end).then(|| self.missing(log, end..flushed, self.dir.root().join(RECOVERY_POINTS)))
+    }
+
     /// Finds a file that refers to an offset after `end`, the log end offset.
     pub(super) fn lost_end(&self, log: &LogListing, end: Offset) -> Option<MissingRecords> {
-        let flushed = log.recovery.recovery_point.as_broker();
-        if flushed > end {
-            return Some(self.missing(log, end..flushed, self.dir.root().join(RECOVERY_POINTS)));
+        if let Some(missing) = self.lost_flushed_end(log, end) {
+            return Some(missing);
         }
 
         let high_watermark = self.dir.high_watermarks.get(&log.topic_partition);
@@ -36,7 +41,7 @@ impl Evidence<'_> {
 
     /// Whether a checkpointed high watermark after `end` describes the log as it is now, and so shows a loss.
     ///
-    /// | [directory](super#exceptions) | the checkpoint counts | reason |
+    /// | directory | the checkpoint counts | reason |
     /// |---|---|---|
     /// | held | if it is newer than the log | a follower's checkpoint stays too high for several seconds after a truncation |
     /// | opening after a crash, with a recovery point | if it is newer than the log | a crash can preserve such a checkpoint, and a power failure can take unflushed records |
@@ -48,7 +53,7 @@ impl Evidence<'_> {
 
         // A refused open removes the shutdown marker, so the next open takes this branch. It still finds the loss,
         // because the clean shutdown has left the recovery point at the old log end offset.
-        let is_opening_after_crash = self.opening.is_some() && !log.recovery.clean_shutdown;
+        let is_opening_after_crash = self.is_opening && !log.recovery.clean_shutdown;
         if is_opening_after_crash && self.dir.recovery_points.get(&log.topic_partition).is_some() {
             return self.is_high_watermark_newer_than_log(log, end);
         }

@@ -5,7 +5,7 @@
 //! | `missing_records`, `all_missing_records`, `check_complete` | any | read | searched |
 //! | `missing_after_scan` | a replay | as scanned | searched where the scan has not ruled them out |
 //! | `missing_before_end` | `verify` | skipped | searched |
-//! | `missing_apart_from_gaps` | a store whose journal lists the log | read | accepted |
+//! | `examine_before_open` | a manager or a store | read, except for a replica | returned apart from the losses |
 
 use std::time::Duration;
 
@@ -14,7 +14,6 @@ use crate::error::{Error, MissingRecords};
 use crate::io::Storage;
 use crate::log::LogListing;
 use crate::log_dir::view::log_dir::{Lengths, LogDir, PartitionDir};
-use crate::log_dir::view::own_lock::locked_view;
 use crate::types::Offset;
 
 /// A running broker updates related files one after another, so a loss must still show after each of these pauses.
@@ -24,11 +23,12 @@ const RECHECK_PAUSES_MS: [u64; 4] = [0, 10, 50, 200];
 #[derive(Clone, Copy)]
 struct LossChecks {
     end: EndCheck,
-    gaps: GapCheck,
+    /// False if a scan has seen no gap between two batches, so that one can only be next to an empty segment.
+    may_have_gaps: bool,
 }
 
 impl LossChecks {
-    const ALL: Self = Self { end: EndCheck::Read, gaps: GapCheck::Searched };
+    const ALL: Self = Self { end: EndCheck::Read, may_have_gaps: true };
 }
 
 /// The source of the log end offset that the evidence is compared with.
@@ -42,21 +42,25 @@ enum EndCheck {
     Skipped,
 }
 
-/// The treatment of offset gaps between segments.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum GapCheck {
-    /// Every boundary between two segments is examined.
-    Searched,
-    /// A scan has seen no gap between two batches, so one can only be next to an empty segment.
-    NoneInScan,
-    /// A gap is a loss only if an index refers to its offsets.
-    Accepted,
+/// The result of looking for lost records in one log.
+#[derive(Debug)]
+pub(crate) struct Examined {
+    pub(crate) losses: Vec<MissingRecords>,
+    /// Before an open, an offset gap that may be a loss or healthy. For any other caller it is among the `losses`.
+    pub(crate) gap: Option<MissingRecords>,
+    /// Whether a manifest has decided, so that nothing was guessed.
+    pub(crate) is_exact: bool,
+    /// The base offset of the last segment.
+    pub(crate) last_base: Option<Offset>,
 }
 
 impl LogDir {
-    /// Returns a range of offsets that is absent from the partition although a checkpoint, an index, a producer
-    /// snapshot or the leader epochs show that it existed. A bare copy of `.log` files has no such evidence. Corrupt
-    /// batches and torn tails are not reported here.
+    /// Returns a range of offsets that is absent from the partition although its other files show that it existed.
+    ///
+    /// The answer is exact for a log that a [`LogManager`](crate::log_dir::LogManager) or a [`Store`](crate::Store) was
+    /// the last to write: each segment in its `redrive-manifest` must be there and whole, and the log must reach its
+    /// recovery point. For any other log, the checkpoints, indexes, producer snapshots and leader epochs are the
+    /// evidence. A bare copy of `.log` files has none. Corrupt batches and a torn active segment are not reported here.
     ///
     /// Cost: two listings, and the batches after the last index entry of each segment. Under a running broker, a
     /// suspected loss is rechecked for about 0.3 s.
@@ -73,12 +77,6 @@ impl LogDir {
     /// # Errors
     /// As [`listing`](Self::listing).
     pub fn all_missing_records(&self, partition: &PartitionDir) -> Result<Vec<MissingRecords>, Error> {
-        if let Some(locked) = locked_view(partition) {
-            // The files cannot change under the manager's lock, so they need no second check.
-            let evidence = Evidence::read(&locked.dir, partition, &locked.dir.list_names(&partition.path)?);
-            return Evidence { opening: Some(&locked), ..evidence }.list_and_check(LossChecks::ALL);
-        }
-
         let mut found = self.find_missing(partition, LossChecks::ALL);
         for pause_ms in RECHECK_PAUSES_MS {
             if found.as_ref().is_ok_and(Vec::is_empty) {
@@ -96,8 +94,8 @@ impl LogDir {
 
     /// Fails if [`missing_records`](Self::missing_records) finds a loss.
     ///
-    /// A middle segment that was lost with its indexes leaves only an offset gap. That is not reported where compaction
-    /// could have left it: beside a running broker, beside the files of a recent pass, or in a compacted range.
+    /// Without a manifest, a middle segment that was lost with its indexes leaves only an offset gap. That is not reported
+    /// where compaction could have left it: beside a running broker, beside the files of a recent pass, or in a compacted range.
     ///
     /// # Errors
     /// [`Error::MissingRecords`], or as [`listing`](Self::listing).
@@ -120,12 +118,11 @@ impl LogDir {
         let partition =
             PartitionDir { topic_partition: log.topic_partition.clone(), path: log.directory.clone() };
         let entries = pinned.list(&partition.path).map_err(Error::io("list", &partition.path))?;
-        let evidence = Evidence::read(self, &partition, &entries);
+        let evidence = Evidence::read(self, &partition, &entries)?;
 
-        let gaps = if has_gaps { GapCheck::Searched } else { GapCheck::NoneInScan };
-        let checks = LossChecks { end: EndCheck::Scanned(end), gaps };
+        let checks = LossChecks { end: EndCheck::Scanned(end), may_have_gaps: has_gaps };
         match evidence.check(&SegmentEnds::new(self, log, segment_ends), checks) {
-            Ok(found) if found.is_empty() => Ok(None),
+            Ok(found) if found.losses.is_empty() => Ok(None),
             // The log may have changed since the scan.
             _ => self.missing_records(&partition),
         }
@@ -141,25 +138,16 @@ impl LogDir {
         self.find_missing(partition, checks).map(most_certain)
     }
 
-    /// As [`missing_records`](Self::missing_records), but no offset gap counts as evidence. It is for a caller that
-    /// holds the lock, and checks the size of the sealed segments itself.
-    pub(crate) fn missing_apart_from_gaps(
+    /// Examines a partition for the holder of the directory's lock, who is about to open it. With `checks_end`, that
+    /// includes the end of the log.
+    pub(crate) fn examine_before_open(
         &self,
         partition: &PartitionDir,
-    ) -> Result<Option<MissingRecords>, Error> {
-        let checks = LossChecks { gaps: GapCheck::Accepted, ..LossChecks::ALL };
-        self.find_missing(partition, checks).map(most_certain)
-    }
-
-    /// The base offset of the last segment that follows an offset gap or a torn segment.
-    pub(crate) fn last_gap_end(&self, log: &LogListing) -> Result<Option<Offset>, Error> {
-        let ends = SegmentEnds::new(self, log, &[]);
-        for (number, segment) in log.segments.iter().enumerate().skip(1).rev() {
-            if ends.before(number)?.is_none_or(|end| end < segment.base_offset) {
-                return Ok(Some(segment.base_offset));
-            }
-        }
-        Ok(None)
+        checks_end: bool,
+    ) -> Result<Examined, Error> {
+        let end = if checks_end { EndCheck::Read } else { EndCheck::Skipped };
+        let evidence = Evidence::read(self, partition, &self.list_names(&partition.path)?)?;
+        Evidence { is_opening: true, ..evidence }.list_and_check(LossChecks { end, ..LossChecks::ALL })
     }
 
     fn find_missing(
@@ -168,44 +156,54 @@ impl LogDir {
         checks: LossChecks,
     ) -> Result<Vec<MissingRecords>, Error> {
         // Read first, so that concurrent appends cannot put the evidence ahead of the log.
-        let evidence = Evidence::read(self, partition, &self.list_names(&partition.path)?);
-        evidence.list_and_check(checks)
+        let evidence = Evidence::read(self, partition, &self.list_names(&partition.path)?)?;
+        evidence.list_and_check(checks).map(|found| found.losses)
     }
 }
 
 impl Evidence<'_> {
     /// Lists the log's segments, and looks for each kind of loss.
-    fn list_and_check(&self, checks: LossChecks) -> Result<Vec<MissingRecords>, Error> {
+    fn list_and_check(&self, checks: LossChecks) -> Result<Examined, Error> {
         let log = self.dir.pin_with(self.partition, self.dir.is_held(), Lengths::OfLogs)?.snapshot;
         self.check(&SegmentEnds::new(self.dir, &log, &[]), checks)
     }
 
     /// Looks for each kind of loss in the segments of `ends`.
-    fn check(&self, ends: &SegmentEnds<'_>, checks: LossChecks) -> Result<Vec<MissingRecords>, Error> {
+    fn check(&self, ends: &SegmentEnds<'_>, checks: LossChecks) -> Result<Examined, Error> {
         let log = ends.log;
-        let end = match checks.end {
-            EndCheck::Read => ends.before(log.segments.len())?,
-            EndCheck::Scanned(end) => Some(end),
-            EndCheck::Skipped => None,
+        let last_base = log.segments.last().map(|last| last.base_offset);
+        let find_end = || match checks.end {
+            EndCheck::Read => ends.before(log.segments.len()),
+            EndCheck::Scanned(end) => Ok(Some(end)),
+            EndCheck::Skipped => Ok(None),
         };
-        let may_have_gaps = checks.gaps != GapCheck::NoneInScan;
+        if let Some(losses) = self.lost_recorded(ends, &find_end)? {
+            return Ok(Examined { losses, gap: None, is_exact: true, last_base });
+        }
 
-        let mut found: Vec<_> = end.and_then(|end| self.lost_end(log, end)).into_iter().collect();
-        found.extend(self.orphan_index(ends)?);
-        found.extend(self.short_closed_segment(ends, may_have_gaps)?);
-        found.extend(end.and_then(|end| self.short_last_segment(log, end)));
+        let end = find_end()?;
+        let mut losses: Vec<_> = end.and_then(|end| self.lost_end(log, end)).into_iter().collect();
+        losses.extend(self.orphan_index(ends)?);
+        losses.extend(self.short_closed_segment(ends, checks.may_have_gaps)?);
+        losses.extend(end.and_then(|end| self.short_last_segment(log, end)));
 
         let is_last_empty = log.segments.last().is_some_and(|last| last.len == 0);
-        found.extend(match checks.gaps {
-            GapCheck::Searched => self.lost_middle(ends, 0)?,
+        let mut gap = if checks.may_have_gaps {
+            self.lost_middle(ends, 0)?
+        } else if is_last_empty {
             // The scan cannot have seen a gap before an empty last segment, because no batch follows that gap.
-            GapCheck::NoneInScan if is_last_empty => self.lost_middle(ends, log.segments.len() - 1)?,
-            GapCheck::NoneInScan | GapCheck::Accepted => None,
-        });
+            self.lost_middle(ends, log.segments.len() - 1)?
+        } else {
+            None
+        };
+        // A healthy log can have such a gap, so it must not keep a log from opening.
+        if !self.is_opening {
+            losses.extend(gap.take());
+        }
 
         // This comes last, because Kafka's retention can leave the same evidence, which should not hide a real loss.
-        found.extend(self.lost_start(log));
-        Ok(found)
+        losses.extend(self.lost_start(log));
+        Ok(Examined { losses, gap, is_exact: false, last_base })
     }
 }
 

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use crate::cold::ColdSort;
 use crate::error::{Error, MissingRecords};
 use crate::io::{Entry, Storage};
+use crate::log::manifest::{MANIFEST_WITNESS, Manifest};
 use crate::log::{LeaderEpochEntry, LogListing, compacting_below};
 use crate::log_dir::view::log_dir::{LogDir, PartitionDir};
-use crate::log_dir::view::own_lock::LockedView;
 use crate::log_dir::view::segments::end_of;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
@@ -23,17 +23,26 @@ pub(super) struct Evidence<'a> {
     pub(super) epochs: Vec<LeaderEpochEntry>,
     /// The end of a compaction pass that has not reached the cleaner checkpoint, or 0.
     pub(super) compacting_below: Offset,
-    /// The manager's view, if this is the check before it opens the partition.
-    pub(super) opening: Option<&'a LockedView>,
+    /// The log's manifest, if it is valid.
+    pub(super) manifest: Option<Manifest>,
+    /// Whether this is the check of the program that holds the lock, before it opens the partition.
+    pub(super) is_opening: bool,
 }
 
 impl<'a> Evidence<'a> {
-    pub(super) fn read(dir: &'a LogDir, partition: &'a PartitionDir, entries: &[Entry]) -> Self {
+    pub(super) fn read(
+        dir: &'a LogDir,
+        partition: &'a PartitionDir,
+        entries: &[Entry],
+    ) -> Result<Self, Error> {
         let mut files: Vec<_> =
             entries.iter().filter_map(|entry| SegmentFileName::parse(entry.name.to_str()?)).collect();
         files.cold_sort_by_key(|name| (name.offset, name.kind));
         let compacting_below = compacting_below(entries).unwrap_or_default();
-        Self { dir, partition, files, epochs: dir.leader_epochs(partition), compacting_below, opening: None }
+        let has_witness = entries.iter().any(|entry| entry.name == MANIFEST_WITNESS);
+        let manifest = if has_witness { Manifest::read(&**dir.storage(), &partition.path)? } else { None };
+        let epochs = dir.leader_epochs(partition);
+        Ok(Self { dir, partition, files, epochs, compacting_below, manifest, is_opening: false })
     }
 
     /// The files of this kind that have no suffix such as `.deleted` or `.swap`.
@@ -57,7 +66,7 @@ impl<'a> Evidence<'a> {
     ) -> MissingRecords {
         let may_be_unflushed =
             !log.recovery.clean_shutdown && offsets.start >= log.recovery.recovery_point.as_broker();
-        MissingRecords { directory: log.directory.clone(), offsets, evidence, may_be_unflushed }
+        MissingRecords::new(log.directory.clone(), offsets, evidence, may_be_unflushed)
     }
 }
 

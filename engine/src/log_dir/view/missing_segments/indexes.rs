@@ -63,40 +63,14 @@ impl Evidence<'_> {
     /// | a compaction and a loss | | old | new | old |
     /// | a compaction and an interrupted deletion | | new | new | old |
     ///
-    /// The last two rows have the same names, so [`may_be_half_deleted`](Self::may_be_half_deleted) decides.
+    /// The last two rows have the same names, so they count as a loss only after a clean shutdown.
     fn is_older_version(&self, log: &LogListing, log_file: &SegmentFileName) -> bool {
         let old_index = SegmentFileName { kind: SegmentFileKind::TimeIndex, ..*log_file };
         let new_index = SegmentFileName { state: SegmentFileState::Live, ..old_index };
         log_file.state == SegmentFileState::Deleted
             && self.files.contains(&old_index)
             && self.files.contains(&new_index)
-            && !self.may_be_half_deleted(log, log_file.offset)
-    }
-
-    /// Whether a crash may have interrupted the deletion of the segment at `base_offset`.
-    fn may_be_half_deleted(&self, log: &LogListing, base_offset: Offset) -> bool {
-        if log.recovery.clean_shutdown {
-            return false;
-        }
-        // Without the shutdown marker, a reader assumes so. An open cannot, because a refused open removes the marker,
-        // and the next one would accept the loss. So it looks for an operation that could have deleted this segment.
-        let Some(opening) = self.opening else { return true };
-
-        let earlier_count = log.segments.partition_point(|segment| segment.base_offset <= base_offset);
-        // Without retention, only a raised log start deletes a first segment. Any leader epochs show that beforehand.
-        let by_retention = earlier_count == 0 && (opening.has_retention || self.epochs.is_empty());
-        let by_compaction = self.files.iter().any(|name| name.state == SegmentFileState::Swap);
-        let by_truncation = match &log.segments[earlier_count..] {
-            // A truncation deletes the last segments.
-            [] => true,
-            // A full truncation creates its new segment first, and marks the gap before it.
-            [new] if new.len == 0 => {
-                new.base_offset <= self.compacting_below
-                    || new.base_offset > log.recovery.recovery_point.as_broker()
-            }
-            _ => false,
-        };
-        by_retention || by_compaction || by_truncation
+            && log.recovery.clean_shutdown
     }
 
     /// Finds a closed segment whose index has an entry in the gap before the next segment. The cleaner leaves such gaps

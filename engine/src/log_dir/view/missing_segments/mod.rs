@@ -1,6 +1,7 @@
 //! Detects lost segments from the other files in the log directory.
 //!
-//! Start with `checks`, which has the calls. Each reads the `evidence`, and applies the rules of the other files.
+//! Start with `checks`, which has the calls. Each reads the `evidence`. If the log has a valid
+//! [manifest](crate::log::manifest), the exact rule in `recorded` decides alone. Otherwise these rules guess:
 //!
 //! | lost | evidence | rules |
 //! |---|---|---|
@@ -10,17 +11,7 @@
 //! | the end of a closed segment, or all of it | the last entry of one of its indexes is after its last batch | `indexes` |
 //! | a middle segment | an offset gap between two segments that compaction cannot explain | `gaps` |
 //!
-//! # Exceptions
-//!
-//! A healthy log can show some of that evidence for a while, so three rules depend on the state of the directory. It
-//! is *opening* during a manager's [check](super::own_lock). Otherwise it is [held](super::log_dir), in which case its
-//! files may change during a check, or *stopped*. A store checks its own directory as a stopped one.
-//!
-//! | evidence | stopped | held | opening |
-//! |---|---|---|---|
-//! | a high watermark after the end | counts | counts if it is newer than the log | as if held after a crash, if the log has a recovery point; otherwise counts |
-//! | an index beside the `.deleted` files of its segment | counts after a clean shutdown | as if stopped | also counts after a crash, unless a deletion explains it |
-//! | an offset gap | counts | never counts | counts |
+//! A gap never counts while the directory is [held](super::log_dir), and an open only warns of it.
 //!
 //! # Terms
 //!
@@ -32,3 +23,4 @@ mod checks;
 mod evidence;
 mod gaps;
 mod indexes;
+mod recorded;
