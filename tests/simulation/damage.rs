@@ -323,8 +323,8 @@ fn kind_of(path: &Path) -> StoreFile {
 pub(crate) fn usual_files() -> impl Iterator<Item = &'static str> {
     use StoreFile::{
         AbortCounts, CleanShutdown, CleanerOffsets, HighWatermarks, Journal, LeaderEpochs, LogStarts,
-        OffsetIndex, PartitionsAdded, ProducerIds, ProducerSnapshot, RecoveryPoints, Segment, Settings,
-        TimeIndex, TopicId, TransactionIndex, Witness,
+        Manifest, OffsetIndex, PartitionsAdded, ProducerIds, ProducerSnapshot, RecoveryPoints, Segment,
+        Settings, TimeIndex, TopicId, TransactionIndex, Witness,
     };
     let kinds = [
         AbortCounts,
@@ -334,6 +334,7 @@ pub(crate) fn usual_files() -> impl Iterator<Item = &'static str> {
         Journal,
         LeaderEpochs,
         LogStarts,
+        Manifest,
         OffsetIndex,
         PartitionsAdded,
         ProducerIds,

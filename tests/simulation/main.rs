@@ -13,6 +13,7 @@
 //! | `model`, `rules`, `observe`, `tables`, `lookups`, `producers` | check what the store shows |
 //! | `overdue`, `jobs`, `events` | check and count its background work |
 //! | `damage`, `routes` | damage copies of its directory, and compare an open of one with `recover` and a salvage |
+//! | `lost_segments` | remove or shorten its sealed segments, which must be detected |
 //! | `scheduler`, `preemption`, `disk` | replace the kernel |
 //! | `cluster/` | three stores that replicate each other, with spread leaders |
 //! | `races/` | a denser workload that checks every concurrent read, also on the real kernel |
@@ -39,6 +40,7 @@ mod history_search;
 mod interpose;
 mod jobs;
 mod lookups;
+mod lost_segments;
 mod model;
 mod observe;
 mod offline;

@@ -30,9 +30,10 @@ pub(crate) enum Bug {
     RetentionKeepsTooLittle,
     TombstonesExpireEarly,
     RecoverOpensAsBroker,
+    ManifestIsIgnored,
 }
 
-const PLANTED: [(Bug, Invariant); 19] = [
+const PLANTED: [(Bug, Invariant); 20] = [
     (Bug::CommitReturnsEarly, Invariant::Durability),
     (Bug::CommitInTwoParts, Invariant::Atomicity),
     (Bug::DiskIgnoresSyncs, Invariant::Availability),
@@ -52,6 +53,7 @@ const PLANTED: [(Bug, Invariant); 19] = [
     (Bug::RetentionKeepsTooLittle, Invariant::Durability),
     (Bug::TombstonesExpireEarly, Invariant::Durability),
     (Bug::RecoverOpensAsBroker, Invariant::Routes),
+    (Bug::ManifestIsIgnored, Invariant::Losses),
 ];
 
 /// The rare operation without which a bug cannot show, if there is one.

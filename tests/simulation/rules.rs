@@ -22,6 +22,8 @@ pub(crate) enum Invariant {
     Availability,
     /// An open that refuses a directory, or is read-only, changes nothing.
     Unchanged,
+    /// A sealed segment that is removed or shortened is detected, also without a journal.
+    Losses,
     /// A topic is as it was before a change or after it.
     Topics,
     /// A position is the latest that was committed, together with its transaction's records.

@@ -14,6 +14,7 @@ use crate::faults::{Fault, FaultKind};
 use crate::history::{Focus, History, Mode, Operation, Step, TableChecks};
 use crate::jobs::{self, check_rest};
 use crate::lookups::{check_lookups, check_state_records};
+use crate::lost_segments;
 use crate::observe::{Access, Observer, check_followed_ids, check_replayed_ids, verify};
 use crate::offline::{self, Backup, BackupTarget};
 use crate::operations::{Action, Unfetched, Waiter};
@@ -403,11 +404,13 @@ impl Runner<'_> {
             world.crash(random.draw());
         }
 
+        let seed = world.model().step as u64;
+        lost_segments::check(world, &mut Rng::new(seed))?;
+
         // A replica has no journal, and is replaced if it is damaged.
         if !world.is_replicated() {
             self.images.push(Image::take(world));
         }
-        let seed = world.model().step as u64;
         damage::damage_checkpoints(world, &mut Rng::new(seed));
         Ok(())
     }
