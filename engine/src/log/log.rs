@@ -7,6 +7,7 @@
 //! The log of a `Store` refuses the public methods that would change it without the store's knowledge. The store itself
 //! calls their variants that end in `_unguarded`.
 
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -29,6 +30,7 @@ use crate::io::Storage;
 use crate::machine::fork::Process;
 use crate::machine::sync::{Mutex, PoisoningMutex};
 use crate::producer_state::{OngoingTransaction, ProducerRejection, ProducerStateManager, VerificationGuard};
+use crate::segment::SegmentFileKind;
 use crate::segment::segment::Segment;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
@@ -441,6 +443,25 @@ impl Log {
         offsets.last_stable_offset = writer.producers.last_stable_offset(high_watermark, log_start_offset);
         self.core.offsets.write(offsets);
         self.core.call_listener();
+    }
+
+    /// Fails if the active segment's file was removed or replaced. Appends to it would still succeed, and be lost.
+    ///
+    /// Cost: one `stat`.
+    pub(crate) fn check_active_file(&self) -> Result<(), Error> {
+        let view = self.core.view.load_full();
+        if view.segments.last().is_none_or(|active| !active.is_unlinked()) {
+            return Ok(());
+        }
+        // The log itself may have deleted that segment since. It cannot do so under the writer lock.
+        match self.lock().active.as_ref().map(|active| active.segment()) {
+            Some(active) if active.is_unlinked() && !self.is_poisoned() => {
+                let cause = "it was removed or replaced while its log was open; close a store before you delete or restore \
+                             its files";
+                Err(Error::io("write to", active.path(SegmentFileKind::Log))(io::Error::other(cause)))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Publishes a new segment list to readers.

@@ -24,7 +24,7 @@ use crate::batch::cursor::BatchCursor;
 use crate::batch::{FrameError, HEADER_LEN};
 use crate::error::{Error, Reason};
 use crate::io::storage::remove_if_there;
-use crate::io::{Region, Storage, StorageFile, WritableFile};
+use crate::io::{FileId, Region, Storage, StorageFile, WritableFile};
 use crate::journal::SegmentSink;
 use crate::machine::mapping::prefetch_pages;
 use crate::machine::sync::{ArcSwapOption, AtomicI64, AtomicU32, AtomicU64, Mutex, OnceLock, RwLock};
@@ -295,6 +295,16 @@ impl Segment {
     /// The open `.log` file. It stays readable after the file has been renamed or deleted.
     pub(crate) fn file(&self) -> Arc<dyn StorageFile> {
         Arc::clone(&self.log) as Arc<dyn StorageFile>
+    }
+
+    /// Whether the path of the `.log` file names no file any more, or another one.
+    pub(crate) fn is_unlinked(&self) -> bool {
+        // Some file systems change a file's inode number when it is renamed, so only birth times are compared.
+        let birth = |id: Option<FileId>| id?.content_id().map(|[_inode, birth]| birth);
+        match self.storage.file_id(&self.path(SegmentFileKind::Log)) {
+            Ok(id) => birth(id).zip(birth(self.log.id())).is_some_and(|(named, open)| named != open),
+            Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+        }
     }
 
     pub(super) fn io(&self, operation: &'static str, source: std::io::Error) -> Error {

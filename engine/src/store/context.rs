@@ -282,6 +282,15 @@ impl Context {
         }
     }
 
+    /// Stops the store if the active segment of `log` was removed or replaced. Cost: one `stat`.
+    pub(crate) fn watch_log(&self, log: &Log) {
+        if let Err(error) = log.check_active_file() {
+            // If the whole directory is gone, that is the better message.
+            self.watch_directory();
+            self.stopped.set(error.into());
+        }
+    }
+
     // ---- background work ----
 
     pub(crate) fn tick(&self) -> Duration {

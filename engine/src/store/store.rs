@@ -34,7 +34,7 @@ use crate::machine::fork::ProcessBound;
 ///
 /// The store also stops if its directory is removed, moved, emptied or replaced, and writes nothing to a directory that has
 /// taken the path. It notices that within about 0.1 s of its next write, and at once in `check`, [`sync`](Self::sync)
-/// and `close`.
+/// and `close`. It stops as soon after a write to a partition whose active segment was removed or replaced.
 ///
 /// # Host processes
 ///

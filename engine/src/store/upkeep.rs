@@ -238,6 +238,7 @@ impl Upkeep {
         // Arm the log's listener first, so that any later change schedules this job again.
         partition.log().arm_listener();
         context.stop_if_poisoned(partition.log());
+        context.watch_log(partition.log());
         if context.check().is_err() {
             return;
         }

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::{fs, io};
 
+use redrive::NewRecord;
+use redrive::batch::BatchBuilder;
 use redrive::internals::{SalvageReport, mark_compacted_copy, salvage};
 use redrive::io::Storage;
 use redrive::log_dir::LogDir;
@@ -254,6 +256,32 @@ fn a_store_that_only_appends_notices_that_its_volume_was_emptied() -> Outcome {
     empty(&volume)?;
     eventually(|| orders.append(0, "key", "value").is_err());
     assert!(block_on(store.failed()).to_string().contains("its files were deleted"));
+    Ok(())
+}
+
+#[test]
+fn a_store_that_only_appends_notices_that_one_partition_was_removed() -> Outcome {
+    for is_replicated in [false, true] {
+        let dir = scratch_dir()?;
+        let options = if is_replicated { Store::options().replicated() } else { Store::options() };
+        let store = options.open(&dir)?;
+        let partition = store.topic("orders", TopicConfig::partitions(2))?.partition(1)?;
+        if is_replicated {
+            partition.become_leader(1)?;
+        }
+        let append = || {
+            let mut batch = BatchBuilder::new(Offset(0));
+            batch.push(&NewRecord { value: Some(b"apples"), ..NewRecord::default() }).expect("a record");
+            partition.append(&mut batch.build().expect("a batch"), None).map(drop)
+        };
+        append()?;
+
+        fs::remove_dir_all(dir.path().join("orders-1"))?;
+
+        eventually(|| append().is_err());
+        let error = append().unwrap_err().to_string();
+        assert!(error.contains("removed or replaced while its log was open"), "{error}");
+    }
     Ok(())
 }
 
