@@ -77,7 +77,8 @@ impl Log {
     /// [`delete_segments_below_start`](Self::delete_segments_below_start).
     ///
     /// The files are durably renamed to `.deleted`, and [`remove_deleted`](Self::remove_deleted) removes them later.
-    /// Readers are unaffected. Cost: one directory sync per segment and one write of any manifest, concurrent with appends.
+    /// Readers are unaffected. Cost: one directory sync per segment and one write of any manifest, concurrent with
+    /// appends.
     ///
     /// # Errors
     /// [`Error::Io`], which keeps earlier deletions and leaves no gap; [`Error::Closed`]; [`Error::Poisoned`].

@@ -82,7 +82,7 @@ fn retention_spares_the_transaction_log_under_the_default_policy() {
 #[test]
 fn a_checkpoint_after_a_failed_retention_keeps_the_log_start_offset() {
     let mut kept_segments = 0;
-    // Each storage operation of the retention fails in turn, until the retention succeeds.
+    // Each storage operation of the retention fails in turn.
     for at in 0.. {
         let disk = CrashStorage::new(0);
         disk.create_dir(LOG_DIR.as_ref()).expect("a directory");
@@ -98,8 +98,11 @@ fn a_checkpoint_after_a_failed_retention_keeps_the_log_start_offset() {
         log.increment_log_start_offset(Offset(1)).expect("raised");
         manager.checkpoint().expect("a checkpoint");
 
-        disk.set_fault(disk.operations() + at, CrashFault::Io);
-        if log.delete_old_segments(NOW).is_ok() {
+        let failing = disk.operations() + at;
+        disk.set_fault(failing, CrashFault::Io);
+        let result = log.delete_old_segments(NOW);
+        if disk.operations() <= failing {
+            assert!(result.is_ok(), "{result:?}");
             break;
         }
         manager.checkpoint().expect("a checkpoint");
