@@ -7,6 +7,7 @@
 //! The log of a `Store` refuses the public methods that would change it without the store's knowledge. The store itself
 //! calls their variants that end in `_unguarded`.
 
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -16,6 +17,7 @@ use super::compaction_gate::CompactionGate;
 use super::config::{ConfigError, LogConfig};
 use super::core::{Core, LogOwner};
 use super::epochs::LeaderEpochFileCache;
+use super::manifest_file::ManifestFile;
 use super::offsets::LogOffsets;
 use super::recovery::{Extent, WrittenFile, check_transaction_indexes, producers_at, remove_stray_snapshots};
 use super::state_files::list_snapshots;
@@ -28,6 +30,7 @@ use crate::io::Storage;
 use crate::machine::fork::Process;
 use crate::machine::sync::{Mutex, PoisoningMutex};
 use crate::producer_state::{OngoingTransaction, ProducerRejection, ProducerStateManager, VerificationGuard};
+use crate::segment::SegmentFileKind;
 use crate::segment::segment::Segment;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
@@ -53,6 +56,7 @@ pub struct Log {
     /// The recovery checkpoint's file, if the next checkpoint can be written as an update of that file. This lock is
     /// taken after `deferred_snapshot`.
     pub(super) written_checkpoint: Mutex<Option<WrittenFile>>,
+    pub(super) manifest: ManifestFile,
     pub(crate) compaction: CompactionGate,
     /// The process that opened the log.
     pub(super) process: Process,
@@ -441,6 +445,25 @@ impl Log {
         self.core.call_listener();
     }
 
+    /// Fails if the active segment's file was removed or replaced. Appends to it would still succeed, and be lost.
+    ///
+    /// Cost: one `stat`.
+    pub(crate) fn check_active_file(&self) -> Result<(), Error> {
+        let view = self.core.view.load_full();
+        if view.segments.last().is_none_or(|active| !active.is_unlinked()) {
+            return Ok(());
+        }
+        // The log itself may have deleted that segment since. It cannot do so under the writer lock.
+        match self.lock().active.as_ref().map(|active| active.segment()) {
+            Some(active) if active.is_unlinked() && !self.is_poisoned() => {
+                let cause = "it was removed or replaced while its log was open; close a store before you delete or restore \
+                             its files";
+                Err(Error::io("write to", active.path(SegmentFileKind::Log))(io::Error::other(cause)))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Publishes a new segment list to readers.
     pub(super) fn publish(&self, writer: &Writer, segments: Vec<Arc<Segment>>) {
         let next = self.core.view.load().next(writer.directory.clone(), segments);
@@ -542,6 +565,7 @@ impl Log {
             if writer.are_epochs_dirty {
                 writer.write_epochs(&*self.core.storage)?;
             }
+            self.manifest.write_if_outdated()?;
 
             // Seal before the flush, so that the flush also covers the closing index entry and the trimmed lengths.
             let active = writer.active();
