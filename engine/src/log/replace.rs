@@ -18,7 +18,8 @@
 //! - A `.cleaned` file is created only in a log that is not poisoned, and after earlier renames are durable.
 //!
 //! A swap holds the `segment_files` lock throughout. Appends wait only between steps 2 and 3, while the new segments
-//! are published and a store's journal records their size. Their syncs do not wait for those of the directory.
+//! are published and a store's journal records their size. Their syncs wait for no sync of the swap, unless it changes
+//! the recorded numbers of aborted transactions.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -231,7 +232,7 @@ impl Log {
 
     /// Syncs the directory without the sync lock, for which every synced append would wait. The directory's storage
     /// orders its syncs by itself, and repeats a failure to each thread that needs a name to be durable.
-    fn sync_directory(&self) -> Result<(), Error> {
+    pub(super) fn sync_directory(&self) -> Result<(), Error> {
         let synced = self.core.storage.sync(&self.directory());
         if synced.is_err() {
             return self.with_syncs(|_| synced);

@@ -204,8 +204,8 @@ impl Log {
             return Ok(None);
         };
         self.rename_to_deleted(&first, now_ms).inspect_err(|error| self.core.fail_unless_transient(error))?;
-        self.core.storage.require_sync();
-        self.sync_directory_if_required()?;
+        // After a transient failure, the next sync of the log repeats this one.
+        self.sync_directory().inspect_err(|_| self.core.storage.require_sync())?;
         self.core.leaving_segments.lock().remove(&first.base_offset());
         self.manifest.end_deletion(first.base_offset());
         Ok(Some(first))
