@@ -67,8 +67,8 @@ pub(crate) enum ManifestVerdict {
     Whole,
     /// The first segment that is not.
     Lost(LostSegment),
-    /// None is missing or shorter, but a sealed segment is longer. The log has not written that file, so the manifest
-    /// does not describe these segments.
+    /// None is missing or shorter, but a sealed segment is longer, or one follows the active segment. The log has not
+    /// written that file, so the manifest does not describe these segments.
     Stale,
 }
 
@@ -128,8 +128,8 @@ impl Manifest {
         self.truncating_to.is_none().then_some(self.active)
     }
 
-    /// Applies the rule to the segments that were `found` on disk, which are sorted by base offset. A segment that is
-    /// not recorded is ignored.
+    /// Applies the rule to the segments that were `found` on disk, which are sorted by base offset. An earlier segment
+    /// that is not recorded is ignored.
     pub(crate) fn compare(&self, found: &[SegmentSize]) -> ManifestVerdict {
         let mut differences = self.differences(&self.sealed, found);
         if let Some(swap) = &self.swap {
@@ -147,7 +147,14 @@ impl Manifest {
 
         let is_loss = |difference: &&Difference| difference.found_bytes < Some(difference.recorded.bytes);
         let Some(lost) = differences.iter().find(is_loss) else {
-            return if differences.is_empty() { ManifestVerdict::Whole } else { ManifestVerdict::Stale };
+            // `redrive abort` adds a segment to a stopped log, and so seals one that the manifest has no size for.
+            let has_later =
+                self.active().is_some_and(|active| found.iter().any(|one| one.base_offset > active));
+            return if differences.is_empty() && !has_later {
+                ManifestVerdict::Whole
+            } else {
+                ManifestVerdict::Stale
+            };
         };
         let start = lost.recorded.base_offset;
         let next = found.iter().map(|segment| segment.base_offset).find(|base| *base >= lost.end);

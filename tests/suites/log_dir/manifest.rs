@@ -70,6 +70,18 @@ fn a_plain_open_refuses_a_log_that_has_lost_any_segment_or_the_end_of_one() {
     }
 }
 
+/// `redrive abort` adds such a segment.
+#[test]
+fn a_segment_after_the_recorded_active_one_does_not_hide_the_loss_of_that_one() {
+    let (disk, storage) = written(0);
+    disk.create_file(&path(&log_name(80))).unwrap();
+    storage.remove_file(&path(&log_name(60))).unwrap();
+
+    let manager = open_checked(&storage, Path::new(LOG_DIR));
+
+    assert_eq!(manager.failed().len() + manager.suspected_losses().len(), 1);
+}
+
 #[test]
 fn a_refused_log_opens_once_its_manifest_is_deleted() {
     let (_, storage) = written(0);

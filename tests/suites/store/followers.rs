@@ -441,3 +441,34 @@ fn a_follower_that_has_lost_a_segment_is_refused_until_it_gives_up_the_later_one
     }
     Ok(())
 }
+
+#[test]
+fn a_follower_whose_recovery_would_cut_a_sealed_segment_is_refused_until_its_end_is_deleted() -> Outcome {
+    let [leader, mut follower] = replicas();
+    leader.partition.become_leader(1)?;
+    for number in 0..50 {
+        leader.commit(&format!("key-{number}"))?;
+    }
+    follower.follow(&leader)?;
+    let bases = follower.partition.log().segment_base_offsets();
+    follower.store.close()?;
+    let path = |base: Offset, extension| format!("{DIR}/orders-0/{:020}.{extension}", base.0);
+    let mut bytes = follower.storage.content(path(bases[1], "log")).ok_or("no segment")?;
+    *bytes.last_mut().ok_or("no batch")? ^= 1;
+    follower.storage.open_writable(path(bases[1], "log").as_ref())?.write_at(0, &bytes)?;
+    follower.storage.remove_file(path(bases[1], "index").as_ref())?;
+
+    let options = options(&follower.storage).clock(follower.clock.clone());
+    let error = options.clone().open(DIR).err().ok_or("the replica opens")?.to_string();
+    assert!(error.contains("delete this segment and the later ones"), "{error}");
+
+    for base in &bases[1..] {
+        follower.storage.remove_file(path(*base, "log").as_ref())?;
+    }
+    follower.store = options.open(DIR)?;
+    follower.topic = follower.store.get_topic("orders").ok_or("no topic")?;
+    follower.partition = follower.topic.partition(0)?;
+    follower.follow(&leader)?;
+    assert_eq!(follower.words(), leader.words());
+    Ok(())
+}

@@ -35,6 +35,8 @@ pub(crate) enum Opener {
     /// snapshot.
     Store {
         resumes: bool,
+        /// Whether it must not leave a hole, which a follower would never fetch again.
+        is_replica: bool,
         /// The end of the batches that recovery must leave as they are.
         acknowledged: Option<LogEnd>,
         /// The offset at which a replica has lost records. Recovery deletes the later segments, so that the replica
@@ -47,7 +49,9 @@ impl Opener {
     /// Sets what a store has found out about the log, if this opener is a store.
     pub(crate) fn knowing(self, acknowledged: Option<LogEnd>, accepted_loss: Option<Offset>) -> Self {
         match self {
-            Self::Store { resumes, .. } => Self::Store { resumes, acknowledged, accepted_loss },
+            Self::Store { resumes, is_replica, .. } => {
+                Self::Store { resumes, is_replica, acknowledged, accepted_loss }
+            }
             other => other,
         }
     }

@@ -220,7 +220,12 @@ fn attempt(
         &open_options(options, &settings, purpose, &config),
         // `before_recovery` has all the checks, so none is needed for a single partition.
         None,
-        Opener::Store { resumes: settings.has_checkpoints(), acknowledged: None, accepted_loss: None },
+        Opener::Store {
+            resumes: settings.has_checkpoints(),
+            is_replica: options.is_replicated,
+            acknowledged: None,
+            accepted_loss: None,
+        },
         &mut before_recovery,
     );
     let Prepared { interrupted, plan, unused_from, repairs, open } = prepared;

@@ -6,11 +6,12 @@
 //! The cure is to delete the segments after the loss. They may be the last copy of their records, so the operator decides.
 
 use crate::error::{Error, MissingRecords};
+use crate::log_dir::files::layout::LEADER_EPOCHS;
 use crate::log_dir::{LogDir, OpenPlan, PartitionDir};
 use crate::pool::map_on_threads;
 
-const REMEDY: &str = "restore the missing segments, or take this replica out of the ISR and open it once with \
-                      `accept_data_loss`, which deletes the later segments so that it fetches them again";
+const REMEDY: &str = "restore the missing segments, or take this replica out of the ISR. Then replace its directory, or open it \
+                      once with `accept_data_loss`, which deletes the later segments so that it fetches them again";
 
 /// Refuses a replica with a hole, unless it `accepts_loss`. Returns the offsets at which its logs must end. It only reads.
 pub(super) fn check(
@@ -32,11 +33,21 @@ pub(super) fn check(
             Err(_) => continue,
         };
         plan.suspected_losses.extend(examined.gap);
-        let Some(loss) = examined.losses.into_iter().min_by_key(|loss| loss.offsets.start) else { continue };
+        // Without a manifest, a leader epoch before the first segment proves nothing: Kafka's retention can leave one.
+        let is_guess = |loss: &MissingRecords| {
+            !examined.is_exact
+                && loss.evidence.ends_with(LEADER_EPOCHS)
+                && examined.last_base > Some(loss.offsets.start)
+        };
+        let (guesses, losses): (Vec<_>, Vec<_>) = examined.losses.into_iter().partition(is_guess);
+        plan.suspected_losses.extend(guesses);
+        let Some(loss) = losses.into_iter().min_by_key(|loss| loss.offsets.start) else { continue };
 
         let is_hole = examined.last_base > Some(loss.offsets.start);
-        // Only a manifest shows for certain that a segment was never synced.
-        let is_from_power_loss = examined.is_exact && loss.may_be_unflushed;
+        // Without a manifest or a recovery point, every loss after a crash would look unflushed.
+        let knows_flushed =
+            examined.is_exact || dir.recovery_points.get(&partition.topic_partition).is_some();
+        let is_from_power_loss = knows_flushed && loss.may_be_unflushed;
         if is_hole && !is_from_power_loss && !accepts_loss {
             return Err(Error::MissingRecords(Box::new(MissingRecords { remedy: REMEDY, ..loss })));
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use redrive::Error;
+use redrive::inspect::Origin;
 use redrive::internals::{ColdSort, SalvageReport, discard_manifest, open_for_recovery, read_small};
 use redrive::io::Storage;
 use redrive::log::LogConfig;
@@ -108,6 +109,18 @@ fn check_partition(
     let is_reset = settings.may_reset && log.log_start_checkpoint > Some(loss.offsets.start);
     if loss.may_be_unflushed {
         return Ok(());
+    }
+    // This recovery keeps the segments after a hole, and a follower fetches only from its log end.
+    let is_hole = log.segments.last().is_some_and(|last| last.base_offset > loss.offsets.start);
+    let is_replica =
+        matches!(Origin::try_of(found)?, Origin::Server | Origin::Store) && found.meta_properties().is_none();
+    if settings.accepts_loss && is_hole && is_replica && loss.evidence.ends_with("redrive-manifest") {
+        let reason = format!(
+            "a replica would join the ISR without the offsets from {}; replace its directory, or open its store once with \
+             `accept_data_loss`",
+            loss.offsets.start
+        );
+        return Err(Error::Inconsistent { path: partition.path.clone(), reason });
     }
     if settings.accepts_loss || is_reset {
         return discard_manifest(storage, &partition.path);

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use super::{LogLoader, SegmentOutcome};
 use crate::error::Error;
 use crate::log::recovery::cleaned_transactions::drop_compacted_transactions;
+use crate::log::recovery::log_state::Opener;
 use crate::log::recovery::producer_state::{self, Extent};
 use crate::log::recovery::report::{RecoveryReason, SegmentRecovery};
 use crate::log::state_files::write_producers;
@@ -78,6 +79,14 @@ impl LogLoader {
                 return Ok(SegmentOutcome::Kept);
             }
             self.check_may_change(&segment, position, &format!("at byte {position}, {reason}"))?;
+            let is_replica = matches!(self.opener, Opener::Store { is_replica: true, .. });
+            if is_replica && !is_unclean && next_base.is_some() && limit.is_none() {
+                let reason = format!(
+                    "at byte {position}, {reason}, and a replica cannot fetch the middle of a log again; take it out of the \
+                     ISR, and delete this segment and the later ones"
+                );
+                return Err(Error::Inconsistent { path, reason });
+            }
             self.prepare_change_from(base_offset)?;
             if resume.is_none() {
                 self.discard_checkpoint_from(base_offset)?;
