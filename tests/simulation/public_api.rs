@@ -63,7 +63,7 @@ const SIMULATED: [(&str, &str); 20] = [
 const EXCEPTIONS: [(&str, &str); 9] = [
     ("Broker::fetch", "it only reads, through `Partition::fetch`; the server's tests compare it with Kafka"),
     (
-        "Broker::is_internal Partition::check_delete_records Partition::epoch_end",
+        "Broker::is_internal Partition::check_delete_records Partition::epoch_end Store::suspected_losses",
         "they use no file and change nothing",
     ),
     ("SalvageReport::has_loss SalvagedLog::has_loss", "they only read a report"),

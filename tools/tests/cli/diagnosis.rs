@@ -300,6 +300,8 @@ fn compaction_just_before_a_snapshot_is_no_error() {
     run("recover --in-place", &[&root]).expect(0);
 
     // Compaction removes the aborted batch, after recovery has written the snapshots.
+    // A broker that does this leaves no valid manifest.
+    fs::remove_file(path.with_file_name("redrive-manifest")).unwrap();
     fs::write(path, log[0].encode()).unwrap();
     run("verify", &[&root]).expect(0);
 }

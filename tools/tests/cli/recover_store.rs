@@ -441,7 +441,8 @@ fn accepting_a_hole_in_a_replica_is_refused_because_it_would_never_fetch_those_r
         store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 1024))?.partition(0)?;
     partition.become_leader(1)?;
     while partition.log().segments_count() < 3 {
-        partition.append(&mut BatchSpec::single(0, b"key".to_vec(), Some(vec![7; 300])).encode(), None)?;
+        let mut batch = BatchSpec::single(0, b"key".to_vec(), Some(vec![7; 300])).encode();
+        let _synced_at_close = partition.append(&mut batch, None)?;
     }
     store.close()?;
     fs::remove_file(dir.path().join("orders-0").join(SEGMENT))?;

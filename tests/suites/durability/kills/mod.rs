@@ -428,7 +428,11 @@ const PLANTS: [(Invariant, Plant); 11] = [
         fs::write(fixture.root().join("recovery-point-offset-checkpoint"), "0\n7\n").expect("written");
     }),
     // An acknowledged batch is lost.
-    (Invariant::Kept, |fixture| fixture.edit("log", |log| log.truncate(last_batch(log)))),
+    (Invariant::Kept, |fixture| {
+        fixture.edit("log", |log| log.truncate(last_batch(log)));
+        // With the recovery point as evidence, the open itself would refuse the log.
+        fs::remove_file(fixture.root().join("recovery-point-offset-checkpoint")).expect("removed");
+    }),
     // A ticket promises more than the log has.
     (Invariant::Kept, |fixture| {
         let history = &mut fixture.histories[KEEPS_ALL];

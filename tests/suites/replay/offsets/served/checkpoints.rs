@@ -167,9 +167,10 @@ fn a_checkpoint_of_records_that_were_replaced_is_not_used() -> Outcome {
     Ok(())
 }
 
-/// Replaces the first segment of a closed store, as compaction does.
+/// Replaces the first segment of a closed store, as a broker's compaction does. That leaves no valid manifest.
 fn rewrite_first_segment(disk: &CrashStorage, batches: &[Written]) -> io::Result<()> {
     let bytes = Vec::from_iter(batches.iter().flat_map(|(batch, _)| batch.encode()));
+    disk.remove_file(&Path::new(FIRST_SEGMENT).with_file_name("redrive-manifest"))?;
     disk.remove_file(Path::new(FIRST_SEGMENT))?;
     disk.create_file(Path::new(FIRST_SEGMENT))?.write_at(0, &bytes)
 }
