@@ -38,6 +38,8 @@ struct State {
     armed: Option<Fault>,
     /// The fault that has struck since the last [`Disk::arm`].
     struck: Option<FaultKind>,
+    /// Whether the disk has ever been full. A crash in the same step replaces `struck`.
+    was_full: bool,
     /// The changes that succeeded, other than of the lock file.
     changes: usize,
     /// The number of the last write.
@@ -91,6 +93,10 @@ impl Disk {
 
     pub(crate) fn struck(&self) -> Option<FaultKind> {
         lock(&self.state).struck
+    }
+
+    pub(crate) fn was_full(&self) -> bool {
+        lock(&self.state).was_full
     }
 
     pub(crate) fn is_armed(&self) -> bool {
@@ -206,6 +212,7 @@ impl State {
             return None;
         }
         self.struck = Some(fault.kind);
+        self.was_full |= fault.kind == FaultKind::DiskFull;
         Some(*fault)
     }
 }

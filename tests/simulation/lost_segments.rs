@@ -11,12 +11,10 @@ use redrive::log::LogListing;
 use redrive::log_dir::{LogDir, MissingRecords, PartitionDir};
 use redrive_tests::logs::Rng;
 
-use crate::faults::FaultKind;
 use crate::history::Syncs;
 use crate::lookups::frames;
 use crate::planted::Bug;
 use crate::rules::{Checked, Invariant};
-use crate::scheduler::lock;
 use crate::world::{DIRECTORY, World};
 
 /// The most segments of one log that are damaged after one process.
@@ -71,7 +69,7 @@ fn has_manifest(world: &World, partition: &PartitionDir) -> Checked<bool> {
         world.disk.storage.content(partition.path.join(name)).is_some_and(|bytes| !bytes.is_empty())
     };
     let has_manifest = [MANIFEST, MANIFEST_WITNESS].iter().all(is_written);
-    let was_full = lock(&world.coverage).faulted.keys().any(|(_, fault)| *fault == FaultKind::DiskFull);
+    let was_full = world.disk.was_full();
     Invariant::Losses
         .require(has_manifest || was_full, || format!("{} has no manifest", partition.topic_partition))?;
     Ok(has_manifest)

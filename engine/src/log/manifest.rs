@@ -243,8 +243,11 @@ impl Manifest {
 
     fn decode(mut body: &[u8], tag: Option<u32>) -> Result<Self, Mismatch> {
         let body = &mut body;
-        let tags = [body.try_get_u32()?, body.try_get_u32()?];
-        if !tag.is_some_and(|tag| tags.contains(&tag)) {
+        let old = body.try_get_u32()?.to_be_bytes();
+        let new = body.try_get_u32()?.to_be_bytes();
+        // A write that fails halfway leaves some bytes of each tag.
+        let is_known = |(at, byte): (usize, u8)| byte == old[at] || byte == new[at];
+        if !tag.is_some_and(|tag| tag.to_be_bytes().into_iter().enumerate().all(is_known)) {
             return Err(Mismatch::Unsuitable("its witness file has another tag"));
         }
 

@@ -134,6 +134,12 @@ impl ManifestFile {
         })
     }
 
+    /// Notes that the swap has failed before its first rename. Otherwise the loss of an old segment could pass for it.
+    pub(super) fn abandon_swap(&self) {
+        self.note(|manifest| manifest.swap = None);
+        self.mark_outdated();
+    }
+
     /// Notes that the swap is durably complete.
     pub(super) fn end_swap(&self) {
         self.note(|manifest| {

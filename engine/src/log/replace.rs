@@ -139,8 +139,11 @@ impl Log {
             // Remove any other `.cleaned` files, which a failed pass has left.
             remove_left_over(&*self.core.storage, &view.directory, &new_bases)?;
             let offsets = view.segments[range.start].base_offset()..view.segments[range.end].base_offset();
-            self.manifest.begin_swap(offsets, new).or_else(|error| self.with_syncs(|_| Err(error)))?;
-            self.sync_directory()?;
+            self.manifest
+                .begin_swap(offsets, new)
+                .or_else(|error| self.with_syncs(|_| Err(error)))
+                .and_then(|()| self.sync_directory())
+                .inspect_err(|_| self.manifest.abandon_swap())?;
 
             self.rename_to_swap(new)
                 .and_then(|()| self.swap_in(&view, range, new, now_ms))
