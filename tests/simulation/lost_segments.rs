@@ -132,7 +132,10 @@ fn is_being_removed(
 ) -> bool {
     let files = files_of(world, partition);
     let is_temporary = |path: &PathBuf| path.extension().is_some_and(|end| end == "swap" || end == "cleaned");
-    let by_swap = files.iter().any(is_temporary);
+    // A power loss can take a swap's files, and leave its announcement.
+    let manifest = world.disk.storage.content(partition.path.join(MANIFEST)).expect("a manifest");
+    let is_announced = announces_removal(&manifest, log.segments[number].base_offset.0) == Some(true);
+    let by_swap = files.iter().any(is_temporary) || (is_announced && loss.kept_bytes.is_none());
 
     // A deletion first raises the log start offset, and with it the start of the first leader epoch.
     let epochs =
@@ -146,6 +149,22 @@ fn is_being_removed(
     let is_before_empty = matches!(&log.segments[number + 1..], [last] if last.len == 0);
     let by_reset = world.is_replicated() && is_before_empty && !log.recovery.clean_shutdown;
     by_swap || by_reset || (by_deletion && loss.kept_bytes.is_none())
+}
+
+/// Whether a manifest's swap replaces the segment at `base_offset`, and has no new one there. `None` without a swap.
+fn announces_removal(manifest: &[u8], base_offset: i64) -> Option<bool> {
+    /// The prefix, two tags and three offsets.
+    const SEALED_AT: usize = 20 + 8 + 24;
+    const SEGMENT_BYTES: usize = 16;
+    let count = |bytes: &[u8]| Some(u32::from_be_bytes(*bytes.first_chunk()?) as usize);
+    let offset = |bytes: &[u8]| Some(i64::from_be_bytes(*bytes.first_chunk()?));
+
+    let sealed = manifest.get(SEALED_AT..)?;
+    // No truncation, and a swap.
+    let swap = sealed.get(4 + count(sealed)? * SEGMENT_BYTES..)?.strip_prefix(&[0, 1])?;
+    let replaced = offset(swap)?..offset(swap.get(8..)?)?;
+    let mut new = swap.get(8 + 8 + 4..)?.chunks(SEGMENT_BYTES);
+    Some(replaced.contains(&base_offset) && new.all(|segment| offset(segment) != Some(base_offset)))
 }
 
 /// A store of the history's kind refuses the directory.
