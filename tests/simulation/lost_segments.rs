@@ -134,8 +134,9 @@ fn is_being_removed(
     let is_temporary = |path: &PathBuf| path.extension().is_some_and(|end| end == "swap" || end == "cleaned");
     // A power loss can take a swap's files, and leave its announcement.
     let manifest = world.disk.storage.content(partition.path.join(MANIFEST)).expect("a manifest");
-    let is_announced = announces_removal(&manifest, log.segments[number].base_offset.0) == Some(true);
-    let by_swap = files.iter().any(is_temporary) || (is_announced && loss.kept_bytes.is_none());
+    let is_announced =
+        size_after_swap(&manifest, log.segments[number].base_offset.0) == Some(loss.kept_bytes);
+    let by_swap = files.iter().any(is_temporary) || is_announced;
 
     // A deletion first raises the log start offset, and with it the start of the first leader epoch.
     let epochs =
@@ -151,8 +152,8 @@ fn is_being_removed(
     by_swap || by_reset || (by_deletion && loss.kept_bytes.is_none())
 }
 
-/// Whether a manifest's swap replaces the segment at `base_offset`, and has no new one there. `None` without a swap.
-fn announces_removal(manifest: &[u8], base_offset: i64) -> Option<bool> {
+/// If a manifest's swap replaces the segment at `base_offset`, returns the size of the new one there, if there is one.
+fn size_after_swap(manifest: &[u8], base_offset: i64) -> Option<Option<u64>> {
     /// The prefix, two tags and three offsets.
     const SEALED_AT: usize = 20 + 8 + 24;
     const SEGMENT_BYTES: usize = 16;
@@ -164,7 +165,9 @@ fn announces_removal(manifest: &[u8], base_offset: i64) -> Option<bool> {
     let swap = sealed.get(4 + count(sealed)? * SEGMENT_BYTES..)?.strip_prefix(&[0, 1])?;
     let replaced = offset(swap)?..offset(swap.get(8..)?)?;
     let mut new = swap.get(8 + 8 + 4..)?.chunks(SEGMENT_BYTES);
-    Some(replaced.contains(&base_offset) && new.all(|segment| offset(segment) != Some(base_offset)))
+    let same_base = new.find(|segment| offset(segment) == Some(base_offset));
+    let size = same_base.and_then(|segment| offset(segment.get(8..)?)).map(i64::cast_unsigned);
+    replaced.contains(&base_offset).then_some(size)
 }
 
 /// A store of the history's kind refuses the directory.

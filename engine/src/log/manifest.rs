@@ -138,7 +138,13 @@ impl Manifest {
             let is_replaced =
                 |difference: &Difference| swap.offsets.contains(&difference.recorded.base_offset);
             if !after_swap.iter().any(is_replaced) {
-                differences = after_swap;
+                // The new segments may only happen to have the sizes of old ones. So any other old one that is still
+                // there must be whole.
+                let is_new = |base_offset| swap.new.iter().any(|new| new.base_offset == base_offset);
+                differences.retain(|old| {
+                    is_replaced(old) && old.found_bytes.is_some() && !is_new(old.recorded.base_offset)
+                });
+                differences.extend(after_swap);
             } else if differences.iter().any(is_replaced) {
                 // It has neither. Usually the swap is long complete, so the new segments are reported first.
                 differences.splice(..0, after_swap);
