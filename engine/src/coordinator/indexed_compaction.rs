@@ -21,7 +21,7 @@ use crate::types::Offset;
 impl LogCleaner {
     /// Starts the cleaner, whose threads run only while there is work. `clock` returns Unix time in ms.
     ///
-    /// Each pass takes the faster method: [`Cleaner::clean`] if the key map is sure to hold the dirty keys, and
+    /// Each pass uses [`Cleaner::clean`] if the key map is sure to hold the dirty keys, and
     /// otherwise [`Cleaner::clean_indexed`], which needs only one pass.
     ///
     /// The replaced segments stay on disk as `.deleted` files until you call [`LogManager::remove_deleted`].

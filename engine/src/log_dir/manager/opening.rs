@@ -65,7 +65,7 @@ impl LogManager {
     }
 
     /// Like [`open_checked`](Self::open_checked), but crash recovery scans only the batches after each log's last
-    /// [recovery checkpoint](Log::checkpoint_recovery). Earlier batches are trusted, as those in flushed segments
+    /// [recovery checkpoint](crate::log::Log::checkpoint_recovery). Earlier batches are trusted, as those in flushed segments
     /// always are. A log without a matching checkpoint is recovered as usual.
     ///
     /// A checkpoint does not match if its checksum is wrong, the batches just before its position have changed, an
