@@ -64,6 +64,16 @@ pub use crate::transaction_log::outline::ValueOutline;
 pub use crate::transaction_log::partitioner::java_string_hash;
 pub use crate::transaction_log::value::status_code;
 
+/// Runs one pass with the method that [`LogCleaner::start`](crate::compaction::LogCleaner::start) takes.
+pub fn clean_fastest(
+    cleaner: &mut crate::compaction::Cleaner,
+    log: &crate::log::Log,
+    range: crate::compaction::CleaningRange,
+    now_ms: i64,
+) -> Result<crate::compaction::CleaningReport, crate::Error> {
+    cleaner.clean_fastest(log, range, now_ms, &|_| std::ops::ControlFlow::Continue(()))
+}
+
 /// Returns a handle for one request of the transactional id `id`. That request counts as having arrived now, and not at its
 /// call, so its handler may wait for something else first.
 pub fn note_arrival(broker: &crate::Broker, id: &[u8]) -> crate::Broker {

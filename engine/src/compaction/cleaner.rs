@@ -16,6 +16,7 @@ use super::key_map::KeyMap;
 use super::output::Output;
 use super::parts::PartReader;
 use super::records::RecordReader;
+use super::repeats::is_mostly_superseded;
 use super::sum::Sum;
 use super::sweep::{Liveness, SegmentSweep};
 use super::types::{LivePosition, Moved};
@@ -75,6 +76,18 @@ impl Cleaner {
     /// Whether the key map is sure to hold all keys of a range.
     pub(crate) fn has_room_for(&self, log: &Log, range: CleaningRange) -> bool {
         keys_max(&log.view(), range) <= self.map.capacity() as u64
+    }
+
+    /// Whether a sample suggests that a pass would remove most of the log. A log that cannot be read is left to the
+    /// pass, which reports the fault.
+    pub(crate) fn expects_mostly_superseded(&mut self, log: &Log, range: CleaningRange) -> bool {
+        let is_checked = false;
+        self.prepare_reader(log, is_checked);
+        is_mostly_superseded(&log.view(), range, &self.hasher, &mut self.parts.reader).unwrap_or(false)
+    }
+
+    pub(crate) fn threads(&self) -> NonZero<usize> {
+        self.parts.threads
     }
 
     /// Sets the reader up for a pass on `log`.

@@ -54,6 +54,7 @@ mod passes;
 mod plan;
 mod record_flags;
 mod records;
+mod repeats;
 mod scanner;
 mod states;
 mod store_cleaner;

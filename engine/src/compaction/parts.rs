@@ -11,6 +11,7 @@ use std::thread;
 
 use super::records::RecordReader;
 use crate::error::Error;
+use crate::io::Pacer;
 use crate::segment::SegmentWalk;
 use crate::segment::segment::Segment;
 use crate::threshold::Threshold;
@@ -19,6 +20,8 @@ use crate::threshold::Threshold;
 const PART_BYTES: Threshold<u64> = Threshold::new(256 << 10, &[200, 1000]);
 /// The results that a thread may have ready.
 const PARTS_AHEAD: usize = 4;
+/// The threads that rest while commits arrive. One leaves its core to the pass's own thread, and one to the commits.
+const THREADS_FOR_COMMITS: usize = 2;
 
 /// Other threads leave a batch that decompresses to more than this to the pass, so that only one is in memory at a time.
 const SHARED_DECOMPRESSED_BYTES_MAX: usize = 4 << 20;
@@ -77,7 +80,16 @@ impl PartReader {
                 let mut reader = self.reader.for_other_thread(SHARED_DECOMPRESSED_BYTES_MAX);
                 let first_walk = walk.clone();
                 let read_parts = move || {
+                    let mut pacer = Pacer::default();
                     for part in (first_part..ends.len()).step_by(other_threads) {
+                        if first_part < THREADS_FOR_COMMITS && pacer.is_busy() {
+                            // The pass reads this part itself.
+                            if sender.send(None).is_err() {
+                                break;
+                            }
+                            continue;
+                        }
+
                         let mut own_walk = first_walk.clone();
                         if let Some(previous) = part.checked_sub(1) {
                             own_walk.jump_to(ends[previous], first_walk.order().next);

@@ -4,7 +4,6 @@
 //! positions. If the replay fails or the log changes in a way that outdates the index, the cleaner compacts by key
 //! instead.
 
-use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,8 +20,8 @@ use crate::types::Offset;
 impl LogCleaner {
     /// Starts the cleaner, whose threads run only while there is work. `clock` returns Unix time in ms.
     ///
-    /// Each pass uses [`Cleaner::clean`] if the key map is sure to hold the dirty keys, and
-    /// otherwise [`Cleaner::clean_indexed`], which needs only one pass.
+    /// Each pass takes the faster method. That is [`Cleaner::clean_indexed`] if nearly all of the log is dirty and most
+    /// of it is superseded, or if the key map may be too small. Otherwise it is [`Cleaner::clean`].
     ///
     /// The replaced segments stay on disk as `.deleted` files until you call [`LogManager::remove_deleted`].
     ///
@@ -58,7 +57,9 @@ impl Cleaner {
         now_ms: i64,
         pace: &dyn Fn(u64) -> ControlFlow<()>,
     ) -> Result<CleaningReport, Error> {
-        let method = if self.has_room_for(log, range) { Self::clean } else { Self::clean_indexed };
+        let prefers_index = log.topic_partition().topic == TRANSACTION_STATE_TOPIC
+            && (!self.has_room_for(log, range) || self.expects_mostly_superseded(log, range));
+        let method = if prefers_index { Self::clean_indexed } else { Self::clean };
         method(self, log, range, now_ms, pace)
     }
 
@@ -102,7 +103,7 @@ impl Cleaner {
         pace: &dyn Fn(u64) -> ControlFlow<()>,
     ) -> Result<Option<CleaningReport>, Error> {
         let replay = Replay::open(log.storage(), Vec::<PathBuf>::new())?;
-        let replay = replay.limits(log.limits()).threads(NonZero::<usize>::MIN);
+        let replay = replay.limits(log.limits()).limit_threads(self.threads());
         // Replay only up to `end`. The index that serves requests has newer records, which may still be truncated and
         // so must not supersede older ones.
         let replay_to_end = || replay.clone().of_log(log, Some(end));

@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use redrive::batch::{BatchBuilder, NewRecord};
-use redrive::compaction::{LogCleaner, LogCleanerConfig};
+use redrive::compaction::{Cleaner, CleanerConfig, LogCleaner, LogCleanerConfig};
+use redrive::internals::clean_fastest;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::log_dir::{LogManager, OpenOptions};
 use redrive::testing::CrashStorage;
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, encode_key};
 use redrive::{Isolation, Offset, TopicPartition};
 use redrive_tests::harness::faults::disk_with;
-use redrive_tests::harness::log::{NOW, bounds, request, singles, with_map_for};
+use redrive_tests::harness::log::{NOW, bounds, cleanable_from, request, singles, with_map_for};
 
 const LOG_DIR: &str = "/logs";
 /// A value of version 0 whose fields are all zero, which means the state Empty without partitions.
@@ -103,6 +104,25 @@ fn more_ids_than_the_key_map_holds_are_compacted_in_one_pass() {
     let cleaner = LogCleaner::start(vec![Arc::clone(&manager)], config, || NOW).unwrap();
     assert_eq!(first_pass(&cleaner, &manager, &log), Offset(200));
     assert_eq!(bounds(&log), singles(100..200));
+}
+
+#[test]
+fn the_index_is_chosen_only_for_a_dirty_log_that_is_mostly_superseded() {
+    const RECORDS: i64 = 12_000;
+    for (ids, clean_records, is_indexed) in [(500, 0, true), (RECORDS, 0, false), (500, RECORDS / 2, false)] {
+        let (_manager, log) = open(&disk_with(LOG_DIR, 0), TRANSACTION_STATE_TOPIC);
+        (0..clean_records).for_each(|number| append(&log, &format!("clean-{number}"), EMPTY_STATE));
+        seal(&log);
+        (0..RECORDS).for_each(|number| append(&log, &format!("id-{}", number % ids), EMPTY_STATE));
+        seal(&log);
+
+        let mut cleaner = Cleaner::new(&CleanerConfig::default()).unwrap();
+        let report = clean_fastest(&mut cleaner, &log, cleanable_from(&log, clean_records), NOW).unwrap();
+
+        // Only a pass by key counts keys.
+        assert_eq!(report.keys == 0, is_indexed, "{ids} ids after {clean_records} clean records");
+        assert_eq!(report.records_after as i64, clean_records + ids);
+    }
 }
 
 #[test]

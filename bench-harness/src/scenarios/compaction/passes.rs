@@ -4,12 +4,12 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use redrive::batch::{BatchBuilder, BatchFrame, Compression, Decompressor, Limits, NewRecord};
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
+use redrive::internals::clean_fastest;
 use redrive::io::{FileSystem, Storage};
 use redrive::log::Log;
 use redrive::types::Offset;
@@ -100,7 +100,7 @@ fn compare(
 fn with_redrive(log: &Log, range: CleaningRange) -> Outcome<Sample> {
     let mut cleaner = Cleaner::new(&CleanerConfig::default())?;
     Sample::of(|| {
-        let report = cleaner.clean(log, range, NOW_MS, &|_| ControlFlow::Continue(()))?;
+        let report = clean_fastest(&mut cleaner, log, range, NOW_MS)?;
         assert_eq!(report.end_offset, range.first_uncleanable_offset, "the key map holds all keys");
         Ok(0)
     })
