@@ -6,12 +6,12 @@
 //! | part | entry point |
 //! |---|---|
 //! | zero-copy segment store | [`Log::fetch`](log::Log::fetch), which returns a [`Region`] of the mapped file |
-//! | background compaction | [`compaction::LogCleaner`] |
-//! | parallel replay of the coordinators' maps | [`replay()`] |
+//! | background compaction | automatic, or [`Logs::compact`] |
+//! | parallel replay of the coordinators' maps | [`Logs::replay`], or [`replay()`] for any directory |
 //! | fast marker appends | [`Log::append_markers`](log::Log::append_markers) |
 //! | `read_committed` | [`Log::fetch`](log::Log::fetch) with [`Isolation::ReadCommitted`], then [`Fetch::records`] |
 //!
-//! All five work on the directory of one [`LogManager`](log_dir::LogManager), as [the program below](#use-all-five-parts) shows.
+//! All five work behind one handle, [`Logs`], as [the program below](#use-all-five-parts) shows.
 //!
 //! # One call for each task
 //!
@@ -19,14 +19,15 @@
 //!
 //! | task | an application | a broker | bare logs |
 //! |---|---|---|---|
-//! | open a directory | [`Store::open`] | [`StoreOptions::keep_open_transactions`], then [`Store::broker`] | [`LogManager::open_checked`](log_dir::LogManager::open_checked) |
-//! | append | [`Transaction::send`] | [`Broker::produce`] | [`Log::append_as_leader`](log::Log::append_as_leader) |
+//! | open a directory | [`Store::open`] | [`StoreOptions::keep_open_transactions`], then [`Store::broker`] | [`Logs::open`] |
+//! | append | [`Transaction::send`] | [`Broker::produce`] | [`Log::append_batch`](log::Log::append_batch), or [`append_as_leader`](log::Log::append_as_leader) for a client's bytes |
+//! | make appends durable and visible | automatic | automatic | [`Log::sync_and_publish`](log::Log::sync_and_publish) |
 //! | add partitions to a transaction | automatic | [`Broker::add_partitions_to_txn`] | your [`coordinator`] |
 //! | end a transaction | [`Transaction::commit`] | [`Broker::end_transaction`] | your [`coordinator`] |
 //! | write markers | automatic | [`Broker::write_markers`], for another broker's coordinator | [`Log::append_markers`](log::Log::append_markers) |
 //! | read | [`Topic::read_committed`] | [`Broker::fetch`] | [`Log::fetch`](log::Log::fetch) |
-//! | compact | automatic | automatic | [`LogCleaner::start`](compaction::LogCleaner::start) |
-//! | load the coordinator's state | automatic | automatic | [`replay()`] |
+//! | compact, apply retention, free old files | automatic | automatic | automatic |
+//! | load the coordinator's state | automatic | automatic | [`Logs::replay`] |
 //! | name an offset | `i64` | `i64`, as in the request | [`Offset`] |
 //! | name an isolation level | always `read_committed` | `i8`, as in the request | [`Isolation`] |
 //! | handle an error | [`StoreError`], the default of [`Result`] | [`StoreError::error_code_for`] | [`Error`], or [`log::AppendError`] for a write |
@@ -85,7 +86,7 @@
 //! | update a value without losing a concurrent update | [`Producer::transact`], [`Transaction::get`] |
 //! | verify files, find hanging transactions | [`inspect::Inspector`] |
 //! | encode and decode Kafka's formats | [`batch`], [`transaction_log`], [`offsets_log`] |
-//! | run logs and coordinators on your own threads | [`log_dir::LogManager::open_checked`], [`coordinator`] |
+//! | run logs and coordinators on your own threads | [`log_dir::LogManager`], [`compaction::LogCleaner`], [`coordinator`] |
 //!
 //! Two programs in the repository serve the other uses: `redrive profile` explains the load windows of Apache Kafka, and `bench` is the
 //! benchmark suite.
@@ -178,6 +179,8 @@ pub mod log_dir;
 
 pub mod compaction;
 
+mod upkeep;
+
 mod pieces;
 
 mod key_index;
@@ -191,6 +194,8 @@ pub mod replay;
 pub mod coordinator;
 
 pub mod inspect;
+
+mod logs;
 
 pub mod store;
 
@@ -214,6 +219,7 @@ pub use self::{
     io::Region,
     log::{Fetch, FetchLimits, LogOffsets, ReadUpTo},
     log_dir::{EndedTransaction, files::Uuid},
+    logs::{Logs, LogsOptions},
     offsets_log::{ClassicGroup, OffsetCommit},
     producer_state::{Isolation, VerificationGuard},
     replay::replay,

@@ -29,49 +29,10 @@ use crate::types::TopicPartition;
 /// sealed segments below the last stable offset. An idle cleaner looks for work every
 /// [15 seconds](LogCleanerConfig::backoff_ms). A failed pass shows in the [`metrics`](Self::metrics).
 ///
-/// ```
-/// use redrive::compaction::{LogCleaner, LogCleanerConfig};
-/// use redrive::log::{CleanupPolicy, LeaderRequest, LogConfig};
-/// use redrive::{Clock, Isolation, NewRecord, Offset, SystemClock, TopicPartition, batch::BatchBuilder};
-/// use std::{sync::Arc, time::Duration};
-///
-/// # use redrive::{io::FileSystem, log_dir::{LogManager, OpenOptions}};
-/// # let dir = tempfile::tempdir()?;
-/// # let now_ms = SystemClock.now_ms();
-/// # let threads = std::num::NonZero::<usize>::MIN;
-/// let stock = TopicPartition::new("stock", 0);
-/// let config = LogConfig {
-///     cleanup_policy: CleanupPolicy::COMPACT,
-///     min_cleanable_dirty_ratio: 0.0, // Compact however little is new, so that the wait below ends.
-///     ..LogConfig::default()
-/// };
-/// # let options = OpenOptions { threads, config: &|_| config.clone(), may_reset: false, now_ms, progress: None };
-/// # let (manager, _) = LogManager::open(Arc::new(FileSystem), dir.path(), &options)?;
-/// // A log that already exists keeps the settings from `OpenOptions::config`, so return the same ones there.
-/// let log = manager.create(&stock, None, config, now_ms)?;
-/// for value in [b"12", b"11"] {
-///     let record = NewRecord { timestamp: now_ms, key: Some(b"apples"), value: Some(value), headers: &[] };
-///     let mut batch = BatchBuilder::new(Offset(0)).push(&record)?.build()?;
-///     log.append_as_leader(&mut batch, &LeaderRequest::new(0, now_ms))?.ok_or("no whole batch")?;
-/// }
-/// log.update_high_watermark(log.log_end_offset())?;
-/// log.roll(now_ms)?;
-///
-/// let manager = Arc::new(manager);
-/// let cleaner = LogCleaner::start(vec![Arc::clone(&manager)], LogCleanerConfig::default(), || SystemClock.now_ms())?;
-/// // The cleaner offset survives a restart, so wait until it has passed the new records.
-/// while manager.cleaner_offset(&stock) < Some(log.log_end_offset()) {
-///     assert!(cleaner.metrics().uncleanable.is_empty());
-///     std::thread::sleep(Duration::from_millis(10));
-/// }
-/// let mut records = log.records(Offset(0), Isolation::ReadCommitted);
-/// assert_eq!(records.next()?.and_then(|record| record.value), Some(&b"11"[..]));
-///
-/// // `close` needs the manager itself, and `stop` drops the cleaner's reference to it.
-/// cleaner.stop();
-/// Arc::into_inner(manager).ok_or("the manager is still shared")?.close(-1)?;
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
+/// **It frees no disk space.** The replaced segments stay as `.deleted` files until you call
+/// [`LogManager::remove_deleted`], which in turn fails the lookups of a map from [`replay`](crate::replay()).
+/// [`Logs`](crate::Logs) runs a cleaner, frees the files, and keeps its maps valid. Use this type only to schedule that
+/// work yourself, and [`stop`](Self::stop) it before you close the directory.
 pub struct LogCleaner {
     shared: Arc<CleanerShared>,
 }

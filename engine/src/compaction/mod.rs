@@ -1,7 +1,7 @@
 //! Log compaction: keeps the latest record of each key (Kafka's LogCleaner; KIP-58, KIP-354, KIP-534).
 //!
-//! A log's *dirty range* is the part that no pass has compacted yet. [`LogCleaner`] runs compaction in the background.
-//! [`Cleaner`] runs one pass, in three steps:
+//! A log's *dirty range* is the part that no pass has compacted yet. [`Logs`](crate::Logs) and a store compact
+//! in the background, and [`LogCleaner`] does so for a directory that you manage. [`Cleaner`] runs one pass, in three steps:
 //!
 //! | Step | Work | Kafka |
 //! |---|---|---|

@@ -1,4 +1,4 @@
-//! The cleaner of a store. It has no threads: the store calls [`StoreCleaner::step`] for a log that may need a pass.
+//! The cleaner of a store, and of [`Logs`](crate::Logs). It has no threads: its owner calls [`StoreCleaner::step`] for a log that may need a pass.
 //!
 //! Kafka's rules can make a pass due, and so can the rule for [dead data](super::dead_data), which also gives the
 //! *forecast* of when it will make a log due.

@@ -154,6 +154,14 @@ pub enum Error {
         /// The log directory.
         path: PathBuf,
     },
+    /// A background job of [`Logs`](crate::Logs) has failed. It is retried, unless it has panicked.
+    #[error("{task} has failed in the background: {reason}")]
+    Background {
+        /// The name of the job, such as `retention`.
+        task: &'static str,
+        /// Its error.
+        reason: String,
+    },
     /// The operation was cancelled.
     #[error("cancelled")]
     Cancelled,
@@ -427,6 +435,7 @@ impl Error {
             Self::MissingRecords(_) => "missing-records",
             Self::Inconsistent { .. } => "inconsistent",
             Self::NotLoaded { .. } => "not-loaded",
+            Self::Background { .. } => "background",
         }
     }
 }

@@ -35,6 +35,7 @@ impl Error {
             | Self::NotLoaded { .. } => ErrorKind::InvalidData,
             // A cancellation is not `Interrupted`, which callers take as a reason to retry at once.
             Self::Cancelled
+            | Self::Background { .. }
             | Self::Poisoned { .. }
             | Self::Closed { .. }
             | Self::CleaningDiffers { .. }

@@ -20,7 +20,7 @@ use super::validate::leader::LeaderAppend;
 use super::validate::{AppendOrigin, AppendRejection, InvalidBatch};
 use super::writer::{Bypass, Writer};
 use crate::batch::cursor::Frame;
-use crate::batch::{BatchFrame, BuildError};
+use crate::batch::{BatchBuilder, BatchFrame, BuildError};
 use crate::durability::{NotDurable, Ticket, WhyNotDurable};
 use crate::error::{Error, kafka};
 use crate::producer_state::append::DuplicateBatch;
@@ -29,7 +29,9 @@ use crate::producer_state::transactions::CompletedTransaction;
 use crate::producer_state::{BatchKinds, ProducerRejection, ProducerStateManager, VerificationGuard};
 use crate::segment::index::live::IndexRefusal;
 use crate::segment::writer::{BatchFacts, Incoming, SegmentAppendError};
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::transaction_log::{
+    EncodeError, IdTooLong, TRANSACTION_STATE_TOPIC, TransactionMetadata, ValueVersion, encode_key,
+};
 use crate::types::{NO_TIMESTAMP, Offset};
 
 /// The verification guard of a batch that needs none.
@@ -131,6 +133,12 @@ pub enum AppendError {
     /// The batch was appended but may be lost, because another thread truncated the log before the sync.
     #[error(transparent)]
     NotDurable(#[from] NotDurable),
+    /// A transactional id cannot be encoded.
+    #[error(transparent)]
+    Id(#[from] IdTooLong),
+    /// The state of a transactional id cannot be encoded.
+    #[error(transparent)]
+    State(#[from] EncodeError),
 }
 
 impl AppendError {
@@ -149,16 +157,19 @@ impl AppendError {
                 Some(kafka::NOT_LEADER_OR_FOLLOWER)
             }
             Self::Log(_) | Self::NotDurable(_) => Some(kafka::KAFKA_STORAGE_ERROR),
-            Self::Record(_) | Self::LeaderEpoch(_) => None,
+            Self::Record(_) | Self::LeaderEpoch(_) | Self::Id(_) | Self::State(_) => None,
         }
     }
 
     /// The closest kind of [`io::Error`].
     pub(crate) fn io_kind(&self) -> ErrorKind {
         match self {
-            Self::Rejected(_) | Self::Producer(_) | Self::Record(_) | Self::LeaderEpoch(_) => {
-                ErrorKind::InvalidInput
-            }
+            Self::Rejected(_)
+            | Self::Producer(_)
+            | Self::Record(_)
+            | Self::LeaderEpoch(_)
+            | Self::Id(_)
+            | Self::State(_) => ErrorKind::InvalidInput,
             Self::Log(error) => error.io_kind(),
             Self::NotDurable(_) => ErrorKind::Other,
         }
@@ -189,6 +200,46 @@ impl Failure for AppendError {
 }
 
 impl Log {
+    /// Builds a batch and appends it, as [`append_as_leader`](Self::append_as_leader) does a client's. The log assigns
+    /// the offsets, so the builder's base offset should be 0. Without replicas, the leader epoch can stay 0.
+    ///
+    /// A producer's sequence numbers count its records, from 0 in each of its epochs.
+    ///
+    /// # Errors
+    /// [`AppendError`]
+    pub fn append_batch(
+        &self,
+        batch: &BatchBuilder,
+        leader_epoch: i32,
+        now_ms: i64,
+    ) -> Result<Appended, AppendError> {
+        let appended =
+            self.append_as_leader(&mut batch.build()?, &LeaderRequest::new(leader_epoch, now_ms))?;
+        Ok(appended.expect("a builder makes a whole batch"))
+    }
+
+    /// Appends the state of a transactional id to a partition of `__transaction_state`, as a coordinator does. Always use
+    /// the same partition for an id. The record has the oldest version that can hold the state.
+    ///
+    /// # Errors
+    /// [`AppendError`]
+    pub fn append_state(
+        &self,
+        id: impl AsRef<[u8]>,
+        state: &TransactionMetadata,
+        leader_epoch: i32,
+        now_ms: i64,
+    ) -> Result<Appended, AppendError> {
+        self.refuse_in_store("Log::append_state", "the requests of its Broker")?;
+        let mut key = Vec::new();
+        encode_key(id.as_ref(), &mut key)?;
+        let mut value = Vec::new();
+        state.encode(ValueVersion::V0, &mut value).or_else(|_| state.encode(ValueVersion::V1, &mut value))?;
+
+        let record = CoordinatorRecord { timestamp_ms: now_ms, key: &key, value: Some(&value) };
+        Ok(self.append_as_coordinator([record], leader_epoch, now_ms)?.expect("there is a record"))
+    }
+
     /// Appends one batch as the leader. Validates it and assigns offsets, the leader epoch and any log append time in
     /// place, or recompresses it if the topic uses another codec. Returns `None` if `buffer` holds no complete batch.
     ///

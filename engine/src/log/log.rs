@@ -351,6 +351,8 @@ impl Log {
             active.set_config(segment_config(&config, jitter));
         }
         writer.config = config;
+        // The new settings may make retention or compaction due.
+        self.core.call_listener();
         Ok(())
     }
 

@@ -6,12 +6,12 @@
 use super::append::AppendError;
 use super::log::Log;
 use super::writer::{Bypass, Writer};
-use crate::batch::TransactionMarker;
 use crate::batch::marker::{MARKER_LEN, MarkerBatches};
+use crate::batch::{EndTransactionMarker, TransactionMarker};
 use crate::durability::Ticket;
 use crate::producer_state::{MarkerGroup, NotTaken, ProducerRejection, ProducerStateManager};
 use crate::segment::writer::BatchFacts;
-use crate::types::Offset;
+use crate::types::{Offset, ProducerId};
 
 /// A marker to write for a coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,14 +22,32 @@ pub struct MarkerRequest {
     pub transaction_version: i16,
 }
 
+impl MarkerRequest {
+    /// A marker that commits or aborts a producer's transaction, with coordinator epoch 0 and transaction version 0.
+    pub const fn new(producer_id: ProducerId, producer_epoch: i16, committed: bool) -> Self {
+        let end = EndTransactionMarker { committed, coordinator_epoch: 0 };
+        Self { marker: TransactionMarker { producer_id, producer_epoch, end }, transaction_version: 0 }
+    }
+}
+
 /// The result of appending markers.
 #[derive(Debug)]
-#[must_use = "a rejected marker leaves its transaction open; check `results`"]
+#[must_use = "a rejected marker leaves its transaction open; call `check`"]
 pub struct MarkersAppended {
     /// For each marker, in order, its offset or why it was rejected.
     pub results: Vec<Result<Offset, ProducerRejection>>,
     /// Completes when the accepted markers are durable according to the log's mode. `None` if all were rejected.
     pub ticket: Option<Ticket>,
+}
+
+impl MarkersAppended {
+    /// Checks that every marker was appended.
+    ///
+    /// # Errors
+    /// Why the first of the rejected markers was rejected. The others are appended all the same.
+    pub fn check(&self) -> Result<(), ProducerRejection> {
+        self.results.iter().find_map(|result| result.as_ref().err()).cloned().map_or(Ok(()), Err)
+    }
 }
 
 /// Validates a prefix of `markers`. Each valid marker is added to `group` and encoded in `batches`. Every marker of the
@@ -73,37 +91,10 @@ impl Log {
     /// is still written, so a retry gets the same answer. Markers of different producers share a write, and those of
     /// one producer are written in order.
     ///
-    /// **A rejected marker does not fail the call,** so check each of the [`results`](MarkersAppended::results). With
+    /// **A rejected marker does not fail the call,** so [`check`](MarkersAppended::check) the results. With
     /// transaction version 2, a marker needs a higher producer epoch than the transaction's batches.
     ///
-    /// ```
-    /// use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord, TransactionMarker};
-    /// use redrive::log::{LeaderRequest, MarkerRequest};
-    /// use redrive::{Offset, ProducerId};
-    ///
-    /// # let dir = tempfile::tempdir()?;
-    /// # let storage = std::sync::Arc::new(redrive::io::FileSystem);
-    /// # let name = redrive::TopicPartition::new("orders", 0);
-    /// # let (log, _) = redrive::log::Log::open(storage, &dir.path().join("orders-0"), name, Default::default(), &Default::default())?;
-    /// # let leader_epoch = 0;
-    /// # let now_ms = 1_700_000_000_000;
-    /// let record = NewRecord { timestamp: now_ms, value: Some(b"12 apples"), ..NewRecord::default() };
-    /// let mut batch = BatchBuilder::new(Offset(0)).producer(ProducerId(7), 0, 0).transactional().push(&record)?.build()?;
-    /// log.append_as_leader(&mut batch, &LeaderRequest::new(leader_epoch, now_ms))?.ok_or("no whole batch")?;
-    ///
-    /// let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
-    /// let marker = TransactionMarker { producer_id: ProducerId(7), producer_epoch: 1, end };
-    /// let appended = log.append_markers(&[MarkerRequest { marker, transaction_version: 2 }], leader_epoch, now_ms)?;
-    /// for result in appended.results {
-    ///     result?; // A rejected marker leaves its transaction open.
-    /// }
-    ///
-    /// // The transaction is decided once the high watermark has passed its marker.
-    /// log.sync()?;
-    /// log.update_high_watermark(log.log_end_offset())?;
-    /// assert_eq!(log.last_stable_offset(), Offset(2));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
+    /// [The crate's example](crate#use-all-five-parts) commits one transaction and aborts another.
     ///
     /// Cost: a lookup and a 78-byte batch per marker, one write in total, and one more for the transaction index if
     /// any marker is an ABORT.

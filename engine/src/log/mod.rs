@@ -1,39 +1,6 @@
-//! The log of one partition: appends, reads, truncation, retention and recovery. Get one from a
-//! [`LogManager`](crate::log_dir::LogManager), or open a single partition with [`Log::open`].
-//!
-//! # Write and read a transaction
-//!
-//! Records become visible to `read_committed` readers once the commit marker is replicated.
-//!
-//! ```
-//! # use std::{path::Path, sync::Arc};
-//! # use redrive::batch::*;
-//! # use redrive::testing::MemoryStorage;
-//! # use redrive::log::*;
-//! # use redrive::producer_state::Isolation;
-//! # use redrive::types::*;
-//! # let storage = Arc::new(MemoryStorage::new());
-//! # let directory = Path::new("/logs/orders-0");
-//! # storage.create_directory("/logs");
-//! # let producer_id = ProducerId(4000);
-//! # let now_ms = 1_700_000_000_000;
-//! let partition = TopicPartition::new("orders", 0);
-//! let (log, _) = Log::open(storage, directory, partition, LogConfig::default(), &LogState::default())?;
-//! let mut batch = BatchBuilder::new(Offset(0));
-//! batch.producer(producer_id, 0, 0).transactional();
-//! batch.push(&NewRecord { timestamp: now_ms, value: Some(b"12 apples"), ..NewRecord::default() })?;
-//! log.append_as_leader(&mut batch.build()?, &LeaderRequest::new(0, now_ms))?.ok_or("no whole batch")?;
-//!
-//! let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
-//! let marker = TransactionMarker { producer_id, producer_epoch: 0, end };
-//! for result in log.append_markers(&[MarkerRequest { marker, transaction_version: 0 }], 0, now_ms)?.results {
-//!     result?; // A rejected marker leaves its transaction open.
-//! }
-//! log.update_high_watermark(log.log_end_offset())?;
-//! let mut committed = log.records(Offset(0), Isolation::ReadCommitted);
-//! assert_eq!(committed.next()?.unwrap().value, Some(&b"12 apples"[..]));
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
+//! The log of one partition: appends, reads, truncation, retention and recovery. Get one from [`Logs`](crate::Logs), as
+//! [the crate's example](crate#use-all-five-parts) does. A [`LogManager`](crate::log_dir::LogManager) and [`Log::open`]
+//! open logs whose upkeep is yours.
 //!
 //! # Defaults
 //!
@@ -48,7 +15,8 @@
 //! | [transaction verification](Log::set_transaction_verification) | off | on |
 //! | lost segments | refused by a [`LogManager`](crate::log_dir::LogManager), but not by [`Log::open`] | refused |
 //! | settings | not stored | stored |
-//! | the high watermark, retention and compaction | the caller's task | automatic |
+//! | the high watermark | [the caller's task](Log::sync_and_publish) | automatic |
+//! | retention and compaction | automatic only in [`Logs`](crate::Logs) | automatic |
 //!
 //! To free a prefix whatever its age, call [`Log::increment_log_start_offset`], [`Log::delete_segments_below_start`]
 //! and [`Log::remove_deleted`].
@@ -89,8 +57,8 @@
 
 // To read this directory, start with `log`, whose state is in `writer` (under the writer lock) and `core` (shared).
 // Writes are in `append`, `markers` and `roll`, and reads in `view`, `fetch` and `records`. `truncate`, `retention` and
-// `replace` remove data, and `manifest` records the segments that remain. `journaled`, `facts`, `upkeep` and `store_guard`
-// serve a `Store`, and `recovery` opens a log.
+// `replace` remove data, and `manifest` records the segments that remain. `upkeep` serves the background jobs, `journaled`,
+// `facts` and `store_guard` serve a `Store`, and `recovery` opens a log.
 
 mod abort_counts;
 mod addresses;

@@ -8,6 +8,19 @@ use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::Offset;
 
 impl Log {
+    /// Makes all appends so far durable, and then visible to consumers, by raising the high watermark. This is for a log
+    /// without replicas. Several threads may call it at once.
+    ///
+    /// # Errors
+    /// As [`sync`](Self::sync).
+    pub fn sync_and_publish(&self) -> Result<(), Error> {
+        self.refuse_in_store("Log::sync_and_publish", "the ticket of each append")?;
+        // Another thread may append during the sync, so read the end first.
+        let end = self.log_end_offset();
+        self.sync()?;
+        self.increment_high_watermark_unguarded(end).map(drop)
+    }
+
     /// Sets and returns the high watermark (`updateHighWatermark`). It is clamped between the log start offset and
     /// the log end offset, or [`durable_offset`](Self::durable_offset) in the synced modes.
     ///

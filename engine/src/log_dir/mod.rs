@@ -2,7 +2,7 @@
 //!
 //! | type | use |
 //! |---|---|
-//! | [`LogManager`] | writes to a directory as a broker does: locks it, recovers its logs and maintains its checkpoints; open it with [`open_checked`](LogManager::open_checked) |
+//! | [`LogManager`] | writes to a directory as a broker does: locks it, recovers its logs and maintains its checkpoints; [`Logs`](crate::Logs) adds the checks and the upkeep |
 //! | [`LogDir`] | a read-only view of the directory as a broker would see it after startup |
 //! | [`Cluster`] | chooses among the replicas in several brokers' directories |
 //! | [`LogCopy`], [`Completions`] | read a partition and its transaction markers without changing files |

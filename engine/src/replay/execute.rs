@@ -73,7 +73,7 @@ pub(super) fn execute<K: LogKind>(
     let workers = Workers::choose(plan, callbacks);
     // A standby coordinator keeps its map current by loading the new end of its open log again and again. A log line
     // for each of those short loads would flood the output.
-    let logs_outcomes = plan.settings.open_log.is_none() || matches!(workers, Workers::Pool(_));
+    let logs_outcomes = plan.settings.open_logs.is_empty() || matches!(workers, Workers::Pool(_));
 
     match execute_on(workers, kind, plan, callbacks, cancel, logs_outcomes, Some(preparing)) {
         // A pool that failed to start has taken no job, so the plan can be run again.
@@ -98,7 +98,7 @@ impl Workers {
     fn choose<K: LogKind>(plan: &Plan<'_, K>, callbacks: &Callbacks<'_, K::Outcome>) -> Self {
         // Starting a pool takes longer than a short load. A one-thread load is expected to be short if it reads a log
         // that this process has open, or if checkpoints or an earlier load cover everything.
-        let expects_little_to_scan = plan.settings.open_log.is_some() || plan.is_covered;
+        let expects_little_to_scan = !plan.settings.open_logs.is_empty() || plan.is_covered;
         let is_short = plan.threads == 1 && expects_little_to_scan && callbacks.count_live_bytes.is_none();
         if is_short { Self::without_pool(plan) } else { Self::Pool(plan.threads) }
     }
@@ -161,7 +161,7 @@ fn execute_on<K: LogKind>(
     let job_contexts: Vec<_> = plan.jobs.iter().map(|job| job.context(&context)).collect();
     let scheduler = LoadScheduler::new(kind, &plan.jobs, &context, &job_contexts, plan.started);
 
-    if settings.open_log.is_none() {
+    if settings.open_logs.is_empty() {
         let partitions = plan.jobs.len();
         tracing::info!(partitions, bytes = bytes_total, threads, io = plan.io.name(), cpu = %plan.cpu.path(), "loading");
     }

@@ -74,9 +74,9 @@ impl<'a, K: LogKind> Plan<'a, K> {
         }
         let is_locked = locked.is_some();
 
-        let mut jobs = match &settings.open_log {
-            Some(log) => vec![list_open_log::<K>(settings, log, started, cancel)],
-            None => list_partitions::<K>(settings, topic, directories, cancel)?,
+        let mut jobs = match &settings.open_logs[..] {
+            [] => list_partitions::<K>(settings, topic, directories, cancel)?,
+            logs => logs.iter().map(|log| list_open_log::<K>(settings, log, started, cancel)).collect(),
         };
         sort(&mut jobs, settings);
         let cache = sample_cache(&*settings.storage, &mut jobs);
@@ -85,7 +85,8 @@ impl<'a, K: LogKind> Plan<'a, K> {
         let is_covered = bytes_to_scan == 0 && jobs.iter().all(|job| job.covered.end().is_resumed());
         let threads = if is_covered { 1 } else { useful_threads(settings, bytes_to_scan, jobs.len()) };
 
-        let storage: &dyn Storage = settings.open_log.as_ref().map_or(&*settings.storage, |log| &log.files);
+        // Pinned files have no direct I/O, so those of any open log give the same choice.
+        let storage: &dyn Storage = settings.open_logs.first().map_or(&*settings.storage, |log| &log.files);
         let paths = || {
             jobs.iter().flat_map(PartitionJob::segments_of_full_scan).map(|segment| segment.path.as_path())
         };

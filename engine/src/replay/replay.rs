@@ -81,7 +81,8 @@ pub struct Replay {
 ///
 /// The directory may be open, in this process too. The load then reads the files without mapping them, and sets
 /// [`Loaded::is_moving`]. It sees at least what was [synced](Log::sync). A map reads its entries from the segments, so
-/// finish with it before a [`LogCleaner`](crate::compaction::LogCleaner) [replaces them](Replay#concurrent-changes).
+/// its lookups fail once compaction [has replaced them](Replay#concurrent-changes). Those of
+/// [`Logs::replay`](crate::Logs::replay) do not.
 ///
 /// # Errors
 /// [`Error::Io`], [`Error::NotALogDirectory`].
@@ -201,9 +202,16 @@ impl Replay {
     /// Loads an open log as it is now, instead of listing directories; with `until`, only the batches below that
     /// offset. Pins its segments, and turns off the optional counts of the live bytes and of the ids by state.
     pub(crate) fn of_log(mut self, log: &Log, until: Option<Offset>) -> Self {
-        self.settings.open_log = Some(Arc::new(OpenLog::new(log, until)));
+        self.settings.open_logs = vec![Arc::new(OpenLog::new(log, until))];
         self.settings.paths = Vec::new();
         self.own().counts_live_bytes(false).counts_states(false)
+    }
+
+    /// Loads several open logs as they are now, and pins their segments.
+    pub(crate) fn of_logs(mut self, logs: &[Arc<Log>]) -> Self {
+        self.settings.open_logs = logs.iter().map(|log| Arc::new(OpenLog::new(log, None))).collect();
+        self.settings.paths = Vec::new();
+        self.own()
     }
 
     /// Lets the load of an [open log](Self::of_log) start from its
@@ -218,7 +226,7 @@ impl Replay {
     /// (amortized). `version` is the log's version when that load started. If the log has since had any change other
     /// than appends, this has no effect.
     pub(crate) fn after(mut self, earlier: Arc<ReplayedPartition>, version: &LogVersion) -> Self {
-        let open_log = self.settings.open_log.as_ref().expect("an open log");
+        let [open_log] = &self.settings.open_logs[..] else { panic!("an earlier load has one open log") };
         // Whether the log was only appended to does not depend on the offset, so any will do.
         let any_offset = Offset(0);
         if open_log.version.change_since(version, any_offset) == LogChange::Appended {

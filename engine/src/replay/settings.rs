@@ -74,9 +74,9 @@ pub(super) struct LoadSettings {
     pub(super) durable_only: bool,
     /// End offsets by partition number.
     pub(super) until: BTreeMap<i32, Offset>,
-    /// An open log to load instead of the directories in `paths`.
-    pub(super) open_log: Option<Arc<OpenLog>>,
-    /// An earlier load of `open_log`, from which this one continues.
+    /// Open logs to load instead of the directories in `paths`.
+    pub(super) open_logs: Vec<Arc<OpenLog>>,
+    /// An earlier load of the only open log, from which this one continues.
     pub(super) earlier: Option<Arc<ReplayedPartition>>,
 }
 
@@ -107,7 +107,7 @@ impl LoadSettings {
             id_offsets_saving_min: None,
             durable_only: false,
             until: BTreeMap::new(),
-            open_log: None,
+            open_logs: Vec::new(),
             earlier: None,
         }
     }

@@ -160,6 +160,12 @@ impl<J: Job> Scheduler<J> {
         drop(runner);
     }
 
+    /// Whether the calling thread is one of the scheduler's.
+    pub(crate) fn is_own_thread(&self) -> bool {
+        let caller = thread::current().id();
+        self.shared.state.lock().threads.iter().any(|thread| thread.thread().id() == caller)
+    }
+
     /// Whether this is the child of a `fork`, which has none of the threads and must not wait for their locks.
     pub(crate) fn is_forked(&self) -> bool {
         self.shared.process.is_forked()

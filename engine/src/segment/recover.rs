@@ -104,7 +104,7 @@ pub(crate) struct RecoveryScan {
     /// The number of valid batches that this scan has read.
     pub(super) batches: u64,
     /// The offset after the last valid batch, or the base offset.
-    pub(super) next_offset: Offset,
+    pub(crate) next_offset: Offset,
     /// The number of index entries omitted because an index was full.
     pub(super) not_indexed: u64,
 }

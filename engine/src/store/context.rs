@@ -63,6 +63,7 @@ use crate::machine::fork::Process;
 use crate::machine::sync::{AtomicBool, AtomicUsize, Event, Mutex, OnceLock, RwLock};
 use crate::scheduler::{Due, Scheduler, WallClock};
 use crate::throttle::Throttle;
+use crate::upkeep::next_tick;
 
 /// The longest *tick*. Ticks come at a fixed interval. When a log changes, the background work that follows from the
 /// change starts at the next tick.
@@ -362,13 +363,6 @@ fn tick(settings: &Settings) -> Duration {
         .min(settings.checkpoint_interval_ms.unsigned_abs())
         .min(settings.dead_data_interval_ms);
     Duration::from_millis(tick_ms)
-}
-
-/// The next multiple of `tick` after `opened`, so that the changes of all partitions share one wake-up.
-pub(crate) fn next_tick(opened: Instant, tick: Duration) -> Due {
-    let now = Instant::now();
-    let into_tick = now.duration_since(opened).as_nanos() % tick.as_nanos();
-    Due::At(now + tick - Duration::from_nanos(into_tick as u64))
 }
 
 /// The scheduler's clock, with the longest time that the scheduler may sleep before it reads that clock again.

@@ -1,4 +1,4 @@
-//! The upkeep of the logs and their directory: retention, removing deleted files, expiring producers, and checkpoints.
+//! The upkeep that only a store has: its checkpoints and deleted topics. [`upkeep`](crate::upkeep) has the rest.
 //! A function that returns a `Due` is a background job, and the result says when it should run again.
 //!
 //! Crash recovery has to scan each log's [tail](crate::checkpoint), so the recovery checkpoints bound its work. *The
@@ -14,7 +14,6 @@ use super::job::Job;
 use super::topic::catalog::{Catalog, Directory};
 use super::topic::partition::Partition;
 use crate::cold::ColdSort;
-use crate::compaction::StoreCleaner;
 use crate::error::Error;
 use crate::log::Log;
 use crate::scheduler::{Due, Occasion};
@@ -37,58 +36,6 @@ const EXPIRATION_RECORDS_MIN: Threshold<u64> = Threshold::new(1024, &[4]);
 /// A close that expires ids may read the whole log. So between two such closes, the log must also gain one record for
 /// every this many of its bytes.
 const EXPIRATION_BYTES_PER_RECORD: u64 = 512;
-
-/// Deletes the segments that are below the log start offset or exceed the limits.
-pub(crate) fn apply_retention(
-    context: &Context,
-    cleaner: &StoreCleaner,
-    log: &Log,
-) -> Result<Option<Due>, Error> {
-    let delete = || log.delete_old_segments(context.now_ms());
-    // Retention must not overlap a compaction pass. If a pass is running, the result is `None`.
-    let result = if log.config().cleanup_policy.compact {
-        cleaner.between_passes(log, delete)
-    } else {
-        Some(delete())
-    };
-    match result {
-        Some(Ok(_)) => Ok(log.next_retention_ms()?.map(Due::WallClock)),
-        Some(Err(error)) => Err(error),
-        // Retry after a short delay.
-        None => Ok(Some(context.next_tick())),
-    }
-}
-
-/// When to run the job that removes the files of a log's deleted segments. `next_removal_ms` is the earliest time at
-/// which the `file.delete.delay.ms` of such a segment ends.
-pub(crate) fn removal_due(log: &Log, next_removal_ms: Option<i64>) -> Option<Due> {
-    let due_ms = next_removal_ms?;
-    // A store may skip the delay, because its readers hold their files open and so are not affected by an unlink.
-    Some(if log.reclaim_settings().skips_delete_delay { Due::Now } else { Due::WallClock(due_ms) })
-}
-
-/// Unlinks the files of the deleted segments that are due, and leaves freeing their disk space to another job.
-pub(crate) fn remove_segments(context: &Context, log: &Log) -> Result<Option<Due>, Error> {
-    // Without a delay, use a time at which every deleted segment is due.
-    let now_ms = if log.reclaim_settings().skips_delete_delay { i64::MAX } else { context.now_ms() };
-    let mut unlinked = Vec::new();
-    let result = log.try_unlink_deleted(now_ms, &context.freeing, &mut unlinked);
-    for segment in unlinked {
-        tracing::debug!(bytes = segment.written_size(), "freeing a deleted segment");
-        context.free_later(segment);
-    }
-    result?;
-    match log.needs().next_removal_ms {
-        // A segment is still due, because compaction was replacing segment files and nothing was unlinked. Retry soon.
-        Some(due_ms) if due_ms <= now_ms => Ok(Some(context.next_tick())),
-        due_ms => Ok(due_ms.map(Due::WallClock)),
-    }
-}
-
-pub(crate) fn expire_producers(context: &Context, log: &Log) -> Option<Due> {
-    log.remove_expired_producers(context.now_ms());
-    log.next_producer_expiry_ms().map(Due::WallClock)
-}
 
 /// Whether a close has to expire transactional ids. A store that is only ever open for a short time would never run the
 /// background job for that.

@@ -18,12 +18,15 @@ use super::maintenance;
 use super::table::Tables;
 use super::topic::catalog::Catalog;
 use super::topic::partition::Partition;
-use crate::compaction::{Interest, Step, StoreCleaner};
+use crate::compaction::{Interest, StoreCleaner};
 use crate::coordinator::{Attempt, StandbyTask};
 use crate::durability::Syncer;
 use crate::error::Error;
+use crate::log::Log;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::scheduler::{Due, Failure, Occasion, Runner};
+use crate::segment::segment::Segment;
+use crate::upkeep;
 
 /// Heavy work that can wait does not start until this long after the store has opened, so that the coordinator's loads
 /// get the cores.
@@ -199,8 +202,12 @@ impl Upkeep {
             }
             Work::Compact => self.compact(partition),
             Work::Retention | Work::DeleteSegments => self.apply_retention(work, partition)?,
-            Work::RemoveSegments => maintenance::remove_segments(context, log)?,
-            Work::ExpireProducers => maintenance::expire_producers(context, log),
+            Work::RemoveSegments => {
+                let retry = || context.next_tick();
+                let release = |segment: Arc<Segment>| context.free_later(segment);
+                upkeep::remove_segments(log, context.now_ms(), &retry, &context.freeing, &release)?
+            }
+            Work::ExpireProducers => upkeep::expire_producers(log, context.now_ms()),
             Work::CheckpointLog => maintenance::checkpoint_log(context, log, occasion).map(|()| None)?,
             Work::WriteEpochs => log.write_deferred_epochs().map(|()| None)?,
         })
@@ -209,7 +216,9 @@ impl Upkeep {
     /// The `Retention` and `DeleteSegments` jobs. Both do the same work, but `Retention` has a minimum interval between
     /// its runs.
     fn apply_retention(&self, work: Work, partition: &Partition) -> Result<Option<Due>, Error> {
-        let next = maintenance::apply_retention(self.context(), &self.cleaner, partition.log())?;
+        let context = self.context();
+        let retry = || context.next_tick();
+        let next = upkeep::apply_retention(&self.cleaner, partition.log(), context.now_ms(), &retry)?;
         // `Due::At` means that a compaction pass was using the log. Retry with the job that can run again that soon.
         if let Some(retry @ Due::At(_)) = next {
             partition.schedule(Work::DeleteSegments, retry);
@@ -220,19 +229,11 @@ impl Upkeep {
 
     fn compact(&self, partition: &Partition) -> Option<Due> {
         let context = self.context();
-        let step = self.cleaner.step(partition.log());
-        // All logs share one allowance for dead bytes. This log may have reduced the share of other logs, so schedule
-        // compaction for each log that is now larger than its share.
-        for log in self.cleaner.take_logs_with_smaller_share() {
+        let schedule = |log: &Log| {
             let job = Job::Partition(Work::Compact, Arc::new(log.topic_partition().clone()));
             context.scheduler.schedule(&job, Due::Now);
-        }
-        match step {
-            Step::Compacted => Some(Due::Now),
-            Step::Idle(next_ms) => next_ms.map(Due::WallClock),
-            Step::Blocked => Some(context.next_tick()),
-            Step::Postponed => None,
-        }
+        };
+        upkeep::compact(&self.cleaner, partition.log(), &|| context.next_tick(), &schedule)
     }
 
     // ---- following ----
@@ -363,7 +364,7 @@ impl Upkeep {
         if needs.has_deferred_epochs {
             partition.schedule(Work::WriteEpochs, context.after_opening(FLUSH_INTERVAL_MS));
         }
-        if let Some(due) = maintenance::removal_due(log, needs.next_removal_ms) {
+        if let Some(due) = upkeep::removal_due(log, needs.next_removal_ms) {
             partition.schedule(Work::RemoveSegments, due);
         }
         if needs.is_compacted

@@ -131,6 +131,24 @@ impl TransactionMetadata {
         }
     }
 
+    /// The state that InitProducerId gives an id: no transaction, and a client's default timeout of one minute.
+    pub fn empty(producer_id: ProducerId, producer_epoch: i16, now_ms: i64) -> Self {
+        Self {
+            producer_id,
+            producer_epoch,
+            transaction_timeout_ms: 60_000,
+            state: TransactionState::Empty,
+            partitions: None,
+            last_update_timestamp_ms: now_ms,
+            start_timestamp_ms: -1,
+            previous_producer_id: ProducerId::NONE,
+            next_producer_id: ProducerId::NONE,
+            next_producer_epoch: -1,
+            client_transaction_version: 0,
+            unknown_tagged_fields: Vec::new(),
+        }
+    }
+
     /// See [`ValueFields::last_producer_epoch`](super::ValueFields::last_producer_epoch).
     pub fn last_producer_epoch(&self) -> Option<i16> {
         let fields = self.unknown_tagged_fields.iter();

@@ -4,6 +4,7 @@ mod checked_open;
 mod deletion;
 mod end_transactions;
 mod examples;
+mod handle;
 mod live_reads;
 mod manifest;
 mod offline_markers;

@@ -30,7 +30,11 @@ pub(crate) enum Opener {
     /// whose presence would tell the store that no other program has written to the log.
     Standalone,
     /// A `LogManager`, which has applied and removed any journal.
-    Manager { resumes: bool },
+    Manager {
+        resumes: bool,
+        /// Whether it refuses a log that recovery would truncate below its recovery point.
+        keeps_flushed: bool,
+    },
     /// The `LogManager` of a store. It keeps the witness file, and may close a log with a few batches after the last
     /// snapshot.
     Store {

@@ -75,7 +75,7 @@ impl Log {
         state: &LogState,
     ) -> Result<(Self, LogRecovery), Error> {
         let resumes =
-            matches!(opener, Opener::Manager { resumes: true } | Opener::Store { resumes: true, .. });
+            matches!(opener, Opener::Manager { resumes: true, .. } | Opener::Store { resumes: true, .. });
         config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
         // Kafka checkpoints the log start offset of every tiered partition.
         let may_be_tiered =

@@ -65,27 +65,12 @@ impl fmt::Debug for OpenOptions<'_> {
 /// A log directory that this process writes to exclusively, holding the broker's lock. A partition that fails to open
 /// does not affect the others.
 ///
-/// Each log records its sealed segments in `redrive-manifest`, and every open refuses a log that has lost one. Use
-/// [`open_checked`](Self::open_checked) and [`LogDir::check_complete`] to check the logs without that file too. This also creates a new directory:
+/// **Most programs should use [`Logs`](crate::Logs),** which opens a directory with all checks and runs its maintenance.
+/// This type starts no background work.
 ///
-/// ```
-/// use redrive::log_dir::{LogDir, LogManager, OpenOptions};
-/// use redrive::{Clock, SystemClock, TopicPartition, io::FileSystem, log::LogConfig};
-/// use std::{num::NonZero, sync::Arc};
-///
-/// # let dir = tempfile::tempdir()?;
-/// # let path = &dir.path().join("new");
-/// let now_ms = SystemClock.now_ms();
-/// let config = &|_: &TopicPartition| LogConfig::default();
-/// let options = OpenOptions { threads: NonZero::<usize>::MIN, config, may_reset: false, now_ms, progress: None };
-/// let found = LogDir::open_or_create(Arc::new(FileSystem), path)?;
-/// let (logs, _) = LogManager::open_checked(Arc::new(FileSystem), path, &options, &|log| found.check_complete(log))?;
-/// assert!(logs.failed().is_empty()); // A refused partition does not fail the call.
-///
-/// let log = logs.create(&TopicPartition::new("orders", 0), None, LogConfig::default(), now_ms)?;
-/// logs.close(-1)?; // There is no broker epoch.
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
+/// Each log records its sealed segments in `redrive-manifest`, and every open refuses a log that has lost one. To check the
+/// logs without that file too, call [`LogDir::open_or_create`], and pass its [`check_complete`](LogDir::check_complete) to
+/// [`open_checked`](Self::open_checked). A refused log does not fail the call, so look at [`failed`](Self::failed).
 ///
 /// To change another user's directory, open it with [`PreservingFileSystem`](crate::io::PreservingFileSystem).
 ///
@@ -120,7 +105,7 @@ pub struct LogManager {
     /// The partitions whose checkpointed log start offset is at or below their first local segment, as with tiered
     /// storage.
     pub(super) remote_starts: Mutex<BTreeMap<TopicPartition, TieredStart>>,
-    /// Serialises reopening and deleting.
+    /// Serialises reopening, deleting and checkpoints.
     pub(crate) reopening: ReentrantMutex<()>,
     was_clean: bool,
     /// The four checkpoint files, and the directory's lock.
@@ -315,7 +300,7 @@ impl LogManager {
     }
 
     /// Fails in the child of a `fork`. Call it before taking a lock, which a thread of the parent may have held.
-    pub(super) fn check_process(&self) -> Result<(), Error> {
+    pub(crate) fn check_process(&self) -> Result<(), Error> {
         self.process.check().map_err(Error::io("write to", &self.path))
     }
 
@@ -512,6 +497,8 @@ impl LogManager {
     /// [`Error::Io`]
     pub fn checkpoint(&self) -> Result<(), Error> {
         self.check_process()?;
+        // Without this lock, a slow checkpoint could write the entries of a log back after its deletion.
+        let _reopening = self.reopening.lock();
         let logs = self.logs.read().clone();
         self.write_checkpoints(&logs, ONE_THREAD)
     }

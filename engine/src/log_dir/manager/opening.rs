@@ -40,7 +40,7 @@ impl LogManager {
     /// Like [`open`](Self::open), but calls `check` before opening each partition. A rejected partition is reported in
     /// [`failed`](Self::failed), and its files and checkpoint entries stay unchanged.
     ///
-    /// Pass [`LogDir::check_complete`] to refuse a log without a manifest that has lost segments, as [above](Self). Open
+    /// Pass [`LogDir::check_complete`] to refuse a log without a manifest that has lost segments. Open
     /// that `LogDir` just before this call, so that its checkpoints are current. If the check finds only an offset gap,
     /// which a healthy log can have too, the log is opened, and the gap is among the
     /// [`suspected_losses`](Self::suspected_losses).
@@ -53,15 +53,7 @@ impl LogManager {
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
     ) -> Result<(Self, LogDirRecovery), Error> {
-        let admit = |dir: &LogDir, partition: &PartitionDir| admit(dir, partition, check, options.may_reset);
-        Self::open_with(
-            storage,
-            path,
-            options,
-            Some(&admit),
-            Opener::Manager { resumes: false },
-            &mut take_over,
-        )
+        Self::open_as(Opener::Manager { resumes: false, keeps_flushed: false }, storage, path, options, check)
     }
 
     /// Like [`open_checked`](Self::open_checked), but crash recovery scans only the batches after each log's last
@@ -80,15 +72,18 @@ impl LogManager {
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
     ) -> Result<(Self, LogDirRecovery), Error> {
+        Self::open_as(Opener::Manager { resumes: true, keeps_flushed: false }, storage, path, options, check)
+    }
+
+    pub(crate) fn open_as(
+        opener: Opener,
+        storage: Arc<dyn Storage>,
+        path: &Path,
+        options: &OpenOptions<'_>,
+        check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
+    ) -> Result<(Self, LogDirRecovery), Error> {
         let admit = |dir: &LogDir, partition: &PartitionDir| admit(dir, partition, check, options.may_reset);
-        Self::open_with(
-            storage,
-            path,
-            options,
-            Some(&admit),
-            Opener::Manager { resumes: true },
-            &mut take_over,
-        )
+        Self::open_with(storage, path, options, Some(&admit), opener, &mut take_over)
     }
 }
 
@@ -109,7 +104,7 @@ pub fn open_for_recovery(
         path,
         options,
         Some(&admit),
-        Opener::Manager { resumes: false },
+        Opener::Manager { resumes: false, keeps_flushed: false },
         &mut take_over,
     )
 }

@@ -12,8 +12,9 @@ use crate::error::Error;
 use crate::io::storage::list_names;
 use crate::io::{EntryKind, Freeing};
 use crate::log::DeletedSegments;
+use crate::log::core::LogOwner;
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState, deleted_name};
-use crate::types::TopicPartition;
+use crate::types::{Offset, TopicPartition};
 
 impl LogManager {
     /// Applies retention to every log whose cleanup policy lacks `compact`, as a broker does every five minutes
@@ -57,6 +58,20 @@ impl LogManager {
         }
         self.checkpoints.forget_cleaner_offsets(std::slice::from_ref(partition))?;
         self.checkpoint().map(|()| true)
+    }
+
+    /// Like [`delete`](Self::delete), but first lowers the checkpointed recovery point to 0. So no crash or error leaves
+    /// an entry that looks like a [lost partition](crate::log_dir::LogDir::absent_partitions).
+    pub(crate) fn delete_after_recovery_point(
+        &self,
+        partition: &TopicPartition,
+        now_ms: i64,
+    ) -> Result<bool, Error> {
+        let _no_checkpoint = self.reopening.lock();
+        if self.log(partition).is_some() {
+            self.checkpoints.lower_recovery_point(partition, Offset(0))?;
+        }
+        self.delete(partition, now_ms)
     }
 
     /// Deletes partitions in the given order, and with `freeing` unlinks their files at once. Their checkpoint
@@ -153,7 +168,12 @@ impl LogManager {
         }
 
         let mut deleted = self.deleted.lock();
-        for entry in list_names(&*self.storage, &self.path).map_err(Error::io("list", &self.path))? {
+        let entries = list_names(&*self.storage, &self.path).map_err(Error::io("list", &self.path))?;
+        // A directory that someone else has removed would stay due for good.
+        deleted.retain(|name, _| {
+            entries.iter().any(|entry| entry.name == *name && entry.kind == EntryKind::Directory)
+        });
+        for entry in entries {
             let name = entry.name.to_str().and_then(DirectoryName::parse);
             let is_deleted = name.is_some_and(|name| name.state == DirectoryState::Delete);
             // A symlink is skipped, because its target may not belong to this log directory.

@@ -21,6 +21,7 @@ use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::replay::Checkpoints;
 use crate::store::error::{Result, StoreError};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::upkeep::may_compact_early;
 
 pub(crate) type Properties = BTreeMap<String, String>;
 
@@ -123,21 +124,15 @@ impl TopicConfig {
     /// `may_be_copied` is whether a replica or a mirror may follow the log.
     pub(crate) fn reclaim(&self, log: &Log, settings: &Settings, may_be_copied: bool) -> Reclaim {
         let is_set = |property: &str| self.properties.contains_key(property);
-        let config = log.config();
         let is_state = log.topic_partition().topic == TRANSACTION_STATE_TOPIC;
         // Each of these settings says when compaction is to run.
         let sets_compaction_timing =
             ["segment.bytes", "segment.ms", "min.cleanable.dirty.ratio"].into_iter().any(is_set);
         let sets_state_segment_bytes = is_state && settings.state_segment_bytes.is_some();
-        let has_own_schedule =
-            sets_compaction_timing || config.min_compaction_lag_ms > 0 || sets_state_segment_bytes;
-        // Early compaction would delay retention: each pass merges old records with new ones, and retention deletes
-        // only whole segments.
-        let has_retention =
-            config.cleanup_policy.delete && (config.retention_ms >= 0 || config.retention_bytes >= 0);
+        let has_own_schedule = sets_compaction_timing || sets_state_segment_bytes;
 
         Reclaim {
-            compacts_dead_data: config.cleanup_policy.compact && !has_own_schedule && !has_retention,
+            compacts_dead_data: may_compact_early(&log.config()) && !has_own_schedule,
             drops_markers: !may_be_copied && !is_set("delete.retention.ms"),
             skips_delete_delay: !is_set("file.delete.delay.ms"),
         }

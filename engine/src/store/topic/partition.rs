@@ -24,11 +24,12 @@ use crate::machine::sync::{ArcSwap, AtomicI64, AtomicUsize, Event, Mutex};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::read_committed::Isolation;
 use crate::scheduler::Due;
-use crate::store::context::{Context, next_tick};
+use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
 use crate::store::job::{Job, Work};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
+use crate::upkeep::next_tick;
 
 /// A value of `announced` that equals no log end offset, so that the next `call_on_append` runs the callback.
 const NOT_ANNOUNCED: i64 = -1;

@@ -79,6 +79,15 @@ impl LogLoader {
                 return Ok(SegmentOutcome::Kept);
             }
             self.check_may_change(&segment, position, &format!("at byte {position}, {reason}"))?;
+            let keeps_flushed = matches!(self.opener, Opener::Manager { keeps_flushed: true, .. });
+            if keeps_flushed && limit.is_none() && scan.next_offset < self.state.recovery_point {
+                let reason = format!(
+                    "at byte {position}, {reason}, but the log was flushed up to offset {}; restore the segment, or accept \
+                     the loss with `redrive recover --in-place`",
+                    self.state.recovery_point
+                );
+                return Err(Error::Inconsistent { path, reason });
+            }
             let is_replica = matches!(self.opener, Opener::Store { is_replica: true, .. });
             if is_replica && !is_unclean && next_base.is_some() && limit.is_none() {
                 let reason = format!(

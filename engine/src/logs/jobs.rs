@@ -1,0 +1,297 @@
+//! The background jobs of [`Logs`](super::Logs). As in a store, each change of a log schedules its `Follow` job, which
+//! schedules the longer jobs that are due. So nothing runs while no log changes and no deadline passes.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::compaction::{Cleaner, Interest, LogCleanerConfig, StoreCleaner};
+use crate::coordinator::{Clock, SystemClock};
+use crate::error::Error;
+use crate::io::Freeing;
+use crate::log::core::Reclaim;
+use crate::log::{Log, LogConfig};
+use crate::log_dir::LogManager;
+use crate::machine::sync::OnceLock;
+use crate::scheduler::{Due, Failure, Occasion, Policy, Role, Runner, Scheduler, WallClock};
+use crate::types::{Offset, TopicPartition};
+use crate::upkeep;
+
+/// The longest time between a change of a log and its `Follow` job.
+const TICK: Duration = Duration::from_millis(100);
+// The least times between two runs of a job.
+const RETENTION_INTERVAL_MS: i64 = 1000;
+const CHECKPOINT_INTERVAL_MS: i64 = 5000;
+const PRODUCER_EXPIRATION_INTERVAL_MS: i64 = 300_000;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Job {
+    Partition(Work, Arc<TopicPartition>),
+    /// Writes Kafka's files of recovery points, log start offsets and high watermarks.
+    CheckpointDirectory,
+    /// Removes the directories of deleted partitions.
+    RemovePartitions,
+    /// Frees the disk space of deleted files.
+    Free,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Work {
+    Follow,
+    /// Syncs the sealed segments, which advances the recovery point.
+    Flush,
+    Compact,
+    Retention,
+    RemoveSegments,
+    ExpireProducers,
+}
+
+impl Job {
+    fn policy(&self, cleaner_threads: usize) -> Policy {
+        let (name, lane, interval_ms) = match self {
+            Self::Partition(Work::Follow, _) => ("follow", "follow", None),
+            Self::Partition(Work::Flush, _) => ("flush", "flush", None),
+            Self::Partition(Work::Compact, _) => ("compaction", "clean", None),
+            Self::Partition(Work::Retention, _) => ("retention", "maintain", Some(RETENTION_INTERVAL_MS)),
+            Self::Partition(Work::ExpireProducers, _) => {
+                ("producer expiration", "maintain", Some(PRODUCER_EXPIRATION_INTERVAL_MS))
+            }
+            Self::CheckpointDirectory => ("checkpointing offsets", "maintain", Some(CHECKPOINT_INTERVAL_MS)),
+            Self::Partition(Work::RemoveSegments, _) => ("removing deleted segments", "free", None),
+            Self::RemovePartitions => ("removing deleted partitions", "free", None),
+            Self::Free => ("free", "free", None),
+        };
+        let threads = if matches!(self, Self::Partition(Work::Compact, _)) { cleaner_threads } else { 1 };
+        Policy { name, lane, threads, role: Role::Duty, interval_ms }
+    }
+}
+
+/// An open directory, and what its jobs need.
+pub(super) struct Jobs {
+    pub(super) root: Arc<LogManager>,
+    pub(super) cleaner: StoreCleaner,
+    /// The time from a change of a log until Kafka's rules are applied to it (`log.cleaner.backoff.ms`).
+    cleaner_backoff: Duration,
+    scheduler: Scheduler<Job>,
+    freeing: Freeing,
+    opened: Instant,
+    /// The name of the first job that has panicked, and the message.
+    panic: OnceLock<(&'static str, String)>,
+}
+
+impl Jobs {
+    /// Fails if the settings are invalid.
+    pub(super) fn new_cleaner(config: &LogCleanerConfig) -> Result<StoreCleaner, Error> {
+        drop(Cleaner::new(&config.cleaner)?);
+        let clock = Box::new(|| SystemClock.now_ms());
+        let before_pass = Box::new(|_: &Log, _| {});
+        StoreCleaner::new(config.clone(), clock, Cleaner::clean_fastest, before_pass)
+    }
+
+    /// Starts the upkeep of all logs in `root`. `config` has the settings of `cleaner`.
+    pub(super) fn start(
+        root: LogManager,
+        cleaner: StoreCleaner,
+        config: &LogCleanerConfig,
+    ) -> Result<Arc<Self>, Error> {
+        let cleaner_threads = config.threads.max(1);
+        let cleaner_backoff = Duration::from_millis(config.backoff_ms.min(u32::MAX.into()));
+        let jobs = Arc::new(Self {
+            root: Arc::new(root),
+            cleaner,
+            cleaner_backoff,
+            scheduler: Scheduler::new(move |job: &Job| job.policy(cleaner_threads), WallClock::system()),
+            freeing: Freeing::default(),
+            opened: Instant::now(),
+            panic: OnceLock::new(),
+        });
+
+        jobs.cleaner.add_root(Arc::clone(&jobs.root));
+        jobs.root.logs().iter().for_each(|log| jobs.watch(log));
+        jobs.schedule_removal_of_partitions();
+        jobs.scheduler.start(jobs.clone())?;
+        Ok(jobs)
+    }
+
+    /// Starts the upkeep of a log that was opened, created or reopened.
+    pub(super) fn watch(&self, log: &Log) {
+        log.set_reclaim(reclaim(&log.config()));
+        self.forget(log.topic_partition());
+
+        let follow = Job::Partition(Work::Follow, Arc::new(log.topic_partition().clone()));
+        let scheduler = self.scheduler.clone();
+        let opened = self.opened;
+        log.listen(move || scheduler.schedule(&follow, upkeep::next_tick(opened, TICK)));
+        // The job arms the listener, so it must not run before there is one.
+        self.schedule(Work::Follow, log, self.next_tick());
+    }
+
+    /// Drops the jobs and failures of a log that was deleted or replaced.
+    pub(super) fn forget(&self, partition: &TopicPartition) {
+        self.scheduler.forget(|job| matches!(job, Job::Partition(_, name) if **name == *partition));
+    }
+
+    pub(super) fn schedule_removal_of_partitions(&self) {
+        if let Some(due_ms) = self.root.next_removal_ms() {
+            self.scheduler.schedule(&Job::RemovePartitions, Due::WallClock(due_ms));
+        }
+    }
+
+    /// Fails if a log is poisoned, or if a job has failed and not yet succeeded again.
+    pub(super) fn check(&self) -> Result<(), Error> {
+        for log in self.root.logs() {
+            log.check_not_poisoned()?;
+            log.check_active_file()?;
+        }
+        let uncleanable = self.cleaner.metrics().uncleanable.pop_first();
+        let compaction = uncleanable.map(|(name, why)| ("compaction", format!("{name}: {}", why.reason)));
+        match self.panic.get().cloned().or(self.scheduler.failure()).or(compaction) {
+            Some((task, reason)) => Err(Error::Background { task, reason }),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn is_own_thread(&self) -> bool {
+        self.scheduler.is_own_thread()
+    }
+
+    /// Ends all jobs after a last run, and returns their health. A program that never runs for long relies on that run
+    /// to bound its disk use.
+    pub(super) fn stop(&self) -> Result<(), Error> {
+        // No append is left to wait for the disk, so deleted files are now freed at once.
+        self.freeing.close();
+        self.scheduler.retire(|_| true);
+        self.cleaner.interrupt(|| self.scheduler.wait_for_retired());
+
+        let mut logs = self.root.logs();
+        logs.retain(|log| !log.is_poisoned());
+        for log in &logs {
+            let name = Arc::new(log.topic_partition().clone());
+            self.scheduler.run_here(&Job::Partition(Work::Retention, name), Occasion::Closing);
+        }
+        self.cleaner.before_close(logs);
+        let after_all_delays_ms = i64::MAX;
+        let removed = self.root.unlink_deleted(after_all_delays_ms, &self.freeing);
+
+        let health = self.check();
+        self.cleaner.stop();
+        self.scheduler.close();
+        health.and(removed.map(drop))
+    }
+
+    fn next_tick(&self) -> Due {
+        upkeep::next_tick(self.opened, TICK)
+    }
+
+    fn schedule(&self, work: Work, log: &Log, due: Due) {
+        self.scheduler.schedule(&Job::Partition(work, Arc::new(log.topic_partition().clone())), due);
+    }
+
+    fn run_on_log(&self, work: Work, log: &Arc<Log>) -> Result<Option<Due>, Error> {
+        let now_ms = SystemClock.now_ms();
+        let retry = &|| self.next_tick();
+        match work {
+            Work::Follow => {
+                self.follow(log);
+                Ok(None)
+            }
+            Work::Flush => log.flush(active_base_offset(log)).map(|()| None),
+            Work::Compact => {
+                let schedule = |other: &Log| self.schedule(Work::Compact, other, Due::Now);
+                Ok(upkeep::compact(&self.cleaner, log, retry, &schedule))
+            }
+            Work::Retention => upkeep::apply_retention(&self.cleaner, log, now_ms, retry),
+            Work::RemoveSegments => {
+                let next = upkeep::remove_segments(log, now_ms, retry, &self.freeing, &drop);
+                self.scheduler.schedule(&Job::Free, Due::Now);
+                next
+            }
+            Work::ExpireProducers => Ok(upkeep::expire_producers(log, now_ms)),
+        }
+    }
+
+    /// Schedules the jobs that a log needs.
+    fn follow(&self, log: &Log) {
+        // Arm the log's listener first, so that any later change schedules this job again.
+        log.arm_listener();
+        // The caller may have changed the log's settings.
+        log.set_reclaim(reclaim(&log.config()));
+        let needs = log.needs();
+
+        if log.recovery_point() < active_base_offset(log) {
+            self.schedule(Work::Flush, log, Due::Now);
+        }
+        if needs.has_retention || needs.has_segment_below_start {
+            self.schedule(Work::Retention, log, Due::Now);
+        }
+        if needs.has_producers {
+            self.schedule(Work::ExpireProducers, log, Due::Now);
+        }
+        if let Some(due) = upkeep::removal_due(log, needs.next_removal_ms) {
+            self.schedule(Work::RemoveSegments, log, due);
+        }
+        if needs.is_compacted {
+            match self.cleaner.interest(log) {
+                Interest::None => {}
+                Interest::SealedSegments => {
+                    self.schedule(Work::Compact, log, Due::after(self.cleaner_backoff))
+                }
+                Interest::DeadData => self.schedule(Work::Compact, log, Due::Now),
+            }
+        }
+
+        // The open has just written the checkpoints.
+        let first_checkpoint = self.opened + Duration::from_millis(CHECKPOINT_INTERVAL_MS.unsigned_abs());
+        self.scheduler.schedule(&Job::CheckpointDirectory, Due::At(first_checkpoint));
+    }
+}
+
+impl Runner<Job> for Jobs {
+    fn run(&self, job: &Job, _: Occasion) -> Result<Option<Due>, Failure> {
+        match job {
+            Job::Partition(work, name) => {
+                // A poisoned log gets its jobs back when it is reopened.
+                let Some(log) = self.root.log(name).filter(|log| !log.is_poisoned()) else { return Ok(None) };
+                match self.run_on_log(*work, &log) {
+                    // The log was deleted or reopened during the job.
+                    Err(_) if log.compaction.is_closed() => Ok(None),
+                    result => Ok(result?),
+                }
+            }
+            Job::CheckpointDirectory => Ok(self.root.checkpoint().map(|()| None)?),
+            Job::RemovePartitions => {
+                let now_ms = SystemClock.now_ms();
+                let removed = self.root.unlink_deleted(now_ms, &self.freeing);
+                self.scheduler.schedule(&Job::Free, Due::Now);
+                removed?;
+                // On NFS, a directory stays due while its files are open, so do not try again at once.
+                let soonest_ms = now_ms.saturating_add(RETENTION_INTERVAL_MS);
+                Ok(self.root.next_removal_ms().map(|due_ms| Due::WallClock(due_ms.max(soonest_ms))))
+            }
+            Job::Free => Ok(self.freeing.work().map(Due::At)),
+        }
+    }
+
+    fn panicked(&self, name: &'static str, reason: String) {
+        tracing::error!(job = name, reason, "a background job has panicked");
+        let _ = self.panic.set((name, reason));
+    }
+}
+
+pub(super) fn active_base_offset(log: &Log) -> Offset {
+    log.view().pinned_segments().last().map_or(Offset(0), |active| active.base_offset())
+}
+
+/// Chooses the ways in which a log frees disk space sooner than Kafka would. A setting that differs from its default
+/// keeps Kafka's meaning, so it turns off the shortcut that would override it.
+fn reclaim(config: &LogConfig) -> Reclaim {
+    let default = LogConfig::default();
+    let has_own_schedule = config.segment_bytes != default.segment_bytes
+        || config.segment_ms != default.segment_ms
+        || config.min_cleanable_dirty_ratio != default.min_cleanable_dirty_ratio;
+    Reclaim {
+        compacts_dead_data: upkeep::may_compact_early(config) && !has_own_schedule,
+        // The caller may have replicas, which must not miss a marker.
+        drops_markers: false,
+        skips_delete_delay: config.file_delete_delay_ms == default.file_delete_delay_ms,
+    }
+}

@@ -1,0 +1,331 @@
+//! The calls of [`Logs`].
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fmt, thread};
+
+use super::jobs::{Jobs, active_base_offset};
+use super::options::{LogsOptions, cores};
+use crate::coordinator::{Clock, SystemClock};
+use crate::error::{Error, MissingRecords};
+use crate::log::Log;
+use crate::log_dir::DirectoryName;
+use crate::replay::{Loaded, Replay, ReplayedPartition};
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::{Offset, TopicPartition};
+
+/// How long [`Logs::compact`] waits for other threads to publish their records and end their transactions.
+const UNSTABLE_WAIT: Duration = Duration::from_secs(1);
+const NO_BROKER_EPOCH: i64 = -1;
+
+/// A directory of *bare logs*: partitions in Kafka's format, whose appends, transactions and high watermarks are yours.
+/// The handle checks the logs when it opens them, and keeps them in shape. Threads can share it.
+///
+/// ```
+/// use redrive::batch::BatchBuilder;
+/// use redrive::log::{CleanupPolicy, LogConfig};
+/// use redrive::{Clock, Isolation, Logs, NewRecord, Offset, SystemClock};
+///
+/// # let dir = tempfile::tempdir()?;
+/// let logs = Logs::open(&dir, LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() })?;
+/// let log = logs.log("stock", 0)?;
+///
+/// let leader_epoch = 0;
+/// let now_ms = SystemClock.now_ms();
+/// for value in [b"12", b"11"] {
+///     let record = NewRecord { timestamp: now_ms, key: Some(b"apples"), value: Some(value), headers: &[] };
+///     log.append_batch(BatchBuilder::new(Offset(0)).push(&record)?, leader_epoch, now_ms)?;
+/// }
+/// log.sync_and_publish()?;
+///
+/// logs.compact(&log)?; // Or leave it to the background.
+/// let mut records = log.records(Offset(0), Isolation::ReadCommitted);
+/// assert_eq!(records.next()?.and_then(|record| record.value), Some(&b"11"[..]));
+/// logs.close()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// [The crate's example](crate#use-all-five-parts) adds transactions and a replay.
+///
+/// # Upkeep
+///
+/// | in the background | when |
+/// |---|---|
+/// | compaction | once most of a log is dead, and that is several MiB; or by Kafka's rules |
+/// | retention | within about a second of a segment exceeding a limit |
+/// | freeing the files that those two have replaced | at once, or when their last reader or [map](Self::replay) is dropped |
+/// | a flush | after a roll |
+/// | the checkpoint files | within five seconds of a change |
+/// | expiring producers | at most every five minutes |
+///
+/// A setting that differs from its default keeps Kafka's meaning. So a log is compacted only by Kafka's rules if it sets
+/// `segment_bytes`, `segment_ms`, `min_cleanable_dirty_ratio` or `min_compaction_lag_ms`, or has retention too. And
+/// its old files wait if it sets `file_delete_delay_ms`.
+///
+/// Compaction and retention stop at the high watermark, so [publish](Log::sync_and_publish) what you append. Compaction also
+/// stops at an open transaction. It keeps each marker and tombstone for `delete_retention_ms`, a day by default, so lower
+/// that if no replica or consumer lags so far.
+///
+/// A job that fails is retried, and [`check`](Self::check) reports it. An idle handle has
+/// one thread, which sleeps.
+pub struct Logs {
+    /// `None` only during a close.
+    jobs: Option<Arc<Jobs>>,
+    options: LogsOptions,
+    suspected_losses: Vec<MissingRecords>,
+}
+
+impl fmt::Debug for Logs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Logs").field("path", &self.jobs().root.path()).finish_non_exhaustive()
+    }
+}
+
+impl Logs {
+    /// Opens or creates a directory, whose parent must exist. It recovers the logs after a crash, refuses any that has
+    /// lost [flushed](Log::flush) records, and starts the upkeep. `options` is a [`LogConfig`](crate::log::LogConfig) for all topics, or
+    /// [`LogsOptions`].
+    ///
+    /// **Retention starts at once, and Kafka's default is to delete records after seven days.**
+    ///
+    /// # Errors
+    /// - [`Error::MissingRecords`], [`Error::Inconsistent`] or [`Error::Corrupt`] for a refused log, unless the options
+    ///   [skip those](LogsOptions::skip_refused).
+    /// - [`Error::Config`] for an invalid setting, or the directory of a [`Store`](crate::Store).
+    /// - [`Error::HeldByBroker`] if the directory is open, and the other errors of
+    ///   [`LogManager::open`](crate::log_dir::LogManager::open).
+    pub fn open(path: impl AsRef<Path>, options: impl Into<LogsOptions>) -> Result<Self, Error> {
+        Self::open_with(path.as_ref(), options.into())
+    }
+
+    fn open_with(path: &Path, options: LogsOptions) -> Result<Self, Error> {
+        let cleaner = Jobs::new_cleaner(&options.cleaner)?;
+        let (root, suspected_losses) = options.open_root(path)?;
+        let jobs = Jobs::start(root, cleaner, &options.cleaner)?;
+        Ok(Self { jobs: Some(jobs), options, suspected_losses })
+    }
+
+    fn jobs(&self) -> &Jobs {
+        self.jobs.as_ref().expect("a close consumes the handle")
+    }
+
+    /// Returns a partition's log, and creates it if it is new. If a failed write has [poisoned](Log::is_poisoned) the
+    /// log, this recovers it from its files, and returns a new one.
+    ///
+    /// After a crash, the high watermark is that of the last checkpoint. Without replicas, raise it with
+    /// [`Log::sync_and_publish`].
+    ///
+    /// # Errors
+    /// [`Error::NotRead`] for an illegal name or a refused log; [`Error::Io`].
+    pub fn log(&self, topic: &str, partition: i32) -> Result<Arc<Log>, Error> {
+        let jobs = self.jobs();
+        let name = TopicPartition::new(topic, partition);
+        jobs.root.check_process()?;
+        if let Some(log) = jobs.root.log(&name).filter(|log| !log.is_poisoned()) {
+            return Ok(log);
+        }
+
+        let topic_id = None;
+        let log = jobs.root.create(&name, topic_id, self.options.config_of(topic), SystemClock.now_ms())?;
+        jobs.watch(&log);
+        Ok(log)
+    }
+
+    /// All open logs, by topic and partition.
+    pub fn all(&self) -> Vec<Arc<Log>> {
+        self.jobs().root.logs()
+    }
+
+    /// The logs that the open has [skipped](LogsOptions::skip_refused), and why. Their files are unchanged.
+    pub fn refused(&self) -> &BTreeMap<TopicPartition, Error> {
+        self.jobs().root.failed()
+    }
+
+    /// The losses that the open has accepted: unflushed records that a power loss can have taken, and offset gaps that
+    /// [may be lost segments](crate::log_dir::LogManager::suspected_losses). If the options skip refused logs, it also
+    /// lists each partition whose whole directory was gone. Creating that with [`log`](Self::log) accepts the loss.
+    pub fn suspected_losses(&self) -> &[MissingRecords] {
+        &self.suspected_losses
+    }
+
+    /// Loads the state of all transactional ids from the partitions of `__transaction_state`, in parallel. It has the
+    /// records that were appended before the call, and no later ones. Create those partitions first, with
+    /// [`log`](Self::log).
+    ///
+    /// The result stays valid through compaction and retention. It reads its entries from the segments
+    /// of this moment, so **their disk space stays in use until you drop it.** A truncation can fail its lookups.
+    ///
+    /// # Errors
+    /// - The reason for refusing a partition, such as [`Error::Corrupt`]. If the options
+    ///   [skip refused logs](LogsOptions::skip_refused), that is left to [`Loaded::refused`].
+    /// - [`Error::Incomplete`] if the open has skipped a partition of this topic.
+    /// - [`Error::NoPartitions`], [`Error::Poisoned`].
+    pub fn replay(&self) -> Result<Loaded, Error> {
+        let root = &self.jobs().root;
+        root.check_process()?;
+        let is_state = |name: &TopicPartition| name.topic == TRANSACTION_STATE_TOPIC;
+        let name_of = |loss: &MissingRecords| DirectoryName::parse(loss.directory.file_name()?.to_str()?);
+        let lost = self.suspected_losses.iter().filter_map(name_of).map(|name| name.topic_partition);
+        let mut partitions = Vec::from_iter(root.failed().keys().cloned().chain(lost));
+        partitions.retain(|name| is_state(name) && root.log(name).is_none());
+        if !partitions.is_empty() {
+            return Err(Error::Incomplete { partitions });
+        }
+        let mut logs = root.logs();
+        logs.retain(|log| is_state(log.topic_partition()));
+        if logs.is_empty() {
+            let topic = TRANSACTION_STATE_TOPIC.to_owned();
+            let paths = vec![root.path().to_owned()];
+            return Err(Error::NoPartitions { topic, partitions: Vec::new(), paths });
+        }
+
+        let loaded = self.replay_between_truncations(&logs)?;
+        if self.options.skips_refused { Ok(loaded) } else { into_complete(loaded) }
+    }
+
+    /// A load that overlaps a truncation may mix two versions of a log, and is repeated.
+    fn replay_between_truncations(&self, logs: &[Arc<Log>]) -> Result<Loaded, Error> {
+        let truncations = || logs.iter().map(|log| log.truncations()).collect::<Result<Vec<_>, _>>();
+        let replay = Replay::open(Arc::clone(&self.options.storage), Vec::<PathBuf>::new())?;
+        loop {
+            let before = truncations()?;
+            let loaded = replay.clone().limits(logs[0].limits()).of_logs(logs).run()?;
+            if truncations()? == before {
+                return Ok(loaded);
+            }
+        }
+    }
+
+    /// Compacts a log now, on all cores, and returns the offset below which it is compacted. The call starts a new segment,
+    /// so that offset is usually the log end offset at the time of the call.
+    ///
+    /// A pass leaves out each segment with an unpublished record or an open transaction, and all later ones. The call waits up
+    /// to a second for other threads to finish those. The old files are freed in the background.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if the log's policy is not `compact`, or it is not one of these logs; otherwise as
+    /// [`Cleaner::clean`](crate::compaction::Cleaner::clean).
+    pub fn compact(&self, log: &Arc<Log>) -> Result<Offset, Error> {
+        let jobs = self.jobs();
+        let name = log.topic_partition();
+        jobs.root.check_process()?;
+        log.check_not_poisoned()?;
+        if !jobs.root.log(name).is_some_and(|open| Arc::ptr_eq(&open, log)) {
+            let reason = format!("this {name} is not open in {}; use Logs::log", jobs.root.path().display());
+            return Err(Error::Config { reason });
+        }
+        if !log.config().cleanup_policy.compact {
+            let reason = format!("{name} is not compacted; set its cleanup_policy to COMPACT");
+            return Err(Error::Config { reason });
+        }
+
+        log.roll_in_background(SystemClock.now_ms())?;
+        let end = active_base_offset(log);
+        let started = Instant::now();
+        while log.last_stable_offset() < end && started.elapsed() < UNSTABLE_WAIT {
+            thread::sleep(Duration::from_millis(1));
+        }
+
+        jobs.cleaner.clean_now(log, end, cores())?;
+        Ok(jobs.root.cleaner_offset(name).unwrap_or_default().max(log.log_start_offset()))
+    }
+
+    /// Durably deletes a partition, and returns whether it was open. Its files are removed after its
+    /// `file_delete_delay_ms`, or by the close.
+    ///
+    /// # Errors
+    /// [`Error::Io`]
+    pub fn delete(&self, topic: &str, partition: i32) -> Result<bool, Error> {
+        let jobs = self.jobs();
+        let name = TopicPartition::new(topic, partition);
+        jobs.root.check_process()?;
+        jobs.forget(&name);
+        let deleted = jobs.root.delete_after_recovery_point(&name, SystemClock.now_ms());
+
+        // After an error, the log may still be open, or already renamed.
+        if let Some(log) = jobs.root.log(&name) {
+            jobs.watch(&log);
+        }
+        jobs.cleaner.prune(topic);
+        jobs.schedule_removal_of_partitions();
+        deleted
+    }
+
+    /// Checks the health of the logs and their upkeep. Cost: one `stat` for each log.
+    ///
+    /// # Errors
+    /// [`Error::Poisoned`]; [`Error::Io`] if a log's active segment was removed; [`Error::Background`] until a job
+    /// that has failed succeeds, and for good after a job has panicked.
+    pub fn check(&self) -> Result<(), Error> {
+        self.jobs().root.check_process()?;
+        self.jobs().check()
+    }
+
+    /// Runs retention and short compaction passes a last time, removes all deleted files, and closes the logs. It also
+    /// waits for a long pass if earlier runs were too short for it. Dropping the handle does the same, but can only log an
+    /// error. In the callback of a ticket, it may do so on another thread.
+    ///
+    /// # Errors
+    /// As [`LogManager::close`](crate::log_dir::LogManager::close) and [`check`](Self::check). The directory is closed
+    /// even then. [`Error::Config`] on a thread of the upkeep.
+    pub fn close(mut self) -> Result<(), Error> {
+        self.shut_down()
+    }
+
+    fn shut_down(&mut self) -> Result<(), Error> {
+        let Some(jobs) = self.jobs.take() else { return Ok(()) };
+        // The child of a `fork` has none of the threads, and must leave the files to its parent.
+        jobs.root.check_process()?;
+        if !jobs.is_own_thread() {
+            return close(jobs);
+        }
+
+        // A job has run a ticket's callback, and that has dropped the handle. The close must wait for that job.
+        let closing =
+            thread::Builder::new().name("redrive-close".to_owned()).spawn(|| log_error(close(jobs)));
+        closing.map_err(|source| Error::Threads { threads: 1, source })?;
+        Err(Error::Config {
+            reason: "a callback cannot wait for the close; another thread finishes it".to_owned(),
+        })
+    }
+}
+
+impl Drop for Logs {
+    fn drop(&mut self) {
+        log_error(self.shut_down());
+    }
+}
+
+fn close(jobs: Arc<Jobs>) -> Result<(), Error> {
+    let health = jobs.stop();
+
+    let jobs = Arc::into_inner(jobs).expect("the scheduler's threads have ended");
+    let root = Arc::into_inner(jobs.root).expect("the cleaner has stopped");
+    let logs = root.logs();
+    let closed = root.close(NO_BROKER_EPOCH);
+    if closed.is_err() {
+        // The caller may still hold a log, which must neither keep the directory locked nor write to it.
+        logs.iter().for_each(|log| log.retire());
+    }
+    closed.and(health)
+}
+
+fn log_error(closed: Result<(), Error>) {
+    if let Err(error) = closed {
+        tracing::error!(%error, "the logs closed with an error");
+    }
+}
+
+/// Fails with the error of the first refused partition.
+fn into_complete(mut loaded: Loaded) -> Result<Loaded, Error> {
+    let Some(index) = loaded.partitions.iter().position(|outcome| outcome.result.is_err()) else {
+        return Ok(loaded);
+    };
+    let name = loaded.partitions[index].topic_partition.clone();
+    match Arc::into_inner(loaded.partitions.swap_remove(index)) {
+        Some(ReplayedPartition { result: Err(error), .. }) => Err(error),
+        _ => Err(Error::Incomplete { partitions: vec![name] }),
+    }
+}

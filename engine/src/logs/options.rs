@@ -1,0 +1,171 @@
+//! The settings of [`Logs`](super::Logs), and the checks with which its directory is opened.
+
+use std::collections::BTreeMap;
+use std::num::NonZero;
+use std::path::Path;
+use std::sync::Arc;
+use std::thread;
+
+use crate::checkpoint::StoreFile;
+use crate::compaction::LogCleanerConfig;
+use crate::coordinator::{Clock, SystemClock};
+use crate::error::{Error, MissingRecords};
+use crate::io::{FileSystem, Storage};
+use crate::log::{CleanupPolicy, LogConfig, Opener};
+use crate::log_dir::files::layout::RECOVERY_POINTS;
+use crate::log_dir::{DirectoryName, DirectoryState, LogDir, LogManager, OpenOptions, PartitionDir};
+use crate::machine::sync::Mutex;
+use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::{Offset, TopicPartition};
+
+/// The settings of [`Logs`](crate::Logs). They are not stored, so pass the same ones to each open.
+///
+/// ```
+/// use redrive::log::{CleanupPolicy, LogConfig};
+/// use redrive::{Logs, LogsOptions};
+///
+/// # let dir = tempfile::tempdir()?;
+/// let compacted = LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() };
+/// let one_day = LogConfig { retention_ms: 86_400_000, ..LogConfig::default() };
+/// let logs = Logs::open(&dir, LogsOptions::new(compacted).topic("clicks", one_day))?;
+/// assert_eq!(logs.log("clicks", 0)?.config().retention_ms, 86_400_000);
+/// # Ok::<(), redrive::Error>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct LogsOptions {
+    config: LogConfig,
+    topics: BTreeMap<String, LogConfig>,
+    pub(super) cleaner: LogCleanerConfig,
+    pub(super) storage: Arc<dyn Storage>,
+    pub(super) skips_refused: bool,
+}
+
+/// The same as [`LogsOptions::new`].
+impl From<LogConfig> for LogsOptions {
+    fn from(config: LogConfig) -> Self {
+        Self::new(config)
+    }
+}
+
+impl LogsOptions {
+    /// Gives every topic these settings, except that `__transaction_state` and `__consumer_offsets` are always
+    /// compacted, and have no retention.
+    pub fn new(config: LogConfig) -> Self {
+        Self {
+            config,
+            topics: BTreeMap::new(),
+            cleaner: LogCleanerConfig::default(),
+            storage: Arc::new(FileSystem),
+            skips_refused: false,
+        }
+    }
+
+    /// Gives one topic other settings.
+    #[must_use]
+    pub fn topic(mut self, name: impl Into<String>, config: LogConfig) -> Self {
+        self.topics.insert(name.into(), config);
+        self
+    }
+
+    /// Sets the cleaner's threads, throttle and memory. With 0 threads, only [`Logs::compact`](crate::Logs::compact)
+    /// compacts.
+    #[must_use]
+    pub fn cleaner(mut self, cleaner: LogCleanerConfig) -> Self {
+        self.cleaner = cleaner;
+        self
+    }
+
+    /// Sets the storage. Default [`FileSystem`]. A [`FileCache`](crate::io::FileCache) bounds the open files.
+    #[must_use]
+    pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
+        self.storage = storage;
+        self
+    }
+
+    /// Goes on with the healthy logs if others are [refused](crate::Logs::refused). By default, one refused log fails
+    /// the open or the replay.
+    #[must_use]
+    pub fn skip_refused(mut self) -> Self {
+        self.skips_refused = true;
+        self
+    }
+
+    pub(super) fn config_of(&self, topic: &str) -> LogConfig {
+        let mut config = self.topics.get(topic).unwrap_or(&self.config).clone();
+        if matches!(topic, TRANSACTION_STATE_TOPIC | CONSUMER_OFFSETS_TOPIC) {
+            config.cleanup_policy = CleanupPolicy::COMPACT;
+        }
+        config
+    }
+
+    /// Opens the directory with all checks. Also returns the losses that did not refuse it.
+    pub(super) fn open_root(&self, path: &Path) -> Result<(LogManager, Vec<MissingRecords>), Error> {
+        for config in self.topics.values().chain([&self.config]) {
+            config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
+        }
+        let found = LogDir::open_or_create(Arc::clone(&self.storage), path)?;
+        if found.has_file(StoreFile::Settings.facts().name)? {
+            // Retention with other settings than the store's could delete its records.
+            let reason = format!("{} belongs to a Store; open it with Store::open", found.root().display());
+            return Err(Error::Config { reason });
+        }
+
+        let mut losses = lost_partitions(&found);
+        if !self.skips_refused && !losses.is_empty() {
+            return Err(Error::MissingRecords(Box::new(losses.remove(0))));
+        }
+
+        let options = OpenOptions {
+            threads: cores(),
+            config: &|name| self.config_of(&name.topic),
+            may_reset: false,
+            now_ms: SystemClock.now_ms(),
+            progress: None,
+        };
+        let storage = Arc::clone(&self.storage);
+        let opener = Opener::Manager { resumes: false, keeps_flushed: true };
+        let unflushed = Mutex::new(Vec::new());
+        let check = |log: &PartitionDir| match found.check_complete(log) {
+            // A power loss may take records that were never flushed, so this log can be healthy.
+            Err(Error::MissingRecords(loss)) if loss.may_be_unflushed => {
+                tracing::warn!(directory = ?loss.directory, offsets = ?loss.offsets, "unflushed records are missing");
+                unflushed.lock().push(*loss);
+                Ok(())
+            }
+            result => result,
+        };
+        let (root, _) = LogManager::open_as(opener, storage, path, &options, &check)?;
+        let root = if self.skips_refused { root } else { root.into_complete()? };
+
+        // A crash during `LogManager::delete` leaves the partition's checkpoint entries. Once its `-delete` directory is
+        // removed, they would look like a lost partition.
+        let deleted = deleted_partitions(&found);
+        root.forget_deleted(|name| deleted.contains(name) && !root.failed().contains_key(name))?;
+
+        losses.extend(unflushed.into_inner());
+        losses.extend_from_slice(root.suspected_losses());
+        Ok((root, losses))
+    }
+}
+
+pub(super) fn cores() -> NonZero<usize> {
+    thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN)
+}
+
+/// The partitions that have had flushed records, and whose whole directory is gone.
+fn lost_partitions(dir: &LogDir) -> Vec<MissingRecords> {
+    let loss = |(name, end): (TopicPartition, Offset)| {
+        let directory = dir.root().join(name.to_string());
+        let may_be_unflushed = false;
+        MissingRecords::new(directory, Offset(0)..end, dir.root().join(RECOVERY_POINTS), may_be_unflushed)
+    };
+    dir.absent_partitions().into_iter().map(loss).collect()
+}
+
+/// The partitions that have a `-delete` directory.
+fn deleted_partitions(dir: &LogDir) -> Vec<TopicPartition> {
+    let names =
+        dir.notices().iter().filter_map(|notice| DirectoryName::parse(notice.path.file_name()?.to_str()?));
+    names.filter(|name| name.state == DirectoryState::Delete).map(|name| name.topic_partition).collect()
+}

@@ -1,0 +1,322 @@
+//! `Logs`: its checks, its upkeep in the background, and the maps that it replays.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::io::FileSystem;
+use redrive::log::{AppendError, CleanupPolicy, Log, LogConfig, MarkerRequest};
+use redrive::replay::Loaded;
+use redrive::testing::CrashStorage;
+use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionMetadata};
+use redrive::{Clock, Error, Isolation, Logs, LogsOptions, Offset, ProducerId, Store, SystemClock};
+use redrive_tests::harness::faults::{Ending, Sweep, disk_with};
+use redrive_tests::harness::hooked::hooked;
+use redrive_tests::harness::log::{bases, log_name};
+use redrive_tests::scale::scaled;
+
+type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
+
+const PRODUCER: ProducerId = ProducerId(7);
+
+fn compacted() -> LogConfig {
+    LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() }
+}
+
+fn put(log: &Log, key: &str, value: &[u8]) -> Outcome {
+    let now_ms = SystemClock.now_ms();
+    let record = NewRecord { timestamp: now_ms, key: Some(key.as_bytes()), value: Some(value), headers: &[] };
+    log.append_batch(BatchBuilder::new(Offset(0)).push(&record)?, 0, now_ms)?;
+    Ok(())
+}
+
+fn put_epoch(log: &Log, id: &str, epoch: i16) -> Outcome {
+    let now_ms = SystemClock.now_ms();
+    log.append_state(id, &TransactionMetadata::empty(PRODUCER, epoch, now_ms), 0, now_ms)?;
+    Ok(())
+}
+
+fn epoch_of(loaded: &Loaded, id: &str) -> Option<i16> {
+    Some(loaded.get(id).unwrap()?.metadata().unwrap().producer_epoch)
+}
+
+fn values(log: &Log) -> Outcome<Vec<Vec<u8>>> {
+    let mut values = Vec::new();
+    let mut records = log.records(log.log_start_offset(), Isolation::ReadCommitted);
+    while let Some(record) = records.next()? {
+        values.push(record.value.ok_or("a tombstone")?.to_vec());
+    }
+    Ok(values)
+}
+
+fn deleted_segments(directory: &Path) -> usize {
+    let names = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name());
+    names.filter(|name| name.to_string_lossy().ends_with(".log.deleted")).count()
+}
+
+#[track_caller]
+fn wait_until(condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(120);
+    while !condition() {
+        assert!(Instant::now() < deadline, "the background work has not happened");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+#[test]
+fn a_log_of_updates_is_compacted_and_its_old_files_are_removed_with_default_settings() -> Outcome {
+    let dir = tempfile::tempdir()?;
+    let logs = Logs::open(&dir, compacted())?;
+    let log = logs.log("stock", 0)?;
+
+    for number in 0..200 {
+        put(&log, "apples", &[number; 100_000])?;
+    }
+    log.sync_and_publish()?;
+
+    wait_until(|| log.size() < 200_000 && deleted_segments(&log.directory()) == 0);
+    assert_eq!(values(&log)?, [[199; 100_000]]);
+    Ok(logs.close()?)
+}
+
+#[test]
+fn rolled_segments_are_flushed_and_retention_deletes_them_but_never_those_of_a_coordinator() -> Outcome {
+    let dir = tempfile::tempdir()?;
+    let logs = Logs::open(&dir, LogConfig { retention_bytes: 1, ..LogConfig::default() })?;
+    let offsets = logs.log("__consumer_offsets", 0)?;
+    let clicks = logs.log("clicks", 0)?;
+
+    for log in [&offsets, &clicks] {
+        put(log, "old", b"1")?;
+        log.roll(SystemClock.now_ms())?;
+        put(log, "new", b"2")?;
+        log.sync_and_publish()?;
+    }
+
+    wait_until(|| bases(&clicks) == [1] && deleted_segments(&clicks.directory()) == 0);
+    wait_until(|| offsets.recovery_point() == Offset(1));
+
+    // A change of the settings alone starts the work too.
+    clicks.set_config(LogConfig { retention_ms: 1, ..clicks.config() })?;
+    wait_until(|| clicks.log_start_offset() == Offset(2));
+    logs.close()?;
+    assert_eq!(values(&offsets)?, [b"1", b"2"]);
+    Ok(())
+}
+
+#[test]
+fn a_map_keeps_its_entries_after_their_segments_were_compacted_and_removed() -> Outcome {
+    let dir = tempfile::tempdir()?;
+    let logs = Logs::open(&dir, compacted())?;
+    let states = [logs.log(TRANSACTION_STATE_TOPIC, 0)?, logs.log(TRANSACTION_STATE_TOPIC, 1)?];
+    // Each segment is large enough to be freed in steps, which would shorten it.
+    let ids = Vec::from_iter((0..600).map(|number| format!("{number:04000}")));
+    let put_all =
+        |epoch| ids.iter().zip(states.iter().cycle()).try_for_each(|(id, log)| put_epoch(log, id, epoch));
+    put_all(1)?;
+    let earlier = logs.replay()?;
+
+    put_all(2)?;
+    for log in &states {
+        log.sync_and_publish()?;
+        assert_eq!(logs.compact(log)?, Offset(600));
+        wait_until(|| deleted_segments(&log.directory()) == 0);
+    }
+    let later = logs.replay()?;
+    logs.close()?;
+
+    for id in &ids {
+        assert_eq!([epoch_of(&earlier, id), epoch_of(&later, id)], [Some(1), Some(2)]);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_loss_fails_each_open_unless_the_options_skip_refused_logs() -> Outcome {
+    type Loss = fn(&Path) -> io::Result<()>;
+    let remove_segment: Loss = |log| fs::remove_file(log.join(log_name(0)));
+    let tear_segment: Loss = |log| fs::File::options().write(true).open(log.join(log_name(0)))?.set_len(70);
+    let remove_directory: Loss = |log| fs::remove_dir_all(log);
+    for (is_rolled, lose, refused) in [
+        (true, remove_segment, 1),
+        (false, remove_segment, 1),
+        (false, tear_segment, 1),
+        (true, remove_directory, 0),
+    ] {
+        let dir = tempfile::tempdir()?;
+        let logs = Logs::open(&dir, compacted())?;
+        put_epoch(&*logs.log(TRANSACTION_STATE_TOPIC, 1)?, "healthy", 0)?;
+        let states = logs.log(TRANSACTION_STATE_TOPIC, 0)?;
+        put_epoch(&states, "billing", 0)?;
+        if is_rolled {
+            states.roll(SystemClock.now_ms())?;
+        }
+        logs.close()?;
+        lose(&states.directory())?;
+
+        for _ in 0..2 {
+            let error = Logs::open(&dir, compacted()).unwrap_err().to_string();
+            assert!(error.contains("__transaction_state-0"), "{error}");
+        }
+
+        let logs = Logs::open(&dir, LogsOptions::new(compacted()).skip_refused())?;
+        assert_eq!((logs.refused().len(), logs.suspected_losses().len()), (refused, 1 - refused));
+        assert_eq!(logs.log(TRANSACTION_STATE_TOPIC, 1)?.log_end_offset(), Offset(1));
+        assert!(matches!(logs.replay(), Err(Error::Incomplete { .. })));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_corrupt_record_fails_a_replay_unless_the_options_skip_refused_logs() -> Outcome {
+    let dir = tempfile::tempdir()?;
+    let logs = Logs::open(&dir, compacted())?;
+    put(&*logs.log(TRANSACTION_STATE_TOPIC, 0)?, "\0\0 not a key", b"12")?;
+
+    assert!(matches!(logs.replay(), Err(Error::Corrupt(_))));
+
+    logs.close()?;
+    let logs = Logs::open(&dir, LogsOptions::new(compacted()).skip_refused())?;
+    assert_eq!(logs.replay()?.refused().count(), 1);
+    Ok(())
+}
+
+#[test]
+fn the_directory_of_a_store_is_refused() -> Outcome {
+    let dir = tempfile::tempdir()?;
+    Store::open(&dir)?.close()?;
+
+    let error = Logs::open(&dir, LogConfig::default()).unwrap_err();
+
+    assert!(error.to_string().contains("belongs to a Store"), "{error}");
+    Ok(())
+}
+
+#[test]
+fn a_job_that_fails_is_reported_by_check_and_close() -> Outcome {
+    let dir = tempfile::tempdir()?;
+    let is_failing = Arc::new(AtomicBool::new(false));
+    let fails = Arc::clone(&is_failing);
+    let storage = hooked(Arc::new(FileSystem), move |call, path| {
+        let is_removal = call.starts_with("remove") && path.to_string_lossy().ends_with(".log.deleted");
+        if is_removal && fails.load(Ordering::Acquire) {
+            Err(ErrorKind::PermissionDenied.into())
+        } else {
+            Ok(())
+        }
+    });
+    let logs = Logs::open(&dir, LogsOptions::new(compacted()).storage(storage))?;
+    let log = logs.log("stock", 0)?;
+    put(&log, "apples", b"12")?;
+    put(&log, "apples", b"11")?;
+    log.sync_and_publish()?;
+    logs.check()?;
+
+    is_failing.store(true, Ordering::Release);
+    logs.compact(&log)?;
+
+    wait_until(|| matches!(logs.check(), Err(Error::Background { task: "removing deleted segments", .. })));
+    assert!(logs.close().is_err());
+    Ok(())
+}
+
+#[test]
+fn compact_stops_at_an_open_transaction_and_says_so() -> Outcome {
+    let dir = tempfile::tempdir()?;
+    let logs = Logs::open(&dir, compacted())?;
+    let log = logs.log("stock", 0)?;
+    let now_ms = SystemClock.now_ms();
+    let record = NewRecord { timestamp: now_ms, key: Some(b"apples"), value: Some(b"12"), headers: &[] };
+    log.append_batch(
+        BatchBuilder::new(Offset(0)).producer(PRODUCER, 1, 0).transactional().push(&record)?,
+        0,
+        now_ms,
+    )?;
+
+    let fenced = log.append_markers(&[MarkerRequest::new(PRODUCER, 0, true)], 0, now_ms)?;
+    assert!(fenced.check().is_err());
+    log.sync_and_publish()?;
+    assert_eq!(logs.compact(&log)?, Offset(0));
+
+    log.append_markers(&[MarkerRequest::new(PRODUCER, 1, true)], 0, now_ms)?.check()?;
+    log.sync_and_publish()?;
+    assert_eq!(logs.compact(&log)?, Offset(2));
+    assert_eq!(values(&log)?, [b"12"]);
+    Ok(())
+}
+
+#[test]
+fn a_state_that_needs_version_1_is_stored_whole_and_an_id_that_is_too_long_is_refused() -> Outcome {
+    let dir = tempfile::tempdir()?;
+    let logs = Logs::open(&dir, compacted())?;
+    let log = logs.log(TRANSACTION_STATE_TOPIC, 0)?;
+    let state =
+        TransactionMetadata { client_transaction_version: 2, ..TransactionMetadata::empty(PRODUCER, 3, 9) };
+
+    log.append_state("billing", &state, 0, 9)?;
+
+    assert_eq!(logs.replay()?.get("billing")?.ok_or("no entry")?.metadata()?, state);
+    assert!(matches!(log.append_state([b'a'; 40_000], &state, 0, 9), Err(AppendError::Id(_))));
+    Ok(())
+}
+
+fn open_on(disk: &CrashStorage) -> Result<Logs, Error> {
+    let clicks = LogConfig { retention_bytes: 1, ..LogConfig::default() };
+    Logs::open("/logs", LogsOptions::new(compacted()).topic("clicks", clicks).storage(Arc::new(disk.clone())))
+}
+
+/// Uses each call and job of the handle. `published` follows the epoch that the id durably has.
+fn lifetime(disk: &CrashStorage, published: &mut Option<i16>) -> Outcome {
+    let logs = open_on(disk)?;
+    let states = logs.log(TRANSACTION_STATE_TOPIC, 0)?;
+    for epoch in 0..3 {
+        put_epoch(&states, "billing", epoch)?;
+        states.sync_and_publish()?;
+        *published = Some(epoch);
+        if epoch == 1 {
+            logs.compact(&states)?;
+        }
+    }
+
+    for topic in ["clicks", "deleted"] {
+        let log = logs.log(topic, 0)?;
+        put(&log, "old", b"1")?;
+        log.roll(SystemClock.now_ms())?;
+        put(&log, "new", b"2")?;
+        log.sync_and_publish()?;
+        log.flush(log.log_end_offset())?;
+    }
+    // A deletion writes the checkpoints, so the second partition has entries there when its own turn comes.
+    logs.log("empty", 0)?;
+    logs.delete("empty", 0)?;
+    logs.delete("deleted", 0)?;
+    Ok(logs.close()?)
+}
+
+#[test]
+fn a_fault_at_any_step_of_a_lifetime_loses_no_published_state_and_refuses_no_log() {
+    let sweep = Sweep::of_all_failures().except(|_, ending| ending == Ending::Continue);
+    sweep.one_in(scaled(7, 1), 0).until_unreached(|case| {
+        let disk = disk_with("/logs", case.seed);
+        let fault = case.inject(&disk);
+        let mut published = None;
+        let result = lifetime(&disk, &mut published);
+        let is_reached = fault.is_reached();
+        assert!(is_reached || result.is_ok(), "{result:?}");
+        case.end(&disk);
+
+        // The first close removes what a deletion has left, and the second open must not miss that partition.
+        for _ in 0..2 {
+            let logs = open_on(&disk).unwrap();
+            logs.log(TRANSACTION_STATE_TOPIC, 0).unwrap();
+            assert!(epoch_of(&logs.replay().unwrap(), "billing") >= published);
+            assert!(logs.suspected_losses().iter().all(|loss| loss.may_be_unflushed));
+            logs.close().unwrap();
+        }
+        is_reached
+    });
+}
