@@ -41,8 +41,8 @@ pub use overlay::Overlay;
 pub(crate) use pacer::{Pacer, note_appended, note_commit};
 pub use preserving::PreservingFileSystem;
 pub use region::{FileRange, Region};
-pub(crate) use storage::clone_error;
 pub use storage::{DeletedFile, Entry, EntryKind, FileLock, Storage, StorageFile, WritableFile};
+pub(crate) use storage::{clone_error, forward};
 
 pub use crate::machine::residency::Cache;
 

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::file_lock::LockedFile;
 use super::file_system::into_writable;
-use super::{DirectFile, Entry, FileLock, FileSystem, Storage, StorageFile, WritableFile};
+use super::{DirectFile, Entry, FileLock, FileSystem, Storage, StorageFile, WritableFile, forward};
 
 /// The user id of root.
 const ROOT: u32 = 0;
@@ -148,40 +148,18 @@ impl Storage for PreservingFileSystem {
         FileSystem.remove_file(path)
     }
 
-    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
-        FileSystem.list(directory)
-    }
-
-    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        FileSystem.resolve(path)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        FileSystem.open(path)
-    }
-
-    fn is_locked(&self, path: &Path) -> io::Result<bool> {
-        FileSystem.is_locked(path)
-    }
-
-    fn open_direct(&self, path: &Path) -> io::Result<DirectFile> {
-        FileSystem.open_direct(path)
-    }
-
-    fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        FileSystem.open_writable(path)
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        FileSystem.rename(from, to)
-    }
-
-    fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        FileSystem.remove_dir(path)
-    }
-
-    fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        FileSystem.sync_directory(path)
+    // `copy_start` must not be forwarded. Its default calls `create_file`, which gives the copy its owner.
+    forward! {
+        to FileSystem;
+        fn list(&self, directory: &Path) -> io::Result<Vec<Entry>>;
+        fn resolve(&self, path: &Path) -> io::Result<PathBuf>;
+        fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>>;
+        fn is_locked(&self, path: &Path) -> io::Result<bool>;
+        fn open_direct(&self, path: &Path) -> io::Result<DirectFile>;
+        fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>>;
+        fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+        fn remove_dir(&self, path: &Path) -> io::Result<()>;
+        fn sync_directory(&self, path: &Path) -> io::Result<()>;
     }
 }
 

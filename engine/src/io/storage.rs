@@ -420,6 +420,20 @@ pub trait WritableFile: StorageFile {
     }
 }
 
+/// Implements the listed methods of a wrapper by calling the same methods of the value that follows `to`.
+///
+/// A method that is not listed keeps the trait's default. Some defaults call other methods of the wrapper, and
+/// forwarding them would bypass those.
+macro_rules! forward {
+    // The receiver is captured because macro hygiene would hide the macro's own `self` from `$inner`.
+    (to $inner:expr; $(fn $name:ident(&$self:ident $(, $argument:ident: $type:ty)*) $(-> $result:ty)?;)*) => {
+        $(fn $name(&$self $(, $argument: $type)*) $(-> $result)? {
+            $inner.$name($($argument),*)
+        })*
+    };
+}
+pub(crate) use forward;
+
 /// Fills `buffer` from a position, stopping at the end of the file. Returns the number of bytes read.
 ///
 /// # Errors

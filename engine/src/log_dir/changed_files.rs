@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::io::storage::{list_names, read_small};
-use crate::io::{Entry, FileId, FileLock, Region, Storage, StorageFile, WritableFile};
+use crate::io::{Entry, FileId, FileLock, Region, Storage, StorageFile, WritableFile, forward};
 use crate::machine::crc::crc32c;
 use crate::machine::sync::Mutex;
 
@@ -147,32 +147,15 @@ impl Storage for ChangeTracker {
         self.storage.remove_dir(path)
     }
 
-    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
-        self.storage.list(directory)
-    }
-
-    fn list_some_lengths(&self, path: &Path, needs_len: &dyn Fn(&OsStr) -> bool) -> io::Result<Vec<Entry>> {
-        self.storage.list_some_lengths(path, needs_len)
-    }
-
-    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        self.storage.resolve(path)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        self.storage.open(path)
-    }
-
-    fn file_id(&self, path: &Path) -> io::Result<Option<FileId>> {
-        self.storage.file_id(path)
-    }
-
-    fn is_locked(&self, path: &Path) -> io::Result<bool> {
-        self.storage.is_locked(path)
-    }
-
-    fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        self.storage.sync_directory(path)
+    forward! {
+        to self.storage;
+        fn list(&self, directory: &Path) -> io::Result<Vec<Entry>>;
+        fn list_some_lengths(&self, path: &Path, needs_len: &dyn Fn(&OsStr) -> bool) -> io::Result<Vec<Entry>>;
+        fn resolve(&self, path: &Path) -> io::Result<PathBuf>;
+        fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>>;
+        fn file_id(&self, path: &Path) -> io::Result<Option<FileId>>;
+        fn is_locked(&self, path: &Path) -> io::Result<bool>;
+        fn sync_directory(&self, path: &Path) -> io::Result<()>;
     }
 }
 
@@ -202,65 +185,28 @@ impl WritableFile for TrackedFile {
         self.file.try_truncate(len)
     }
 
-    fn set_written(&self, len: u64) {
-        self.file.set_written(len);
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data()
-    }
-
-    fn start_writeback(&self) {
-        self.file.start_writeback();
-    }
-
-    fn set_modified_ms(&self, ms: i64) -> io::Result<()> {
-        self.file.set_modified_ms(ms)
-    }
-
-    fn written(&self) -> u64 {
-        self.file.written()
-    }
-
-    fn region(&self, range: Range<u64>) -> io::Result<Region> {
-        self.file.region(range)
-    }
-
-    fn free_unused(&self) {
-        self.file.free_unused();
-    }
-
-    fn reserve(&self, len: u64) {
-        self.file.reserve(len);
+    forward! {
+        to self.file;
+        fn set_written(&self, len: u64);
+        fn sync_data(&self) -> io::Result<()>;
+        fn start_writeback(&self);
+        fn set_modified_ms(&self, ms: i64) -> io::Result<()>;
+        fn written(&self) -> u64;
+        fn region(&self, range: Range<u64>) -> io::Result<Region>;
+        fn free_unused(&self);
+        fn reserve(&self, len: u64);
     }
 }
 
 impl StorageFile for TrackedFile {
-    fn size(&self) -> io::Result<u64> {
-        self.file.size()
-    }
-
-    fn read_at(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        self.file.read_at(position, buffer)
-    }
-
-    fn map(&self) -> io::Result<Region> {
-        self.file.map()
-    }
-
-    fn map_prefix(&self, len: u64) -> io::Result<Region> {
-        self.file.map_prefix(len)
-    }
-
-    fn data_end(&self) -> Option<u64> {
-        self.file.data_end()
-    }
-
-    fn id(&self) -> Option<FileId> {
-        self.file.id()
-    }
-
-    fn modified_ms(&self) -> io::Result<i64> {
-        self.file.modified_ms()
+    forward! {
+        to self.file;
+        fn size(&self) -> io::Result<u64>;
+        fn read_at(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize>;
+        fn map(&self) -> io::Result<Region>;
+        fn map_prefix(&self, len: u64) -> io::Result<Region>;
+        fn data_end(&self) -> Option<u64>;
+        fn id(&self) -> Option<FileId>;
+        fn modified_ms(&self) -> io::Result<i64>;
     }
 }

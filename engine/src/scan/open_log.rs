@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::error::Error;
-use crate::io::{Cache, Entry, FileId, Region, Storage, StorageFile};
+use crate::io::{Cache, Entry, FileId, Region, Storage, StorageFile, forward};
 use crate::log::{Log, LogListing, LogVersion, RecoveryState, SegmentInfo};
 use crate::segment::segment::Segment;
 use crate::segment::{SegmentFileKind, SegmentFileName};
@@ -85,14 +85,6 @@ pub(crate) struct PinnedFiles {
 }
 
 impl Storage for PinnedFiles {
-    fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
-        self.storage.list(directory)
-    }
-
-    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        self.storage.resolve(path)
-    }
-
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
         let name = path.file_name().and_then(|name| SegmentFileName::parse(name.to_str()?));
         let Some(name) = name.filter(|name| name.kind == SegmentFileKind::Log) else {
@@ -103,8 +95,11 @@ impl Storage for PinnedFiles {
         Ok(Box::new(SharedFile(self.segments[number].file())))
     }
 
-    fn is_locked(&self, path: &Path) -> io::Result<bool> {
-        self.storage.is_locked(path)
+    forward! {
+        to self.storage;
+        fn list(&self, directory: &Path) -> io::Result<Vec<Entry>>;
+        fn resolve(&self, path: &Path) -> io::Result<PathBuf>;
+        fn is_locked(&self, path: &Path) -> io::Result<bool>;
     }
 }
 
@@ -113,31 +108,14 @@ impl Storage for PinnedFiles {
 struct SharedFile(Arc<dyn StorageFile>);
 
 impl StorageFile for SharedFile {
-    fn size(&self) -> io::Result<u64> {
-        self.0.size()
-    }
-
-    fn read_at(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read_at(position, buffer)
-    }
-
-    fn map(&self) -> io::Result<Region> {
-        self.0.map()
-    }
-
-    fn map_for_lookups(&self, len: u64) -> io::Result<Region> {
-        self.0.map_for_lookups(len)
-    }
-
-    fn id(&self) -> Option<FileId> {
-        self.0.id()
-    }
-
-    fn cached(&self, len: u64, samples: usize) -> Cache {
-        self.0.cached(len, samples)
-    }
-
-    fn modified_ms(&self) -> io::Result<i64> {
-        self.0.modified_ms()
+    forward! {
+        to self.0;
+        fn size(&self) -> io::Result<u64>;
+        fn read_at(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize>;
+        fn map(&self) -> io::Result<Region>;
+        fn map_for_lookups(&self, len: u64) -> io::Result<Region>;
+        fn id(&self) -> Option<FileId>;
+        fn cached(&self, len: u64, samples: usize) -> Cache;
+        fn modified_ms(&self) -> io::Result<i64>;
     }
 }

@@ -12,7 +12,9 @@ use std::sync::Arc;
 
 use super::name::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::cold::ColdCollect;
-use crate::io::{Cache, DirectFile, Entry, EntryKind, FileChanged, FileId, Region, Storage, StorageFile};
+use crate::io::{
+    Cache, DirectFile, Entry, EntryKind, FileChanged, FileId, Region, Storage, StorageFile, forward,
+};
 
 /// A read-only [`Storage`] that shows one directory as it was listed, and passes other paths through.
 #[derive(Debug)]
@@ -265,15 +267,10 @@ impl StorageFile for Prefix {
         self.file.data_end().map(|end| end.min(self.len))
     }
 
-    fn id(&self) -> Option<FileId> {
-        self.file.id()
-    }
-
-    fn cached(&self, len: u64, samples: usize) -> Cache {
-        self.file.cached(len, samples)
-    }
-
-    fn modified_ms(&self) -> io::Result<i64> {
-        self.file.modified_ms()
+    forward! {
+        to self.file;
+        fn id(&self) -> Option<FileId>;
+        fn cached(&self, len: u64, samples: usize) -> Cache;
+        fn modified_ms(&self) -> io::Result<i64>;
     }
 }

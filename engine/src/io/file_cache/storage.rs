@@ -10,7 +10,7 @@ use nix::sys::resource::{Resource, getrlimit};
 
 use super::handle::CachedFile;
 use super::pool::{FileSlot, Pool};
-use crate::io::{DirectFile, Entry, FileId, FileLock, Storage, StorageFile, WritableFile};
+use crate::io::{DirectFile, Entry, FileId, FileLock, Storage, StorageFile, WritableFile, forward};
 use crate::machine::fork::Process;
 
 /// A quarter of Linux's default `vm.max_map_count`, because an open file may be mapped too.
@@ -130,16 +130,11 @@ impl Storage for FileCache {
         self.pool.retry(|| self.pool.storage.sync_directory(path))
     }
 
-    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        self.pool.storage.resolve(path)
-    }
-
-    fn create_dir(&self, path: &Path) -> io::Result<()> {
-        self.pool.storage.create_dir(path)
-    }
-
-    fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        self.pool.storage.remove_dir(path)
+    forward! {
+        to self.pool.storage;
+        fn resolve(&self, path: &Path) -> io::Result<PathBuf>;
+        fn create_dir(&self, path: &Path) -> io::Result<()>;
+        fn remove_dir(&self, path: &Path) -> io::Result<()>;
     }
 }
 
