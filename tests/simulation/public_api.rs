@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use redrive_tests::files::files_below;
+
 /// The methods that the simulation calls, by type.
 const SIMULATED: [(&str, &str); 20] = [
     (
@@ -86,17 +88,8 @@ const EXCEPTIONS: [(&str, &str); 9] = [
 const PLAIN_DATA: [&str; 3] = ["StoreError", "Metrics", "ExpiredTombstones"];
 
 fn sources(directory: &Path) -> Vec<(PathBuf, String)> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(directory).expect("a directory") {
-        let path = entry.expect("an entry").path();
-        if path.is_dir() {
-            found.extend(sources(&path));
-        } else {
-            let text = fs::read_to_string(&path).expect("a source file");
-            found.push((path, text));
-        }
-    }
-    found
+    let read = |path: PathBuf| (path.clone(), fs::read_to_string(path).expect("a source file"));
+    files_below(directory).into_iter().map(read).collect()
 }
 
 /// Returns `Type::method` for each public method in formatted source code.

@@ -13,6 +13,7 @@ use std::sync::OnceLock;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
+use crate::files::copy_tree;
 use crate::naive::{NaiveEntry, NaiveMap};
 use crate::vectors::to_hex;
 
@@ -220,7 +221,7 @@ impl Case {
             .zip(names)
             .map(|(from, name)| {
                 let to = dir.join(name);
-                copy_dir(from, &to)?;
+                copy_tree(from, &to)?;
                 Ok(to)
             })
             .collect()
@@ -326,18 +327,4 @@ fn target_dir() -> PathBuf {
         Some(dir) => Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(dir),
         None => Path::new(env!("CARGO_MANIFEST_DIR")).join("../target"),
     }
-}
-
-fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
-    fs::create_dir_all(to)?;
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
-        let target = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
-            copy_dir(&entry.path(), &target)?;
-        } else {
-            fs::copy(entry.path(), target)?;
-        }
-    }
-    Ok(())
 }

@@ -1,6 +1,7 @@
 //! Fixtures and reference models shared by the workspace's tests.
 //!
 //! - [`corpus`]: log directories written by real brokers.
+//! - [`files`]: lists, reads and copies directories.
 //! - [`rows`]: data of table-driven tests.
 //! - [`vectors`]: small inputs with results from Kafka's own classes.
 //! - [`naive`]: the reference loader.
@@ -19,6 +20,7 @@
 #![deny(unsafe_code)]
 
 pub mod corpus;
+pub mod files;
 pub mod harness;
 pub mod isolation;
 #[path = "../../engine/src/machine/kernel_probe.rs"]

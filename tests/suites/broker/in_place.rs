@@ -9,10 +9,11 @@ use std::process::{Command, ExitCode};
 
 use redrive::types::TopicPartition;
 use redrive_tests::corpus;
+use redrive_tests::files::copy_tree;
 use redrive_tools::failure::Status;
 
 use crate::harness::{Driver, Run};
-use crate::logs::{copy, strays};
+use crate::logs::strays;
 use crate::markers::{ENDS_AFTER_ABORT, ENDS_WHILE_HANGING, adopt, read};
 
 /// Makes `start.sh` run the broker as another user, if the tests run as root.
@@ -66,7 +67,7 @@ fn a_non_root_broker_starts_after_each_command() {
     // `recover` truncates the torn tails of a current log and a future log.
     // The broker promotes a future log in the directory that its partition is assigned to.
     let future = log_dir.join(format!("hang-1.{:a<32}-future", ""));
-    copy(&log_dir.join("hang-1"), &future);
+    copy_tree(&log_dir.join("hang-1"), &future).expect("a copy");
     fs::remove_dir_all(log_dir.join("hang-1")).unwrap();
     give_to_broker(&future);
     for torn in [&future, &log_dir.join("hang-0")] {
@@ -86,7 +87,7 @@ fn a_non_root_broker_starts_after_each_command() {
     redrive("redrive generate flink --ids 100 --tombstones 0 --into DIR", Status::Fine);
     let backup = home.join("data.redrive-backup.1");
     // A backup can also be inside a partition's directory, where it must not disturb the broker either.
-    copy(&backup, &state.join("redrive-backup.1"));
+    copy_tree(&backup, &state.join("redrive-backup.1")).expect("a copy");
     let (broker, generated, generated_ids) = serve();
     assert_eq!((&generated, generated_ids), (&aborted, 100));
     broker.stop();

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Parser;
+use redrive_tests::files::files_in;
 use redrive_tools::cli::{Cli, Command};
 use redrive_tools::console::{ColorChoice, Console};
 use redrive_tools::{find_hanging, list, replay, verify};
@@ -101,12 +102,6 @@ fn no_false_alarms(preallocate: &str) {
     assert!(alarms == 0 && during.iter().all(|count| *count >= 5));
 }
 
-/// The files of a directory with this extension, in offset order.
-fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
-    let paths: BTreeSet<_> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
-    paths.into_iter().filter(|path| path.extension().is_some_and(|own| own == extension)).collect()
-}
-
 fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = fs::read(path).unwrap();
     change(&mut bytes);
@@ -116,7 +111,7 @@ fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
 /// Changes a byte in the first record of a partition, so that the CRC of its batch is wrong.
 fn corrupt_first_batch(partition: &Path) {
     const BATCH_HEADER_BYTES: usize = 61;
-    edit(&files(partition, "log")[0], |bytes| bytes[BATCH_HEADER_BYTES + 1] ^= 1);
+    edit(&files_in(partition, "log")[0], |bytes| bytes[BATCH_HEADER_BYTES + 1] ^= 1);
 }
 
 /// Checks that `verify` reports these space-separated kinds of findings, and runs the commands that it prints.
@@ -166,7 +161,7 @@ fn epochs_that_retention_left_outdated_are_explained_by_the_brokers_log() {
 
     // Runs a broker whose retention deletes the first segment, and returns its application log.
     let delete_first_segment = || {
-        let kept = files(&partition, "log").split_off(1);
+        let kept = files_in(&partition, "log").split_off(1);
         let bytes: u64 = kept.iter().map(|path| path.metadata().unwrap().len()).sum();
         let start: i64 = kept[0].file_stem().unwrap().to_str().unwrap().parse().unwrap();
         let limit = format!("log.retention.bytes={bytes}");
@@ -285,8 +280,8 @@ fn remove_stale_copy(dir: &Path, second: &Path) {
 /// Gives each of the 18 partitions of `money` its own kind of damage.
 fn damage_each_partition(dir: &Path) {
     let partition = |number: usize| dir.join(format!("money-{number}"));
-    let first = |number, extension| files(&partition(number), extension).remove(0);
-    let last = |number, extension| files(&partition(number), extension).pop().unwrap();
+    let first = |number, extension| files_in(&partition(number), extension).remove(0);
+    let last = |number, extension| files_in(&partition(number), extension).pop().unwrap();
     let epochs = |number| partition(number).join("leader-epoch-checkpoint");
     let identity = |number| partition(number).join("partition.metadata");
 
@@ -355,14 +350,14 @@ fn remedies_replace_a_damaged_replica() {
     for name in ["plain-money-0", "__cluster_metadata-0"] {
         corrupt_first_batch(&dir.join(name));
     }
-    fs::remove_file(&files(&dir.join("plain-money-1"), "log")[1]).unwrap();
+    fs::remove_file(&files_in(&dir.join("plain-money-1"), "log")[1]).unwrap();
     fs::remove_dir_all(dir.join("plain-money-2")).unwrap();
     apply_remedies(&[&dir], "crc missing-records", &[]);
 
     let follower = start_follower();
     for name in ["plain-money-0", "plain-money-1", "plain-money-2"] {
         let log = |root: &Path| {
-            files(&root.join(name), "log").iter().flat_map(fs::read).collect::<Vec<_>>().concat()
+            files_in(&root.join(name), "log").iter().flat_map(fs::read).collect::<Vec<_>>().concat()
         };
         wait_for("the follower to catch up", Duration::from_secs(60), || {
             (dir.join(name).exists() && log(&dir) == log(&leader.log_dir())).then_some(())

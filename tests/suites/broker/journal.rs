@@ -8,9 +8,10 @@ use std::sync::atomic::AtomicBool;
 use redrive::inspect::verify::{Finding, Severity, Verify};
 use redrive::io::FileSystem;
 use redrive::{Clock, Store, SystemClock, TopicConfig};
+use redrive_tests::files::copy_tree;
 
 use crate::harness::{Driver, Run};
-use crate::logs::{copy, parse_served};
+use crate::logs::parse_served;
 use crate::shared;
 
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
@@ -54,7 +55,7 @@ fn a_broker_serves_the_commits_of_a_closed_and_of_a_killed_store() -> Outcome {
     // A copy of an idle store is what SIGKILL leaves.
     let killed = run.dir.path().join("killed");
     std::fs::create_dir(&killed)?;
-    copy(&log_dir, &killed.join("data"));
+    copy_tree(&log_dir, &killed.join("data")).expect("a copy");
     store.close()?;
 
     for dir in [run.dir.path(), &killed] {
@@ -121,7 +122,7 @@ fn a_log_that_a_broker_has_trimmed_and_compacted_is_not_taken_for_damage() -> Ou
 
     let killed = run.dir.path().join("killed");
     std::fs::create_dir(&killed)?;
-    copy(&log_dir, &killed.join("data"));
+    copy_tree(&log_dir, &killed.join("data")).expect("a copy");
     store.close()?;
 
     for dir in [run.dir.path(), &killed] {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::harness::{Broker, Driver, Run, say};
 use crate::logs::{
-    Ends, Partitions, assert_opened, broker_epoch, copy, ends_when_loaded, now_ms, open, parse_served, strays,
+    Ends, Partitions, assert_opened, broker_epoch, ends_when_loaded, now_ms, open, parse_served, strays,
 };
 use clap::Parser as _;
 use redrive::batch::{BatchFrame, EndTransactionMarker, TransactionMarker};
@@ -18,6 +18,7 @@ use redrive::log_dir::{EndedTransaction, LedLog, LogDir, LogManager, end_transac
 use redrive::transaction_log::TransactionState;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::corpus::{self, Case};
+use redrive_tests::files::{copy_tree, files_in};
 use redrive_tools::abort;
 use redrive_tools::cli::{Cli, Command};
 use redrive_tools::console::{Console, Paint};
@@ -97,10 +98,7 @@ fn masked(marker: &[u8]) -> [u8; MARKER_LEN] {
 
 /// All segments of a partition, concatenated.
 fn segments(dir: &Path) -> Vec<u8> {
-    let paths = fs::read_dir(dir).expect("a partition's directory").flatten().map(|entry| entry.path());
-    let mut paths: Vec<_> = paths.filter(|path| path.extension() == Some(OsStr::new("log"))).collect();
-    paths.sort();
-    paths.into_iter().flat_map(|path| fs::read(path).expect("a segment")).collect()
+    files_in(dir, "log").into_iter().flat_map(|path| fs::read(path).expect("a segment")).collect()
 }
 
 /// The batches of a log.
@@ -359,7 +357,7 @@ fn aborting_a_hanging_transaction_advances_the_last_stable_offset() {
     for partition in ["hang-0", "hang-1", "__transaction_state-0"] {
         adopt(&case.data_dirs[0].join(partition), &log_dir);
     }
-    copy(&log_dir, &theirs.join("data"));
+    copy_tree(&log_dir, &theirs.join("data")).expect("a copy");
 
     // Abort it with Kafka's own tool, for comparison.
     let broker = run.kafka.start_with_old_transactions(&theirs, &SETTINGS);
@@ -384,7 +382,7 @@ fn aborting_a_hanging_transaction_advances_the_last_stable_offset() {
     assert_eq!(BatchFrame::new(their_marker).expect("a batch").base_offset(), Offset(ENDS_WHILE_HANGING.end));
     assert_eq!(masked(&our_log), masked(their_marker));
 
-    copy(&log_dir, &interrupted.join("data"));
+    copy_tree(&log_dir, &interrupted.join("data")).expect("a copy");
     interrupt_abort(&interrupted.join("data"));
 
     // A broker serves the same after either abort.

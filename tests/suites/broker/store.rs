@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use crate::harness::{Driver, Run, say};
 use crate::logs::{
-    self, Partitions, TOPICS, acknowledge, assert_is_rich, assert_same_files, broker_epoch, complaints, copy,
+    self, Partitions, TOPICS, acknowledge, assert_is_rich, assert_same_files, broker_epoch, complaints,
     differences, files_of, find, now_ms, open, parse_served, strays, tear, topic_of,
 };
 use crate::shared::{self, all_topics, arguments, make_topics, written_topics};
@@ -19,6 +19,7 @@ use redrive::internals::CoordinatorRecord;
 use redrive::log::validate::AppendOrigin;
 use redrive::log::{AppendInfo, LeaderRequest, Log, LogConfig};
 use redrive::types::{Offset, ProducerId, TopicPartition};
+use redrive_tests::files::copy_tree;
 use redrive_tests::logs::{Rng, reseal};
 
 /// Ids of producers that no broker of these tests gives out.
@@ -350,7 +351,7 @@ fn redrive_recovers_a_killed_brokers_logs_as_the_broker_does() {
     run.kafka.crash_in_a_storm_of(Driver::Store, broker, &arguments(&written));
     assert!(!log_dir.join(".kafka_cleanshutdown").exists(), "the broker shut down cleanly");
     tear(&log_dir);
-    copy(&log_dir, &theirs_dir.join("data"));
+    copy_tree(&log_dir, &theirs_dir.join("data")).expect("a copy");
 
     let (root, recovery) = open(&log_dir, now_ms());
     assert!(!recovery.was_clean);
@@ -412,7 +413,7 @@ fn a_broker_recovers_a_killed_redrives_logs_as_redrive_does() {
     let lengths: Vec<_> = index_files.map(|(_, path)| path.metadata().expect("a file").len()).collect();
     let reserved = lengths.iter().filter(|&&length| length == PREALLOCATED_INDEX_BYTES).count();
     assert!(reserved >= 4, "index files must stay preallocated: {lengths:?}");
-    copy(&log_dir, &copy_dir);
+    copy_tree(&log_dir, &copy_dir).expect("a copy");
 
     let (root, recovery) = open(&copy_dir, now_ms());
     assert!(!recovery.was_clean);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use redrive::log_dir::files::{
     CleanShutdown, LeaderEpochCheckpoint, MetaProperties, OffsetCheckpoint, PartitionMetadata,
@@ -11,17 +11,7 @@ use redrive::producer_state::ProducerSnapshot;
 use redrive::segment::index::{OffsetIndex, TimeIndex, TransactionIndex};
 use redrive::types::Offset;
 use redrive_tests::corpus;
-
-fn files_under(dir: &Path, files: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(dir).expect("a readable directory") {
-        let path = entry.expect("a readable directory").path();
-        if path.is_dir() {
-            files_under(&path, files);
-        } else {
-            files.push(path);
-        }
-    }
-}
+use redrive_tests::files::files_below;
 
 /// Asserts that an index file has these entries and then only zeros, which a clean shutdown trims.
 fn assert_entries_and_padding(path: &Path, file: &[u8], entries: &[u8], unclean: bool) {
@@ -119,9 +109,7 @@ fn every_auxiliary_file_of_the_corpus_is_valid_and_round_trips() {
     for case in corpus::cases() {
         for root in &case.data_dirs {
             let unclean = !root.join(".kafka_cleanshutdown").exists();
-            let mut files = Vec::new();
-            files_under(root, &mut files);
-            for kind in files.iter().filter_map(|path| check(path, unclean)) {
+            for kind in files_below(root).iter().filter_map(|path| check(path, unclean)) {
                 *counts.entry(kind).or_default() += 1;
             }
         }

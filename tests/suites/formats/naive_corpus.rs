@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use redrive_tests::corpus::{self, Case, TRANSACTION_STATE};
+use redrive_tests::files::files_below;
 use redrive_tests::naive::{self, NaiveMap, NaiveOptions, Reason};
 
 /// The one case whose transaction log ends within a batch.
@@ -130,9 +131,8 @@ fn the_corpus_has_exactly_the_files_of_its_checksum_list() {
         listed.insert(PathBuf::from(name));
     }
 
-    let mut found = BTreeSet::new();
-    files_below(&root, Path::new(""), &mut found);
-    files_below(&corpus::plain_data_dir(), &plain, &mut found);
+    let mut found = names_below(&root);
+    found.extend(names_below(&corpus::plain_data_dir()).iter().map(|name| plain.join(name)));
     found.remove(Path::new(".archive-sha256"));
     assert!(
         found == listed,
@@ -158,10 +158,8 @@ fn a_copy_of_a_case_is_complete_and_writable() {
     assert_eq!(copies, [dir.path().join("data"), dir.path().join("data-broker-2")]);
 
     for (copy, original) in copies.iter().zip(&case.data_dirs) {
-        let mut copied = BTreeSet::new();
-        let mut originals = BTreeSet::new();
-        files_below(copy, Path::new(""), &mut copied);
-        files_below(original, Path::new(""), &mut originals);
+        let copied = names_below(copy);
+        let originals = names_below(original);
         assert!(!originals.is_empty());
         assert_eq!(copied, originals);
 
@@ -175,15 +173,7 @@ fn a_copy_of_a_case_is_complete_and_writable() {
     }
 }
 
-/// Adds the files below `dir` to `files`, with `name` in place of `dir`.
-fn files_below(dir: &Path, name: &Path, files: &mut BTreeSet<PathBuf>) {
-    for entry in fs::read_dir(dir).expect("a readable directory") {
-        let entry = entry.expect("a readable directory");
-        let name = name.join(entry.file_name());
-        if entry.path().is_dir() {
-            files_below(&entry.path(), &name, files);
-        } else {
-            files.insert(name);
-        }
-    }
+/// The paths of the files below `dir`, relative to it.
+fn names_below(dir: &Path) -> BTreeSet<PathBuf> {
+    files_below(dir).iter().map(|path| path.strip_prefix(dir).expect("inside").to_owned()).collect()
 }

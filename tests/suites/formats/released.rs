@@ -3,10 +3,10 @@
 
 #![allow(deprecated, reason = "programs written against a release use its names")]
 
+use std::fs;
 use std::num::NonZero;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::{fs, io};
 
 use redrive::coordinator::{CoordinatorObserver, ProducerIdFile, ProducerIds as _};
 use redrive::io::FileSystem;
@@ -17,21 +17,12 @@ use redrive::replay::Checkpoints;
 use redrive::store::{Store, StoreError, block_on};
 use redrive::transaction_log::TransactionState;
 use redrive::types::{Offset, ProducerId, TopicPartition};
+use redrive_tests::files::copy_tree;
 use tempfile::TempDir;
 
 fn copy(name: &str) -> TempDir {
-    fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
-        if from.is_file() {
-            return fs::copy(from, to).map(drop);
-        }
-        fs::create_dir_all(to)?;
-        fs::read_dir(from)?.try_for_each(|entry| {
-            let entry = entry?;
-            copy_all(&entry.path(), &to.join(entry.file_name()))
-        })
-    }
     let copy = tempfile::tempdir().expect("a directory");
-    copy_all(&redrive_tests::corpus::fixtures().join(name), copy.path()).expect("a copy");
+    copy_tree(&redrive_tests::corpus::fixtures().join(name), copy.path()).expect("a copy");
     copy
 }
 

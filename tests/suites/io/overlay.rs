@@ -16,6 +16,7 @@ use redrive::io::{EntryKind, FileSystem, Overlay, Region, Storage, WritableFile}
 use redrive::log::{Log, LogConfig, LogState, ReadUpTo};
 use redrive::testing::MemoryStorage;
 use redrive::types::{Offset, TopicPartition};
+use redrive_tests::files::paths_below;
 use redrive_tests::logs::{BatchSpec, Rng};
 use redrive_tests::scale::{scaled, scratch_dir};
 
@@ -477,18 +478,12 @@ fn random_operations_match_the_in_memory_storage() {
 
 /// Names, bytes and times below a directory.
 fn snapshot(directory: &Path) -> BTreeSet<(PathBuf, Option<Vec<u8>>, SystemTime)> {
-    let mut found = BTreeSet::new();
-    for entry in fs::read_dir(directory).expect("a readable directory") {
-        let path = entry.expect("a readable directory").path();
+    let describe = |path: PathBuf| {
         let modified = fs::metadata(&path).and_then(|file| file.modified()).expect("a time");
-        if path.is_dir() {
-            found.extend(snapshot(&path));
-            found.insert((path, None, modified));
-        } else {
-            found.insert((path.clone(), Some(fs::read(&path).expect("a readable file")), modified));
-        }
-    }
-    found
+        let bytes = (!path.is_dir()).then(|| fs::read(&path).expect("a readable file"));
+        (path, bytes, modified)
+    };
+    paths_below(directory).into_iter().map(describe).collect()
 }
 
 #[test]

@@ -12,6 +12,7 @@ use redrive::segment::index::{AbortedTransaction, TransactionIndex};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::corpus;
 use redrive_tests::corpus::Case;
+use redrive_tests::files::paths_in;
 
 /// One partition directory.
 struct Partition {
@@ -34,8 +35,7 @@ fn open(case: &Case, directory: &Path) -> Partition {
         snapshots: BTreeMap::new(),
         transaction_indexes: BTreeMap::new(),
     };
-    for file in fs::read_dir(directory).expect("a readable directory") {
-        let path = file.expect("a readable directory").path();
+    for path in paths_in(directory) {
         let name = path.file_name().and_then(|name| name.to_str()).expect("a plain name");
         let Some((Ok(offset), kind)) = name.split_once('.').map(|(base, kind)| (base.parse(), kind)) else {
             continue;
@@ -55,16 +55,8 @@ fn open(case: &Case, directory: &Path) -> Partition {
 }
 
 fn partitions(case: &Case) -> Vec<Partition> {
-    let mut found = Vec::new();
-    for dir in &case.data_dirs {
-        for entry in fs::read_dir(dir).expect("a readable directory") {
-            let path = entry.expect("a readable directory").path();
-            if path.is_dir() {
-                found.push(open(case, &path));
-            }
-        }
-    }
-    found
+    let paths = case.data_dirs.iter().flat_map(|dir| paths_in(dir));
+    paths.filter(|path| path.is_dir()).map(|path| open(case, &path)).collect()
 }
 
 impl Partition {

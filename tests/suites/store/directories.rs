@@ -14,6 +14,7 @@ use redrive::io::Storage;
 use redrive::log_dir::LogDir;
 use redrive::testing::CrashStorage;
 use redrive::{Offset, Store, StoreError, Topic, TopicConfig, block_on};
+use redrive_tests::files::read_tree;
 use redrive_tests::scale::{scaled, scratch_dir};
 
 use super::hooked::{fail_if, hooked};
@@ -139,20 +140,6 @@ fn a_newer_copy_over_an_older_one_does_not_revive_a_deleted_topic() -> Outcome {
     Ok(())
 }
 
-/// The bytes of every file below a directory.
-fn files(directory: &Path) -> io::Result<Image> {
-    let mut found = Image::new();
-    for entry in fs::read_dir(directory)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            found.extend(files(&path)?);
-        } else {
-            found.insert(path.clone(), fs::read(path)?);
-        }
-    }
-    Ok(found)
-}
-
 #[test]
 fn a_store_whose_directory_is_replaced_stops_and_leaves_the_new_one_alone() -> Outcome {
     for is_moved in [false, true] {
@@ -166,11 +153,11 @@ fn a_store_whose_directory_is_replaced_stops_and_leaves_the_new_one_alone() -> O
 
         if is_moved { fs::rename(&path, &aside) } else { fs::remove_dir_all(&path) }?;
         fs::rename(&backup, &path)?;
-        let restored = files(&path)?;
+        let restored = read_tree(&path);
 
         let error = old.close().err().ok_or("the close succeeded")?;
         assert!(error.to_string().contains("directory was removed or replaced"), "{error}");
-        assert!(files(&path)? == restored, "the old store has written to the new directory");
+        assert!(read_tree(&path) == restored, "the old store has written to the new directory");
 
         assert_eq!(values_of(&Store::open(&path)?, "orders", 0)?, ["backed up"]);
         if is_moved {
@@ -235,11 +222,11 @@ fn a_store_whose_volume_is_emptied_leaves_a_restored_backup_alone() -> Outcome {
 
         empty(&volume)?;
         move_visible_entries(&backup, &volume)?;
-        let restored = files(&volume)?;
+        let restored = read_tree(&volume);
 
         let error = old.close().err().ok_or("the close succeeded")?;
         assert!(error.to_string().contains("its files were deleted"), "{error}");
-        assert!(files(&volume)? == restored, "the old store has written to the backup");
+        assert!(read_tree(&volume) == restored, "the old store has written to the backup");
 
         assert_eq!(values_of(&Store::open(&volume)?, "orders", 0)?, ["backed up"]);
     }

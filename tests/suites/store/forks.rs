@@ -19,6 +19,7 @@ use redrive::log::LogConfig;
 use redrive::log_dir::{LogManager, OpenOptions};
 use redrive::store::{Store, StoreError, TopicConfig};
 use redrive::{TopicPartition, TransactionFilter, block_on};
+use redrive_tests::files::files_below;
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::isolation::ran_in_child;
 
@@ -45,16 +46,7 @@ fn assert_forked<T>(result: Result<T, StoreError>) {
 
 /// The length of each file, by path.
 fn lengths(directory: &Path) -> Outcome<BTreeMap<PathBuf, u64>> {
-    let mut found = BTreeMap::new();
-    for entry in fs::read_dir(directory)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            found.extend(lengths(&path)?);
-        } else {
-            found.insert(path.clone(), path.metadata()?.len());
-        }
-    }
-    Ok(found)
+    files_below(directory).into_iter().map(|path| Ok((path.clone(), path.metadata()?.len()))).collect()
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use redrive_tests::corpus::fixtures;
+use redrive_tests::files::copy_tree;
 use redrive_tests::scale::scratch_dir;
 
 /// Returns the exit code, and standard output followed by standard error.
@@ -99,11 +100,7 @@ fn grow(input: &Path, ids: &str) -> (i32, String) {
 /// Copies the files of one partition of the fixture into `log_directory`, as partition `to`.
 fn copy_partition(from: i32, log_directory: &Path, to: i32) {
     let target = log_directory.join(format!("__transaction_state-{to}"));
-    fs::create_dir(&target).unwrap();
-    for file in fs::read_dir(fixtures().join(format!("txn-state-50/__transaction_state-{from}"))).unwrap() {
-        let file = file.unwrap();
-        fs::copy(file.path(), target.join(file.file_name())).unwrap();
-    }
+    copy_tree(&fixtures().join(format!("txn-state-50/__transaction_state-{from}")), &target).unwrap();
 }
 
 #[test]

@@ -7,6 +7,7 @@
 //! The guide's commands name a broker's directory, [`LOG_DIR`]. A sample directory takes its place: `kafka-logs`, or the one
 //! that the page last named in a line `<!-- sample: NAME -->`.
 
+use redrive_tests::files::files_in;
 use redrive_tests::scale::scratch_dir;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -35,10 +36,7 @@ fn read(page: &Path) -> String {
 
 /// The pages of a directory, by name.
 fn pages(directory: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(root().join(directory)).expect(directory);
-    let mut pages: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
-    pages.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
-    pages.sort();
+    let pages = files_in(&root().join(directory), "md");
     assert!(!pages.is_empty(), "{directory} has no pages");
     pages
 }

@@ -4,7 +4,6 @@
 //! [`crate::generator_records`] checks the records and indexes, and [`crate::generator_into`] the replacement of a
 //! broker's log. Both use the helpers here.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::num::NonZero;
 use std::ops::ControlFlow;
@@ -12,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use redrive::replay::Loaded;
 use redrive::transaction_log::TransactionState;
+use redrive_tests::files::read_tree;
 use redrive_tests::harness::replay as harness;
 use redrive_tests::naive::{self, Batch, NaiveOptions};
 use redrive_tests::scale::{scaled, scratch_dir};
@@ -63,24 +63,6 @@ pub(crate) fn generated(spec: &Spec) -> (TempDir, Summary) {
     (out, summary)
 }
 
-/// Every file below a directory, by its path there.
-pub(crate) fn tree(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut files = BTreeMap::new();
-    let mut dirs = vec![root.to_path_buf()];
-    while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(&dir).expect("a readable directory") {
-            let path = entry.expect("an entry").path();
-            if path.is_dir() {
-                dirs.push(path);
-            } else {
-                let name = path.strip_prefix(root).expect("below the root").to_path_buf();
-                files.insert(name, fs::read(&path).expect("a readable file"));
-            }
-        }
-    }
-    files
-}
-
 fn replay(root: &Path) -> Loaded {
     redrive::replay(root).expect("a log directory").run().expect("a load")
 }
@@ -111,15 +93,6 @@ pub(crate) fn assert_loads_as(root: &Path, summary: &Summary, what: &str) {
             assert_eq!(stats.by_state.count(state), expected.in_state(state), "{what}: {state}");
         }
     }
-}
-
-/// The `.log` files of a partition, in offset order.
-pub(crate) fn log_files(partition: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(partition).expect("a partition");
-    let mut files: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
-    files.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
-    files.sort();
-    files
 }
 
 pub(crate) fn partition(root: &Path, number: impl std::fmt::Display) -> PathBuf {
@@ -208,11 +181,11 @@ fn the_reference_model_loads_the_same_entries() {
 fn the_same_seed_gives_the_same_bytes() {
     for scenario in SCENARIOS {
         let spec = small(scenario, 7);
-        let first = tree(generated(&spec).0.path());
+        let first = read_tree(generated(&spec).0.path());
         let other_threads = Spec { threads: NonZero::new(3).expect("threads"), ..spec.clone() };
-        assert!(first == tree(generated(&other_threads).0.path()), "{}: threads", scenario.name());
-        let other_seed = tree(generated(&Spec { seed: 8, ..spec.clone() }).0.path());
-        let other_time = tree(generated(&Spec { now_ms: NOW_MS + 1, ..spec }).0.path());
+        assert!(first == read_tree(generated(&other_threads).0.path()), "{}: threads", scenario.name());
+        let other_seed = read_tree(generated(&Spec { seed: 8, ..spec.clone() }).0.path());
+        let other_time = read_tree(generated(&Spec { now_ms: NOW_MS + 1, ..spec }).0.path());
         for (other, what) in [(other_seed, "seed"), (other_time, "time")] {
             let same: Vec<_> = first
                 .iter()
@@ -319,7 +292,7 @@ fn an_invalid_spec_is_refused_and_writes_nothing() {
 
     let flink = Spec { transactions: non_zero(2), ..small(Scenario::Flink, 1) };
     assert!(matches!(generate(&flink, out.path(), &mut ()), Err(GenerateError::Spec(_))));
-    assert!(tree(out.path()).is_empty());
+    assert!(read_tree(out.path()).is_empty());
 }
 
 #[test]
@@ -340,7 +313,7 @@ fn an_occupied_output_path_is_refused() {
         let refused = generate(&spec, &unreachable, &mut ());
         assert!(matches!(refused, Err(GenerateError::Io { .. })), "{refused:?}");
     }
-    assert_eq!(tree(&full).len(), 1);
+    assert_eq!(read_tree(&full).len(), 1);
 
     // A missing directory is created, with no temporary files left next to it.
     let absent = parent.path().join("absent");

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
+use redrive_tests::files::{files_in, read_tree};
 use redrive_tests::scale::scratch_dir;
 use redrive_tools::generate::{GenerateError, Scenario, Spec, generate, generate_into};
 use tempfile::TempDir;
 
 use crate::generator::{
-    CancelAfter, PARTITIONS, TOPIC, assert_loads_as, batches, generated, log_files, non_zero, partition,
-    small, tree,
+    CancelAfter, PARTITIONS, TOPIC, assert_loads_as, batches, generated, non_zero, partition, small,
 };
 
 /// A log directory inside a temporary directory, which also receives the backups.
@@ -72,7 +72,7 @@ fn broker() -> Broker {
 #[test]
 fn generate_into_replaces_only_the_transaction_log() {
     let root = broker();
-    let before = tree(root.path());
+    let before = read_tree(root.path());
     let spec = small(Scenario::UpdateHeavy, 12);
     let summary = generate_into(&spec, root.path(), &mut ()).expect("filled");
     assert_loads_as(root.path(), &summary, "filled");
@@ -80,7 +80,7 @@ fn generate_into_replaces_only_the_transaction_log() {
     let (alone, alone_summary) = generated(&spec);
     assert_eq!(summary, alone_summary, "the same as in a directory of its own");
 
-    let after = tree(root.path());
+    let after = read_tree(root.path());
     for (name, bytes) in &after {
         let text = name.to_string_lossy();
         let is_replaced = text.starts_with(TOPIC) && !text.ends_with("partition.metadata");
@@ -95,7 +95,7 @@ fn generate_into_replaces_only_the_transaction_log() {
             .cloned()
             .collect()
     };
-    assert_eq!(names(&after), names(&tree(alone.path())));
+    assert_eq!(names(&after), names(&read_tree(alone.path())));
 
     // The checkpoints keep their entries for the other topic.
     let read = |name: &str| fs::read_to_string(root.path().join(name)).expect(name);
@@ -113,7 +113,7 @@ fn generate_into_replaces_only_the_transaction_log() {
     for (number, epoch) in [(0, 7), (1, 0), (2, 7)] {
         let text = read(&format!("{TOPIC}-{number}/leader-epoch-checkpoint"));
         assert_eq!(text, format!("0\n1\n{epoch} 0\n"));
-        for file in log_files(&partition(root.path(), number)) {
+        for file in files_in(&partition(root.path(), number), "log") {
             let bytes = fs::read(&file).expect("a log file");
             assert!(batches(&bytes).all(|(_, batch)| batch.header.partition_leader_epoch == epoch));
         }
@@ -130,9 +130,9 @@ fn generate_into_replaces_only_the_transaction_log() {
 fn generate_into_refuses_an_unsuitable_directory_and_changes_nothing() {
     let spec = small(Scenario::UpdateHeavy, 12);
     let refused = |root: &Path, spec: &Spec| {
-        let before = tree(root);
+        let before = read_tree(root);
         let refused = generate_into(spec, root, &mut ()).expect_err("refused");
-        assert!(before == tree(root), "{refused}");
+        assert!(before == read_tree(root), "{refused}");
         refused.to_string()
     };
 
@@ -196,12 +196,12 @@ fn a_failure_halfway_is_reported_and_removes_the_clean_shutdown_marker() {
 #[test]
 fn generate_into_refuses_a_running_brokers_directory() {
     let root = broker();
-    let before = tree(root.path());
+    let before = read_tree(root.path());
     let lock = OpenOptions::new().read(true).write(true).open(root.path().join(".lock")).expect("opened");
     set_lock(&lock, libc::F_WRLCK);
     let held = generate_into(&small(Scenario::Flink, 1), root.path(), &mut ());
     assert!(matches!(held, Err(GenerateError::Held { .. })), "{held:?}");
-    assert!(before == tree(root.path()));
+    assert!(before == read_tree(root.path()));
     set_lock(&lock, libc::F_UNLCK);
     generate_into(&small(Scenario::Flink, 1), root.path(), &mut ()).expect("filled");
 
@@ -224,7 +224,7 @@ fn set_lock(file: &File, kind: i32) {
 #[test]
 fn cancelling_generate_into_leaves_the_directory_unchanged() {
     let root = broker();
-    let mut before = tree(root.path());
+    let mut before = read_tree(root.path());
 
     // The first call precedes all writes, and the second follows them.
     for calls in [1, 2] {
@@ -234,6 +234,6 @@ fn cancelling_generate_into_leaves_the_directory_unchanged() {
             // Brokers discard `.cleaned` files, and the generator uses that suffix.
             before.retain(|name, _| name.extension().is_none_or(|extension| extension != "cleaned"));
         }
-        assert!(before == tree(root.path()), "after {calls} calls");
+        assert!(before == read_tree(root.path()), "after {calls} calls");
     }
 }

@@ -6,14 +6,15 @@ use std::collections::HashMap;
 use std::fs;
 use std::path::Path;
 
+use redrive_tests::files::files_in;
 use redrive_tests::naive::{self, Batch, NaiveEntry};
 use redrive_tests::scale::scaled;
 use redrive_tools::generate::{Scenario, Spec, ValueVersions};
 
 use crate::common::{COMPLETE_ABORT, COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT};
 use crate::generator::{
-    NOW_MS, PARTITIONS, SCENARIOS, SEGMENT_BYTES, VALUE_VERSIONS, batches, generated, log_files, non_zero,
-    partition, small,
+    NOW_MS, PARTITIONS, SCENARIOS, SEGMENT_BYTES, VALUE_VERSIONS, batches, generated, non_zero, partition,
+    small,
 };
 
 const MAX_PAYLOAD_BYTES: usize = 1 << 20;
@@ -110,7 +111,7 @@ impl LogChecker {
         let mut latest = LatestEntries::new();
         let mut next_offset = 0;
         let mut time = 0;
-        for file in log_files(dir) {
+        for file in files_in(dir, "log") {
             let bytes = fs::read(&file).expect("a log file");
             for (_, batch) in batches(&bytes) {
                 let header = &batch.header;
@@ -198,7 +199,7 @@ fn consecutive_records_mostly_belong_to_different_ids() {
     let mut records = 0;
     let mut same = 0;
     let mut previous = Vec::new();
-    for file in log_files(&partition(out.path(), 0)) {
+    for file in files_in(&partition(out.path(), 0), "log") {
         let bytes = fs::read(&file).expect("a log file");
         for (_, batch) in batches(&bytes) {
             let payload = batch.decompress(MAX_PAYLOAD_BYTES).expect("plain records");
@@ -272,7 +273,7 @@ fn indexes_equal_those_that_a_broker_would_write() {
     let mut entries = 0;
     for number in 0..PARTITIONS {
         let dir = partition(out.path(), number);
-        let files = log_files(&dir);
+        let files = files_in(&dir, "log");
         for (index, file) in files.iter().enumerate() {
             let bytes = fs::read(file).expect("a log file");
             let name = file.file_stem().expect("a name").to_string_lossy().into_owned();

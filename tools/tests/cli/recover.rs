@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use redrive::io::{FileSystem, Storage};
 use redrive_tests::corpus::{self, Case};
+use redrive_tests::files::{copy_tree, files_in, paths_below, read_tree};
 use redrive_tests::logs::{BatchSpec, CONTROL};
 use redrive_tests::scale::{scaled, scratch_dir};
 use serde_json::Value;
@@ -40,40 +41,16 @@ type Files = BTreeMap<String, Vec<u8>>;
 
 /// The files below a directory, except redrive's own.
 fn files(dir: &Path) -> Files {
-    fn walk(root: &Path, dir: &Path, found: &mut Files) {
-        for entry in fs::read_dir(dir).expect("a readable directory") {
-            let path = entry.expect("a readable directory").path();
-            if path.is_dir() {
-                walk(root, &path, found);
-            } else {
-                let name = path.strip_prefix(root).expect("below").to_string_lossy().into_owned();
-                if name.contains("redrive-") {
-                    // Brokers do not write these files.
-                    continue;
-                }
-                found.insert(name, fs::read(&path).expect("a readable file"));
-            }
-        }
-    }
-
-    let mut found = BTreeMap::new();
-    walk(dir, dir, &mut found);
-    found
+    let named = read_tree(dir).into_iter().map(|(path, bytes)| (path.to_string_lossy().into_owned(), bytes));
+    // Brokers do not write these files.
+    named.filter(|(name, _)| !name.contains("redrive-")).collect()
 }
 
 /// The modification time of each file and directory.
 fn times(dir: &Path) -> BTreeMap<PathBuf, SystemTime> {
-    let mut found = BTreeMap::new();
     let modified = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).expect("a time");
-    found.insert(dir.to_path_buf(), modified(dir));
-    for entry in fs::read_dir(dir).expect("a readable directory") {
-        let path = entry.expect("a readable directory").path();
-        if path.is_dir() {
-            found.extend(times(&path));
-        }
-        found.insert(path.clone(), modified(&path));
-    }
-    found
+    let paths = paths_below(dir).into_iter().chain([dir.to_path_buf()]);
+    paths.map(|path| (path.clone(), modified(&path))).collect()
 }
 
 /// Makes a dry run, and asserts that it changes nothing.
@@ -251,15 +228,6 @@ fn a_truncation_is_reported_with_its_offset_position_and_size() {
     assert_eq!(Value::from(lines), report["partitions"]);
 }
 
-/// The `.log` files of a directory, by base offset.
-fn logs(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).expect("a readable directory");
-    let mut paths: Vec<_> = entries.map(|entry| entry.expect("a readable directory").path()).collect();
-    paths.retain(|path| path.extension().is_some_and(|suffix| suffix == "log"));
-    paths.sort();
-    paths
-}
-
 fn base_offset(path: &Path) -> i64 {
     path.file_stem().and_then(|stem| stem.to_str()).and_then(|stem| stem.parse().ok()).expect("an offset")
 }
@@ -269,7 +237,7 @@ fn segments_after_a_truncation_are_deleted() {
     // A bit flips in the third segment from the end.
     let make = || {
         let (dir, root) = copy_of("unclean-stop");
-        let logs = logs(&root.join("events-0"));
+        let logs = files_in(&root.join("events-0"), "log");
         let damaged = &logs[logs.len() - 3];
         let mut bytes = fs::read(damaged).expect("a log");
         let middle = bytes.len() / 2;
@@ -279,7 +247,7 @@ fn segments_after_a_truncation_are_deleted() {
     };
 
     let (_clean, root) = make();
-    let before = logs(&root.join("events-0"));
+    let before = files_in(&root.join("events-0"), "log");
     let (report, _dir, root) = recover_in_every_format(&make, &[]);
     let events = partition(&report, "events", 0);
     let gone: Vec<i64> = before[before.len() - 2..].iter().map(|path| base_offset(path)).collect();
@@ -290,7 +258,7 @@ fn segments_after_a_truncation_are_deleted() {
     assert_eq!(last["baseOffset"].as_i64(), Some(base_offset(&before[before.len() - 3])));
     assert_eq!(last["cut"]["offset"], events["logEndOffset"]);
 
-    let after = logs(&root.join("events-0"));
+    let after = files_in(&root.join("events-0"), "log");
     assert_eq!(after.len(), before.len() - 2);
     let size = fs::metadata(&after[after.len() - 1]).expect("there").len();
     assert_eq!(last["cut"]["position"].as_u64(), Some(size));
@@ -328,7 +296,7 @@ fn a_log_that_ends_below_its_start_is_emptied_only_with_reset() {
     assert_eq!(report["logsReset"], 1);
     assert_eq!(orders["logStartOffset"], 1000);
     assert_eq!(orders["logEndOffset"], 1000);
-    assert_eq!(logs(&root.join("orders-0")), [root.join("orders-0/00000000000000001000.log")]);
+    assert_eq!(files_in(&root.join("orders-0"), "log"), [root.join("orders-0/00000000000000001000.log")]);
 }
 
 #[test]
@@ -336,7 +304,7 @@ fn leftover_files_and_a_corrupt_snapshot_are_cleaned_up_without_loss() {
     let make = || {
         let (dir, root) = copy_of("unclean-stop");
         let events = root.join("events-0");
-        let base = base_offset(logs(&events).last().expect("segments"));
+        let base = base_offset(files_in(&events, "log").last().expect("segments"));
         for (offset, suffix) in [(99, "log.deleted"), (98, "index.deleted"), (97, "log.cleaned")] {
             fs::write(events.join(format!("{offset:020}.{suffix}")), "old").expect("written");
         }
@@ -420,7 +388,7 @@ fn a_torn_tail_after_a_clean_shutdown_is_truncated_and_clears_the_broker_epoch()
 /// The longest of the partitions' last segments.
 fn longest_active_segment(root: &Path) -> PathBuf {
     let dirs = fs::read_dir(root).expect("a root").map(|entry| entry.expect("an entry").path());
-    let all = dirs.filter(|path| path.is_dir()).filter_map(|dir| logs(&dir).pop());
+    let all = dirs.filter(|path| path.is_dir()).filter_map(|dir| files_in(&dir, "log").pop());
     let longest = all.max_by_key(|path| fs::metadata(path).expect("there").len());
     longest.expect("a log")
 }
@@ -516,12 +484,7 @@ fn copy_with_many_partitions() -> (TempDir, PathBuf) {
             0 => root.join("events-0"),
             _ => torn.data_dirs[0].join("orders-0"),
         };
-        let to = root.join(format!("events-{number}"));
-        fs::create_dir(&to).expect("made");
-        for entry in fs::read_dir(from).expect("a readable directory") {
-            let entry = entry.expect("a readable directory");
-            fs::copy(entry.path(), to.join(entry.file_name())).expect("copied");
-        }
+        copy_tree(&from, &root.join(format!("events-{number}"))).expect("copied");
     }
     (dir, root)
 }

@@ -27,6 +27,7 @@ use redrive::inspect::verify::{Finding, Severity, Verify};
 use redrive::io::FileSystem;
 use redrive::log_dir::LogManager;
 use redrive::producer_state::ProducerSnapshot;
+use redrive_tests::files::read_tree;
 use redrive_tests::harness::log::NOW;
 use redrive_tests::logs::{BatchSpec, Rng, reseal};
 use redrive_tests::models::partition::{Batch, Invariant, Violation, violated};
@@ -39,21 +40,6 @@ type Files = BTreeMap<PathBuf, Vec<u8>>;
 
 fn open_failed(error: impl ToString) -> Violation {
     Violation { invariant: Invariant::Opens, what: error.to_string() }
-}
-
-/// Every file below a directory.
-fn files(dir: &Path) -> Files {
-    let mut files = BTreeMap::new();
-    for entry in fs::read_dir(dir).expect("a directory") {
-        let path = entry.expect("an entry").path();
-        let name = PathBuf::from(path.file_name().expect("a name"));
-        if path.is_dir() {
-            files.extend(self::files(&path).into_iter().map(|(inside, bytes)| (name.join(inside), bytes)));
-        } else {
-            files.insert(name, fs::read(&path).expect("a file"));
-        }
-    }
-    files
 }
 
 fn put(dir: &Path, files: &Files) {
@@ -163,7 +149,7 @@ impl Fixture {
 
         let lines = self.run_until_killed(seed, trigger, delay);
         self.record_report(seed, &lines, counts);
-        self.after_kill = files(&self.root());
+        self.after_kill = read_tree(&self.root());
     }
 
     /// Kills a new child `delay` after its first line that starts with `trigger`, and returns its complete lines.
@@ -324,7 +310,7 @@ impl Fixture {
 
     fn check_restart_changes_nothing(&mut self) -> Checked {
         let path = self.root();
-        let before = files(&path);
+        let before = read_tree(&path);
 
         let (root, recovery) = open(&path, self.run).map_err(open_failed)?;
         if !recovery.was_clean || recovery.partitions.values().any(|log| !log.segments.is_empty()) {
@@ -335,7 +321,7 @@ impl Fixture {
         }
         root.close(1).map_err(open_failed)?;
 
-        let after = files(&path);
+        let after = read_tree(&path);
         let changed = |name: &&PathBuf| {
             // Startup removes `.deleted` files.
             before.get(*name) != after.get(*name) && name.extension().is_none_or(|kind| kind != "deleted")
@@ -402,7 +388,7 @@ impl Fixture {
     fn last_file(&self, kind: &str) -> (PathBuf, Vec<u8>) {
         let dir = self.root().join(partition(KEEPS_ALL).to_string());
         let is_of_kind = |(name, _): &(PathBuf, Vec<u8>)| name.extension().is_some_and(|own| own == kind);
-        let (name, bytes) = files(&dir).into_iter().rfind(is_of_kind).expect("a file");
+        let (name, bytes) = read_tree(&dir).into_iter().rfind(is_of_kind).expect("a file");
         (dir.join(name), bytes)
     }
 
@@ -511,7 +497,7 @@ fn the_checks_detect_every_planted_violation() {
         }
     }
 
-    let left = files(&fixture.root());
+    let left = read_tree(&fixture.root());
     let mut found = BTreeSet::new();
     for (expected, plant) in PLANTS {
         let mut other = Fixture::new();

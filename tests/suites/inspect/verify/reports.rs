@@ -12,6 +12,7 @@ use redrive::Error;
 use redrive::inspect::verify::{FindingKind, Severity, Verify, VerifyReport};
 use redrive::io::{FileSystem, Storage};
 use redrive::testing::MemoryStorage;
+use redrive_tests::files::{files_below, read_tree};
 use redrive_tests::{corpus, vectors};
 
 fn run(storage: Arc<dyn Storage>, root: &Path) -> VerifyReport {
@@ -43,18 +44,6 @@ fn partition_from_hex(files: &serde_json::Map<String, serde_json::Value>) -> Mem
     storage
 }
 
-fn files_under(dir: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) {
-    for entry in fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            files_under(&path, files);
-        } else {
-            let bytes = fs::read(&path).expect("a readable file");
-            files.insert(path, bytes);
-        }
-    }
-}
-
 /// Whether the file is an index whose last entry is all zeros.
 fn is_padded(path: &Path, bytes: &[u8]) -> bool {
     let entry = match path.extension().and_then(|suffix| suffix.to_str()) {
@@ -75,13 +64,12 @@ fn directories_of_real_brokers_have_no_errors() {
     for case in corpus::cases() {
         for root in &case.data_dirs {
             let report = run(Arc::new(FileSystem), root);
-            let mut files = BTreeMap::new();
-            files_under(root, &mut files);
+            let files = read_tree(root);
 
             let mut expected: BTreeSet<(PathBuf, &str)> = files
                 .iter()
                 .filter(|(path, bytes)| is_padded(path, bytes))
-                .map(|(path, _)| (path.clone(), "preallocated"))
+                .map(|(path, _)| (root.join(path), "preallocated"))
                 .collect();
             if root.join(".kafka_cleanshutdown").exists() {
                 assert!(expected.is_empty(), "{}", case.name);
@@ -94,7 +82,7 @@ fn directories_of_real_brokers_have_no_errors() {
                 let partition =
                     if case.name.ends_with("data") { "orders-0" } else { "__transaction_state-0" };
                 let path = root.join(partition).join("00000000000000000000.log");
-                assert!(files.contains_key(&path), "{}", case.name);
+                assert!(path.is_file(), "{}", case.name);
                 expected.insert((path, "torn-tail"));
                 torn += 1;
             }
@@ -148,9 +136,6 @@ fn a_torn_tail_is_reported_where_the_broker_truncated() {
 /// The indexes in `root` about which kafka-dump-log complained. `dir` has its output, in which a complaint about
 /// `t-0/N.timeindex` is a file such as `t-0/N.timeindex.err.txt`.
 fn indexes_rejected_by_dump_log(dir: &Path, root: &Path) -> BTreeSet<PathBuf> {
-    let mut texts = BTreeMap::new();
-    files_under(dir, &mut texts);
-
     // The tool also rejects a valid entry for an emptied batch, in which it finds no timestamp.
     let is_about_emptied_batches = |text: &[u8]| {
         let text = String::from_utf8_lossy(text);
@@ -159,8 +144,8 @@ fn indexes_rejected_by_dump_log(dir: &Path, root: &Path) -> BTreeSet<PathBuf> {
     };
 
     let mut rejected = BTreeSet::new();
-    for (path, text) in &texts {
-        let name = path.strip_prefix(dir).expect("inside").to_str().expect("text");
+    for (path, text) in &read_tree(dir) {
+        let name = path.to_str().expect("text");
         let Some((stem, suffix)) = name.split_once("index.") else { continue };
         if suffix.contains("err.txt") && !is_about_emptied_batches(text) {
             rejected.insert(root.join(format!("{stem}index")));
@@ -382,13 +367,11 @@ fn verifying_a_crashed_directory_changes_no_file() {
     let case = corpus::case("unclean-torn-data");
     let roots = case.copy_to(dir.path()).expect("a copy");
     let state = || {
-        let mut files = BTreeMap::new();
-        files_under(dir.path(), &mut files);
-        let times: Vec<_> = files
-            .keys()
+        let times: Vec<_> = files_below(dir.path())
+            .iter()
             .map(|path| fs::metadata(path).and_then(|file| file.modified()).expect("a time"))
             .collect();
-        (files, times)
+        (read_tree(dir.path()), times)
     };
 
     let before = state();
