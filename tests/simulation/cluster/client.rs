@@ -9,12 +9,12 @@ use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::Duration;
 
-use redrive::batch::BatchBuilder;
 use redrive::transaction_log::partition_for;
 use redrive::{
-    Broker, Clock, InitProducerIdRequest, NewRecord, Offset, OffsetCommit, ProducerIdAndEpoch, StoreError,
-    SystemClock, TopicPartition, TransactionVersion,
+    Broker, Clock, InitProducerIdRequest, OffsetCommit, ProducerIdAndEpoch, StoreError, SystemClock,
+    TopicPartition, TransactionVersion,
 };
+use redrive_tests::harness::client::transactional_batch;
 
 use super::cluster::Cluster;
 use super::ledger::{Fate, RECORDS_PER_BATCH, Transaction};
@@ -376,19 +376,13 @@ impl Client {
     ) -> Produce {
         let timestamp = SystemClock.now_ms();
         let value = serial.to_string();
+        // In the compacted topic, each commit supersedes all earlier ones.
+        let keys = Vec::from_iter((0..RECORDS_PER_BATCH as u8).map(|key| [key]));
         let mut batches = Vec::new();
         for name in partitions {
             let sequence = self.sequences.entry(name.clone()).or_default();
-            let mut batch = BatchBuilder::new(Offset(0));
-            batch.producer(producer.producer_id, producer.producer_epoch, *sequence).transactional();
-            // In the compacted topic, each commit supersedes all earlier ones.
-            for key in 0..RECORDS_PER_BATCH as u8 {
-                let record =
-                    NewRecord { timestamp, key: Some(&[key]), value: Some(value.as_bytes()), headers: &[] };
-                batch.push(&record).expect("a small record");
-                *sequence += 1;
-            }
-            batches.push((name.clone(), batch.build().expect("a batch")));
+            batches.push((name.clone(), transactional_batch(producer, *sequence, timestamp, &keys, &value)));
+            *sequence += RECORDS_PER_BATCH as i32;
         }
 
         let version = if self.is_v2() { PRODUCE_VERSION_V2 } else { PRODUCE_VERSION_BEFORE_V2 };

@@ -7,12 +7,11 @@ use std::thread;
 use std::time::Duration;
 
 use redrive::TransactionVersion::V2;
-use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::store::Record;
 use redrive::{
-    Clock, InitProducerIdRequest, Offset, Producer, ProducerIdAndEpoch, Result, StoreError, SystemClock,
-    Transaction, block_on,
+    Clock, InitProducerIdRequest, Producer, Result, StoreError, SystemClock, Transaction, block_on,
 };
+use redrive_tests::harness::client::transactional_batch;
 use redrive_tests::logs::Rng;
 
 use super::checker::{Call, Fate, KEYS, NO_VALUE, State, Step};
@@ -384,7 +383,8 @@ impl Round<'_> {
                 other.topic_partition() == partition.topic_partition()
             };
             let sequence = records[..index].iter().filter(is_same).count() as i32;
-            let mut bytes = transactional_batch(producer, sequence, key, &value.to_be_bytes());
+            let mut bytes =
+                transactional_batch(producer, sequence, SystemClock.now_ms(), &[key], value.to_be_bytes());
 
             let ack = block_on(broker.append(partition, &mut bytes, Some((&id, V2))))?;
             ends.push((partition, block_on(ack)?.last_offset));
@@ -438,14 +438,6 @@ impl Round<'_> {
         }
         Ok(Fate::Committed)
     }
-}
-
-fn transactional_batch(producer: ProducerIdAndEpoch, sequence: i32, key: &[u8], value: &[u8]) -> Vec<u8> {
-    let mut batch = BatchBuilder::new(Offset(0));
-    batch.producer(producer.producer_id, producer.producer_epoch, sequence).transactional();
-    let record =
-        NewRecord { timestamp: SystemClock.now_ms(), key: Some(key), value: Some(value), headers: &[] };
-    batch.push(&record).and_then(|batch| batch.build()).expect("a valid batch")
 }
 
 /// Commits by the blocking or the async call.

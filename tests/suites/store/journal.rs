@@ -11,9 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::inspect::verify::Verify;
-use redrive::log::{LeaderRequest, Log, LogConfig, LogState};
+use redrive::log::LogConfig;
 use redrive::log_dir::{JournalStatus, LogDir, LogManager, OpenOptions};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::{Durability, Offset, Store, StoreError, Topic, TopicConfig, TopicPartition, block_on};
@@ -25,7 +24,9 @@ use super::image::{
 };
 use super::layout::{MARKER_BYTES, WITNESS_NAME, batch_positions};
 use super::protocol::NO_BROKER_EPOCH;
-use super::support::{DIR, LARGE_COMMIT_BYTES, Outcome, STATE, commit, quiet, text, values_of, with_orders};
+use super::support::{
+    DIR, LARGE_COMMIT_BYTES, Outcome, STATE, commit, open_elsewhere, quiet, text, values_of, with_orders,
+};
 
 const FIRST_SEGMENT: &str = "00000000000000000000.log";
 
@@ -132,21 +133,6 @@ pub(super) fn open_manager(storage: &CrashStorage) -> Result<LogManager, redrive
     let options =
         OpenOptions { threads: NonZero::<usize>::MIN, config, may_reset: false, now_ms: 0, progress: None };
     Ok(LogManager::open(Arc::new(storage.clone()), Path::new(DIR), &options)?.0)
-}
-
-/// Opens one log as a broker or an older release does, and appends a record if there is a value.
-fn open_elsewhere(storage: &CrashStorage, topic: &str, value: Option<&str>) -> Outcome {
-    let name = TopicPartition::new(topic, 0);
-    let config = LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
-    let path = Path::new(DIR).join(name.to_string());
-    let (log, _) = Log::open(Arc::new(storage.clone()), &path, name, config, &LogState::default())?;
-
-    if let Some(value) = value {
-        let mut batch = BatchBuilder::new(Offset(0));
-        batch.push(&NewRecord { value: Some(value.as_bytes()), ..NewRecord::default() })?;
-        log.append_as_leader(&mut batch.build()?, &LeaderRequest::new(0, 0))?;
-    }
-    Ok(log.close()?)
 }
 
 #[test]

@@ -15,6 +15,7 @@ use redrive::log_dir::LogDir;
 use redrive::store::{Store, StoreError, StoreOptions, TopicConfig, block_on};
 use redrive::testing::CrashStorage;
 use redrive::{Clock, Offset, PartitionSet, ProducerIdAndEpoch, SystemClock, TopicPartition};
+use redrive_tests::harness::client::transactional_batch;
 use redrive_tests::harness::faults::{FULL_DISK, IO_ERROR, KILL, POWER_LOSS, Sweep};
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::{scaled, seeds};
@@ -80,17 +81,10 @@ impl Client {
         ))?;
 
         let sequence = self.sequences.entry(topic).or_default();
-        let mut batch = BatchBuilder::new(Offset(0));
-        batch.producer(self.producer.producer_id, self.producer.producer_epoch, *sequence).transactional();
-        batch.push(&NewRecord {
-            timestamp: SystemClock.now_ms(),
-            key: Some(key.as_bytes()),
-            value: Some(value.as_bytes()),
-            headers: &[],
-        })?;
+        let mut batch = transactional_batch(self.producer, *sequence, SystemClock.now_ms(), &[key], value);
         *sequence += 1;
 
-        append_as_client(&broker, &broker.partition(topic, 0)?, &mut batch.build()?, self.id, self.version)?;
+        append_as_client(&broker, &broker.partition(topic, 0)?, &mut batch, self.id, self.version)?;
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! Helpers for the `Store` tests.
 
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -8,12 +9,14 @@ use std::task::{Context, Poll, Waker};
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::{InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, TransactionVersion};
 use redrive::inspect::verify::Verify;
+use redrive::log::{LeaderRequest, Log, LogConfig, LogState};
 use redrive::store::{
     Broker, Partition, Producer, Store, StoreError, StoreOptions, Topic, TopicConfig, block_on,
 };
 use redrive::testing::{CrashStorage, ManualClock};
-use redrive::types::Offset;
+use redrive::types::{Offset, TopicPartition};
 use redrive::{Clock, SystemClock};
+use redrive_tests::harness::client::transactional_batch;
 pub(super) use redrive_tests::thread_probe::{eventually, spawn_until_blocked};
 
 pub(super) type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
@@ -122,18 +125,23 @@ pub(super) fn batch(producer: ProducerIdAndEpoch, key: &str, value: &str) -> Vec
 
 /// The same with a record for each key.
 pub(super) fn batch_of_keys(producer: ProducerIdAndEpoch, keys: &[&str], value: &str) -> Vec<u8> {
-    let mut batch = BatchBuilder::new(Offset(0));
-    batch.producer(producer.producer_id, producer.producer_epoch, 0).transactional();
-    for key in keys {
-        let record = NewRecord {
-            timestamp: 1,
-            key: Some(key.as_bytes()),
-            value: Some(value.as_bytes()),
-            headers: &[],
-        };
-        batch.push(&record).expect("a record");
+    transactional_batch(producer, 0, 1, keys, value)
+}
+
+/// Opens one log as a broker or an older release does, and appends a record if there is a value.
+/// Neither of them reads the journal or the record of topic changes.
+pub(super) fn open_elsewhere(storage: &CrashStorage, topic: &str, value: Option<&str>) -> Outcome {
+    let name = TopicPartition::new(topic, 0);
+    let config = LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
+    let path = Path::new(DIR).join(name.to_string());
+    let (log, _) = Log::open(Arc::new(storage.clone()), &path, name, config, &LogState::default())?;
+
+    if let Some(value) = value {
+        let mut batch = BatchBuilder::new(Offset(0));
+        batch.push(&NewRecord { value: Some(value.as_bytes()), ..NewRecord::default() })?;
+        log.append_as_leader(&mut batch.build()?, &LeaderRequest::new(0, 0))?;
     }
-    batch.build().expect("a batch")
+    Ok(log.close()?)
 }
 
 /// Appends a batch to the transaction of a broker's client, and waits for its acknowledgement.

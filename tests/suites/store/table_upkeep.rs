@@ -8,12 +8,12 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::{PartitionSet, ProducerIdAndEpoch, TransactionVersion};
 use redrive::io::Storage;
 use redrive::testing::CrashStorage;
-use redrive::{Offset, Store, TableOptions, Topic, TopicConfig, block_on};
+use redrive::{Store, TableOptions, Topic, TopicConfig, block_on};
 use redrive_tests::corpus::fixtures;
+use redrive_tests::harness::client::transactional_batch;
 use redrive_tests::logs::Rng;
 
 use super::hooked::hooked;
@@ -47,18 +47,8 @@ impl OpenTransaction {
     }
 
     fn send(&mut self, store: &Store, stock: &Topic, key: &str, value: &str) -> Outcome {
-        let mut batch = BatchBuilder::new(Offset(0));
-        batch
-            .producer(self.producer.producer_id, self.producer.producer_epoch, self.sequence)
-            .transactional();
+        let mut batch = transactional_batch(self.producer, self.sequence, 1, &[key], value);
         self.sequence += 1;
-        let record = NewRecord {
-            timestamp: 1,
-            key: Some(key.as_bytes()),
-            value: Some(value.as_bytes()),
-            headers: &[],
-        };
-        let mut batch = batch.push(&record)?.build()?;
 
         append_as_client(
             &store.broker(),

@@ -5,14 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::io::Storage;
-use redrive::log::{LeaderRequest, Log, LogConfig, LogState};
 use redrive::log_dir::files::Uuid;
 use redrive::log_dir::{JournalStatus, LogDir};
 use redrive::store::{Store, StoreError, StoreOptions, TopicConfig, block_on};
 use redrive::testing::{CrashFault, CrashStorage};
-use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::faults::{Case, Ending, FULL_DISK, IO_ERROR, KILL, POWER_LOSS, Sweep};
 use redrive_tests::scale::scaled;
 
@@ -20,7 +17,8 @@ use super::hooked::{fail_if, hooked};
 use super::image::{capture, kill, lose_power, restore};
 use super::layout::WITNESS;
 use super::support::{
-    DAY_MS, DIR, Outcome, assert_verifies, clock, commit, eventually, quiet, values, values_of, with_orders,
+    DAY_MS, DIR, Outcome, assert_verifies, clock, commit, eventually, open_elsewhere, quiet, values,
+    values_of, with_orders,
 };
 
 type Change = fn(&Store) -> Result<(), StoreError>;
@@ -351,24 +349,11 @@ fn version_1_of_the_record_of_changes_is_written_and_read() -> Outcome {
     Ok(())
 }
 
-/// Appends to a partition as a broker or an older release does, which ignore the record of changes.
-fn append_elsewhere(disk: &CrashStorage, topic: &str) -> Outcome {
-    let name = TopicPartition::new(topic, 0);
-    let path = Path::new(DIR).join(name.to_string());
-    let config = LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
-    let (log, _) = Log::open(Arc::new(disk.clone()), &path, name, config, &LogState::default())?;
-
-    let mut batch = BatchBuilder::new(Offset(0));
-    batch.push(&NewRecord { value: Some(b"kept"), ..NewRecord::default() })?;
-    log.append_as_leader(&mut batch.build()?, &LeaderRequest::new(0, 0))?;
-    Ok(log.close()?)
-}
-
 #[test]
 fn a_half_created_topic_that_another_program_has_written_to_is_kept() -> Outcome {
     let disk = CrashStorage::new(0);
     kill_during(&disk, create, HALF_CREATED)?;
-    append_elsewhere(&disk, "new")?;
+    open_elsewhere(&disk, "new", Some("kept"))?;
     assert_eq!(values_of(&quiet(&disk).open(DIR)?, "new", 0)?, ["kept"]);
     Ok(())
 }
@@ -391,7 +376,7 @@ fn a_topic_without_settings_is_changed_and_deleted_atomically() {
         let check = |case: Case| -> Outcome<bool> {
             let disk = CrashStorage::new(case.at as u64);
             quiet(&disk).open(DIR)?.close()?;
-            append_elsewhere(&disk, "plain")?;
+            open_elsewhere(&disk, "plain", Some("kept"))?;
 
             let store = quiet(&disk).open(DIR)?;
             case.inject(&disk);
@@ -457,7 +442,7 @@ fn a_topic_that_another_program_has_written_to_since_its_deletion_began_is_kept(
 
     // A broker opens every log, and so deletes this witness too.
     disk.remove_file(&Path::new(DIR).join(WITNESS))?;
-    append_elsewhere(&disk, "orders")?;
+    open_elsewhere(&disk, "orders", Some("kept"))?;
 
     let orders = quiet(&disk).open(DIR)?.get_topic("orders").ok_or("no topic")?;
     assert_eq!(values(&orders, 0), ["a", "b", "kept"]);

@@ -7,6 +7,7 @@
 )]
 
 pub mod answers;
+pub mod client;
 pub mod faults;
 pub mod hooked;
 pub mod log;

@@ -7,13 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
-use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::io::FileSystem;
 use redrive::testing::ManualClock;
 use redrive::{
-    Clock, InitProducerIdRequest, Offset, Store, SystemClock, Topic, TopicConfig, TransactionVersion,
-    block_on,
+    Clock, InitProducerIdRequest, Store, SystemClock, Topic, TopicConfig, TransactionVersion, block_on,
 };
+use redrive_tests::harness::client::transactional_batch;
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::logs::BatchSpec;
 use redrive_tests::scale::scratch_dir;
@@ -197,16 +196,9 @@ fn a_deletion_of_records_that_a_kill_has_interrupted_leaves_the_old_log_start() 
 fn begin_client_transaction(store: &Store, topic: &Topic) -> Outcome {
     let broker = store.broker();
     let producer = block_on(broker.init_producer_id(Some(b"client"), &InitProducerIdRequest::new(600_000)))?;
-    let mut batch = BatchBuilder::new(Offset(0));
-    batch.producer(producer.producer_id, producer.producer_epoch, 0).transactional();
-    batch.push(&NewRecord {
-        timestamp: SystemClock.now_ms(),
-        key: Some(b"open"),
-        value: Some(b"v"),
-        headers: &[],
-    })?;
+    let mut batch = transactional_batch(producer, 0, SystemClock.now_ms(), &["open"], "v");
     let transaction = Some((&b"client"[..], TransactionVersion::V2));
-    block_on(block_on(broker.append(&topic.partition(0)?, &mut batch.build()?, transaction))?)?;
+    block_on(block_on(broker.append(&topic.partition(0)?, &mut batch, transaction))?)?;
     Ok(())
 }
 
