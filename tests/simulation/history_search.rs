@@ -9,7 +9,7 @@ use std::process::Command;
 use std::sync::atomic::Ordering;
 
 use redrive_tests::isolation::ran_in_child;
-use redrive_tests::scale::scaled;
+use redrive_tests::scale::{scaled, seeds, setting};
 
 use crate::events::COUNTED;
 use crate::faults::FaultKind;
@@ -24,11 +24,6 @@ use crate::{IS_TRACING, damage, jobs};
 pub(crate) const SHORT_RUN: u64 = 120;
 /// A run stops after so many failed histories.
 const FAILURES_MAX: usize = 40;
-
-/// The number in an environment variable, if that is set.
-pub(crate) fn variable(name: &str) -> Option<u64> {
-    env::var(name).ok().map(|value| value.parse().unwrap_or_else(|error| panic!("{name}={value}: {error}")))
-}
 
 /// Removes operations and faults for as long as the same invariant is violated, and returns the parts that are left.
 fn shrink(history: &History, bug: Option<Bug>, invariant: Invariant) -> BTreeSet<usize> {
@@ -192,11 +187,11 @@ fn no_history_violates_an_invariant() {
         return;
     }
 
-    let first = variable("REDRIVE_FIRST_SEED").unwrap_or(0);
-    let count = variable("REDRIVE_SEEDS").unwrap_or(SHORT_RUN);
+    let seeds = seeds(0, SHORT_RUN);
+    let count = seeds.end - seeds.start;
     let mut coverage = Coverage::default();
     let mut failures = Vec::new();
-    for seed in first..first + count {
+    for seed in seeds.clone() {
         let outcome = run(&History::generate(seed), None);
         coverage.add(&outcome.coverage);
         if let Err(violation) = outcome.result {
@@ -210,7 +205,7 @@ fn no_history_violates_an_invariant() {
 
     print_coverage(&coverage);
     if let Some((seed, invariant)) = failures.first() {
-        assert!(variable("REDRIVE_SHRINK") != Some(0), "{} histories have failed", failures.len());
+        assert!(setting("REDRIVE_SHRINK") != Some(0), "{} histories have failed", failures.len());
         panic!(
             "{} histories have failed; the first: {}",
             failures.len(),
@@ -218,7 +213,7 @@ fn no_history_violates_an_invariant() {
         );
     }
     check_floors(&coverage, count);
-    println!("{count} histories from seed {first} without a violation");
+    println!("{count} histories from seed {} without a violation", seeds.start);
 }
 
 #[test]

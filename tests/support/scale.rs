@@ -18,7 +18,7 @@ pub fn scaled<T>(quick: T, deep: T) -> T {
 
 /// Returns the number in an environment variable, if that is set.
 pub fn setting(name: &str) -> Option<u64> {
-    env::var(name).ok().map(|text| text.parse().expect("a number"))
+    env::var(name).ok().map(|text| text.parse().unwrap_or_else(|error| panic!("{name}={text}: {error}")))
 }
 
 /// Returns the seeds of a random test. `REDRIVE_FIRST_SEED` and `REDRIVE_SEEDS` override the arguments.

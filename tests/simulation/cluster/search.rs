@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use redrive_tests::isolation::ran_in_child;
+use redrive_tests::scale::{seeds, setting};
 
 use super::plan::Bug;
 use super::run::run;
 use crate::IS_TRACING;
-use crate::history_search::variable;
 use crate::rules::Invariant;
 
 const SHORT_RUN: u64 = 20;
@@ -71,7 +71,7 @@ const PLANTED: [(Bug, Invariant, &str); 11] = [
 
 #[test]
 fn no_cluster_violates_an_invariant() {
-    if let Some(seed) = variable("REDRIVE_CLUSTER") {
+    if let Some(seed) = setting("REDRIVE_CLUSTER") {
         IS_TRACING.store(true, Ordering::Relaxed);
         return assert_eq!(run(seed, None).result, Ok(()));
     }
@@ -79,11 +79,11 @@ fn no_cluster_violates_an_invariant() {
         return;
     }
 
-    let first = variable("REDRIVE_FIRST_SEED").unwrap_or(0);
-    let seeds = variable("REDRIVE_SEEDS").unwrap_or(SHORT_RUN);
+    let seeds = seeds(0, SHORT_RUN);
+    let clusters = seeds.end - seeds.start;
     let mut counts = BTreeMap::<_, u64>::new();
     let mut failures = Vec::new();
-    for seed in first..first + seeds {
+    for seed in seeds.clone() {
         let outcome = run(seed, None);
         outcome.counts.into_iter().for_each(|(event, count)| *counts.entry(event).or_default() += count);
         if let Err(violation) = outcome.result {
@@ -97,9 +97,9 @@ fn no_cluster_violates_an_invariant() {
     assert!(failures.is_empty(), "seeds {failures:?} have failed; trace one with {rerun}");
     for (event, floor) in FLOORS {
         let count = counts.get(event).copied().unwrap_or(0);
-        assert!(count >= floor * seeds / 100, "only {count} {event}");
+        assert!(count >= floor * clusters / 100, "only {count} {event}");
     }
-    println!("{seeds} clusters from seed {first} without a violation");
+    println!("{clusters} clusters from seed {} without a violation", seeds.start);
 }
 
 #[test]
