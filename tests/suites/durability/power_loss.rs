@@ -12,6 +12,7 @@ use redrive::log::LogState;
 use redrive::log_dir::{LogManager, OpenOptions};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::faults::{KILL, POWER_LOSS, Sweep};
 use redrive_tests::harness::log::{NOW, bounds, lead, producers, state};
 
 use crate::support::{
@@ -74,8 +75,8 @@ fn partition() -> TopicPartition {
 
 #[test]
 fn a_crash_at_any_point_of_startup_loses_no_synced_record() {
-    for (is_clean, is_power_loss) in [(true, true), (true, false), (false, true), (false, false)] {
-        for at in 0.. {
+    for is_clean in [true, false] {
+        Sweep::of(&[POWER_LOSS, KILL]).until_unreached(|case| {
             let storage = crash_storage();
             let root = open_root(&storage).expect("a root");
             let log = root.create(&partition(), None, config(), NOW).expect("a log");
@@ -91,25 +92,19 @@ fn a_crash_at_any_point_of_startup_loses_no_synced_record() {
             drop(log);
             storage.kill();
 
-            // The process stops at operation `at` of the next startup.
-            storage.set_fault(at, CrashFault::Stop);
+            // The process stops during the next startup.
+            case.inject(&storage);
             let opened = open_root(&storage);
             let has_finished = opened.is_ok();
             drop(opened);
-            if is_power_loss {
-                storage.power_loss(at as u64);
-            } else {
-                storage.kill();
-            }
+            case.end(&storage);
 
             let root = open_root(&storage).expect("a root");
             let log = root.log(&partition()).expect("a log");
-            assert_eq!(bounds(&log).len(), 7, "clean {is_clean}, change {at}");
+            assert_eq!(bounds(&log).len(), 7, "clean {is_clean}");
             assert!(log.recovery_point() <= Offset(7));
-            if has_finished {
-                break;
-            }
-        }
+            !has_finished
+        });
     }
 }
 

@@ -9,6 +9,7 @@ use redrive::io::Storage;
 use redrive::log_dir::{LogDir, LogManager, OpenOptions};
 use redrive::testing::{CrashFault, CrashStorage, Operation};
 use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::faults::{IO_ERROR, Sweep};
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{Fixture, NOW, bases, epochs, lead, range, state};
 use redrive_tests::thread_probe::ThreadProbe;
@@ -37,27 +38,25 @@ fn a_partition_that_is_created_again_after_a_failed_sync_survives_a_power_loss()
 /// An epoch that starts below the first segment is evidence of a lost segment.
 #[test]
 fn a_full_truncation_that_fails_leaves_no_leader_epoch_below_the_first_segment() {
-    for at in 0.. {
+    Sweep::of(&[IO_ERROR]).until_unreached(|case| {
         let storage = crash_storage();
         let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
         append(&log);
 
-        storage.set_fault(storage.operations() + at, CrashFault::Io);
+        case.inject(&storage);
         let result = log.truncate_fully_and_start_at(Offset(5), None, NOW);
-        storage.clear_fault();
+        case.end(&storage);
         log.remove_deleted(i64::MAX).expect("removed");
         drop(log);
 
         let (log, _) = open(&storage, &state(UNCLEAN_SHUTDOWN));
         let first_base_offset = bases(&log)[0];
         let epoch_starts = Vec::from_iter(epochs(&log).iter().map(|entry| entry[1]));
-        assert!(epoch_starts.iter().all(|start| *start >= first_base_offset), "operation {at}");
+        assert!(epoch_starts.iter().all(|start| *start >= first_base_offset));
 
         // A success alone does not end the sweep, in case the truncation tolerates an early fault.
-        if result.is_ok() && at > 20 {
-            break;
-        }
-    }
+        result.is_err() || case.at <= 20
+    });
 }
 
 /// Such a truncation empties the log, so for a moment it ends below its start.
@@ -75,7 +74,7 @@ fn a_log_opens_after_an_io_error_in_a_truncation_of_the_batch_that_holds_its_sta
     let partition = TopicPartition::new("t", 0);
 
     for reopens in [false, true] {
-        for at in 0.. {
+        Sweep::of(&[IO_ERROR]).until_unreached(|case| {
             let storage = crash_storage();
             let root = open_root(&storage);
             let log = root.create(&partition, None, config(), NOW).expect("a log");
@@ -86,15 +85,13 @@ fn a_log_opens_after_an_io_error_in_a_truncation_of_the_batch_that_holds_its_sta
             log.increment_log_start_offset(Offset(2)).expect("raised");
             root.checkpoint().expect("written");
 
-            let fault_at = storage.operations() + at;
-            storage.set_fault(fault_at, CrashFault::Io);
+            let fault = case.inject(&storage);
             let _ = log.truncate_to(Offset(4), NOW);
-            // The sweep ends once the truncation finishes before it reaches the fault.
-            if storage.operations() <= fault_at {
-                break;
+            if !fault.is_reached() {
+                return false;
             }
             if reopens {
-                root.reopen(&partition, NOW).unwrap_or_else(|error| panic!("operation {at}: {error}"));
+                root.reopen(&partition, NOW).expect("reopened");
                 root.checkpoint().expect("written");
             }
 
@@ -102,9 +99,9 @@ fn a_log_opens_after_an_io_error_in_a_truncation_of_the_batch_that_holds_its_sta
             storage.kill();
             drop(open_root(&storage));
             let dir = LogDir::open(Arc::new(storage.clone()), Path::new("/log")).expect("a log directory");
-            dir.check_complete(&dir.partitions()[0])
-                .unwrap_or_else(|error| panic!("operation {at}: {error}"));
-        }
+            dir.check_complete(&dir.partitions()[0]).expect("a complete log");
+            true
+        });
     }
 }
 

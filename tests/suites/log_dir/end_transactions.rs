@@ -11,8 +11,9 @@ use redrive::io::Storage;
 use redrive::log::{Log, LogConfig};
 use redrive::log_dir::{EndedResult, EndedTransaction, LedLog, LogManager, MarkerError, end_transactions};
 use redrive::producer_state::Isolation;
-use redrive::testing::{CrashFault, CrashStorage};
+use redrive::testing::CrashStorage;
 use redrive::types::{Offset, ProducerId, TopicPartition};
+use redrive_tests::harness::faults::{POWER_LOSS, Sweep};
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{Fixture, NOW, every_batch, request, transactional};
 use redrive_tests::logs::Rng;
@@ -282,30 +283,27 @@ fn an_acknowledged_transaction_has_ended_on_all_its_partitions_after_a_crash() {
     let modes = [Durability::EachAppend, Durability::Group(GroupCommit::default()), Durability::OnFlush];
     for seed in 0..6 {
         for (number, durability) in modes.into_iter().enumerate() {
-            for at in 0.. {
+            Sweep::of(&[POWER_LOSS]).until_unreached(|case| {
                 let storage = storage(seed);
                 let broker = Broker::open(&storage, durability);
-                let crash_at = storage.operations() + at;
-                storage.set_fault(crash_at, CrashFault::Stop);
+                let fault = case.inject(&storage);
                 let history = run_transactions(&broker, durability, seed);
-                let is_complete = storage.operations() <= crash_at;
+                let is_reached = fault.is_reached();
 
                 drop(broker);
-                let loss_seed = seed << 32 | (at as u64) << 8 | number as u64;
+                let loss_seed = seed << 32 | (case.at as u64) << 8 | number as u64;
                 storage.power_loss(loss_seed);
                 storage.clear_fault();
 
                 let broker = Broker::open(&storage, durability);
-                let why = format!("seed {seed}, {durability:?}, operation {at}");
+                let why = format!("seed {seed}, {durability:?}");
                 assert_markers_survived(&broker, &history, &why);
                 assert_resending_keeps_outcomes(&broker, &history, &why);
 
                 crashes += 1;
                 acknowledged += history.acknowledged.len();
-                if is_complete {
-                    break;
-                }
-            }
+                is_reached
+            });
         }
     }
     assert!(crashes > 500 && acknowledged > 1000, "{crashes} crashes, {acknowledged} transactions");
