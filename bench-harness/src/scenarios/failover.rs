@@ -54,7 +54,7 @@ const CONTROLLER: i32 = 4;
 const KAFKA_NODES: [i32; 4] = [1, 2, 3, CONTROLLER];
 /// The most extra attempts that replace invalid samples of Kafka. A sample is invalid if a running broker misses its
 /// heartbeats and so loses its session.
-const KAFKA_REPEATS_MAX: usize = 2;
+const KAFKA_REPEATS_MAX: u32 = 3;
 
 /// The end of each phase, in order and in seconds after the kill.
 type PhaseEnds = [f64; 5];
@@ -80,8 +80,8 @@ fn run(b: &mut Bench) -> Outcome {
     let mut clusters =
         [("redrive", Nodes::start(b, &large, &flags)?), (SMALL, Nodes::start(b, &small, &flags)?)];
 
-    // The window is a few syncs long, and noisy. The clusters take turns, with several kills per round at full size.
-    let kills = b.rounds().end * b.size(1, 1, 4);
+    // The window is a few syncs long, and noisy. The clusters take turns, with four times the kills at full size.
+    let kills = samples(b) * b.size(1, 1, 4);
     for round in 0..kills {
         for (name, nodes) in alternating(round, &mut clusters) {
             let timeline = measure(b, nodes, round)?;
@@ -115,7 +115,7 @@ fn run(b: &mut Bench) -> Outcome {
 
 /// Measures failovers of Kafka until enough of them are valid, or the extra attempts are used up.
 fn record_kafka_samples(b: &mut Bench, kafka: &Kafka, data: &Path) -> Outcome {
-    let mut missing = b.kafka_rounds();
+    let mut missing = samples(b);
     let attempts_max = missing + KAFKA_REPEATS_MAX;
     for _ in 0..attempts_max {
         let (timeline, invalid) = measure_kafka(b, kafka, data)?;
@@ -128,6 +128,11 @@ fn record_kafka_samples(b: &mut Bench, kafka: &Kafka, data: &Path) -> Outcome {
         }
     }
     Ok(())
+}
+
+/// The samples of each side. Six are the fewest that give a confidence interval.
+fn samples(b: &Bench) -> u32 {
+    b.rounds_or(b.size(1, 6, 6)).end
 }
 
 /// The time after which a node counts as failed, for both redrive and Kafka. The defaults are 1 s in redrive and 9 s in

@@ -39,7 +39,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run the scenarios of the README's figures and print their table, in 15 to 20 minutes
+    /// Run the scenarios of the README's figures and print their table, in about 20 minutes
     #[command(after_help = "Example:\n  bench headlines --out results")]
     Headlines(all::SuiteFlags),
     /// Run every scenario and write a report; exits with 1 if a scenario fails
