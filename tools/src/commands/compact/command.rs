@@ -5,7 +5,7 @@
 use std::fs;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use redrive::Error;
@@ -19,7 +19,7 @@ use super::cleaning::{Cleaned, Cleaning};
 use super::copy::PartitionsCopy;
 use super::report::{CompactedPartition, CompactionReport};
 use super::tombstones::TombstoneSearch;
-use super::work::CompactionPhases;
+use super::work::{CompactionPhase, CompactionPhases};
 use super::{json, text};
 use crate::commands::facts::Directories;
 use crate::failure::{Failure, Status};
@@ -136,12 +136,10 @@ pub(crate) fn run_with(
     let search =
         TombstoneSearch { dir: &dir, topic: &args.topic, cleaning: &run.cleaning, phases: &run.phases };
     run.cleaning.tombstones = search.run(&run.partitions, console)?;
-    let mut report = run.plan(console)?;
-    if let Some(target) = target
-        && report.refused() == 0
-    {
-        run.copy(&mut report, target, used_at)?;
-    }
+    let report = match target {
+        Some(target) => run.compact_copy(target, used_at, console)?,
+        None => run.dry_run(console)?,
+    };
 
     let status = if report.refused() == 0 { Status::Fine } else { Status::FoundWrong };
     let wrap = console.wrap();
@@ -248,6 +246,9 @@ impl CompactArgs {
     }
 }
 
+/// A partition's predicted result with a message for each torn tail, or why it is refused.
+type Plan = Result<(Cleaned, Vec<String>), Error>;
+
 /// The resolved inputs of one run.
 struct CompactionRun<'a> {
     dir: &'a LogDir,
@@ -257,14 +258,36 @@ struct CompactionRun<'a> {
 }
 
 impl CompactionRun<'_> {
-    /// Plans the compaction of each partition.
-    fn plan(&self, console: &mut Console) -> Result<CompactionReport, Failure> {
+    fn bytes(&self) -> u64 {
         let listings = self.partitions.iter().filter_map(|one| self.dir.listing(one).ok());
-        let phase = self.phases.start("planning", listings.map(|(log, _)| log.bytes()).sum());
-        let plans = parallel_map(&self.partitions, self.phases.threads, |one| {
-            self.cleaning.plan(self.dir, one, &phase)
-        })?;
-        drop(phase);
+        listings.map(|(log, _)| log.bytes()).sum()
+    }
+
+    fn dry_run(&self, console: &mut Console) -> Result<CompactionReport, Failure> {
+        let plans = self.plan(&self.phases.start("planning", self.bytes()))?;
+        self.report(plans, console)
+    }
+
+    fn plan(&self, phase: &CompactionPhase<'_>) -> Result<Vec<Plan>, Error> {
+        parallel_map(&self.partitions, self.phases.threads, |one| self.cleaning.plan(self.dir, one, phase))
+    }
+
+    /// Runs the two steps side by side, because neither can keep all cores busy on one partition. The copy's result
+    /// matters only if no plan is refused.
+    fn plan_and_fill(&self, copy: &PartitionsCopy<'_>) -> Result<(Vec<Plan>, Result<(), Error>), Error> {
+        let phase = self.phases.start("planning and copying", 2 * self.bytes());
+        let plans = OnceLock::new();
+        let filled = OnceLock::new();
+        let plan = || _ = plans.set(self.plan(&phase));
+        let fill = || _ = filled.set(copy.fill(&phase));
+        let steps: [&(dyn Fn() + Sync); 2] = [&plan, &fill];
+        parallel_map(&steps, self.phases.threads, |step| step())?;
+        let (plans, filled) = plans.into_inner().zip(filled.into_inner()).expect("both steps have run");
+        Ok((plans?, filled))
+    }
+
+    /// Reports the plans, together with a load of the original.
+    fn report(&self, plans: Vec<Plan>, console: &mut Console) -> Result<CompactionReport, Failure> {
         if self.phases.cancel.is_cancelled() {
             return Err(Failure::Interrupted);
         }
@@ -295,25 +318,27 @@ impl CompactionRun<'_> {
         Ok(report)
     }
 
-    /// Makes the compacted copy in a staging directory, checks it, and publishes it. `used_at` is the input's
-    /// modification time before planning.
-    fn copy(
+    /// Makes the compacted copy in a staging directory, checks it, and publishes it, unless a partition is refused.
+    /// `used_at` is the input's modification time before planning.
+    fn compact_copy(
         &self,
-        report: &mut CompactionReport,
         target: Target,
         used_at: Option<SystemTime>,
-    ) -> Result<(), Failure> {
-        let plans = report.partitions.iter().filter_map(|one| Some((one.dir.clone(), *one.outcome().ok()?)));
-        let plans: Vec<(PartitionDir, Cleaned)> = plans.collect();
+        console: &mut Console,
+    ) -> Result<CompactionReport, Failure> {
         let staging = target.stage("compacting")?;
         let copy = PartitionsCopy {
             from: self.dir.root(),
-            is_from_store: can_salvage(self.dir)?,
             to: staging.directory(),
-            partitions: &plans,
+            partitions: &self.partitions,
             phases: &self.phases,
         };
-        copy.fill().map_err(Failure::of_log)?;
+        let (plans, filled) = self.plan_and_fill(&copy)?;
+        let mut report = self.report(plans, console)?;
+        if report.refused() > 0 {
+            return Ok(report);
+        }
+        filled.map_err(Failure::of_log)?;
 
         // The copy is consistent only if no broker has run since planning began.
         let root = self.dir.root();
@@ -323,7 +348,8 @@ impl CompactionRun<'_> {
                 "{root} changed during the copy: stop the broker and run this again"
             )));
         }
-        let cleaned = copy.clean(&self.cleaning).map_err(Failure::of_log)?;
+        let plans = Vec::from_iter(report.partitions.iter().filter_map(|one| one.outcome().ok().copied()));
+        let cleaned = copy.clean(&self.cleaning, &plans, can_salvage(self.dir)?).map_err(Failure::of_log)?;
 
         report.after = self.load(staging.directory())?;
         for (one, cleaned) in report.partitions.iter_mut().zip(cleaned) {
@@ -345,7 +371,7 @@ impl CompactionRun<'_> {
         let out = staging.publish()?;
         super::copy::copy_owner_and_sync(&out, root)?;
         report.out = Some(out);
-        Ok(())
+        Ok(report)
     }
 
     /// Replays the selected partitions in `root`. Returns `None` unless the topic is the transaction log.

@@ -19,7 +19,7 @@ use redrive::log_dir::{LogDir, LogManager, OpenOptions, PartitionDir};
 use redrive::segment::{SegmentFileName, SegmentFileState};
 
 use super::cleaning::{Cleaned, Cleaning};
-use super::work::CompactionPhases;
+use super::work::{CompactionPhase, CompactionPhases};
 use crate::input::preflight::within_file_limit;
 use crate::parallel::parallel_map;
 
@@ -36,12 +36,9 @@ const UNKNOWN_BROKER_EPOCH: i64 = -1;
 pub(super) struct PartitionsCopy<'a> {
     /// The source log directory, as a canonical path.
     pub(super) from: &'a Path,
-    /// Whether the source is a store's directory, whose journal will check the copies if they are swapped in.
-    pub(super) is_from_store: bool,
     /// An empty directory.
     pub(super) to: &'a Path,
-    /// The partitions with their plans.
-    pub(super) partitions: &'a [(PartitionDir, Cleaned)],
+    pub(super) partitions: &'a [PartitionDir],
     pub(super) phases: &'a CompactionPhases,
 }
 
@@ -50,8 +47,7 @@ impl PartitionsCopy<'_> {
     ///
     /// # Errors
     /// [`Error::NotRead`] for a link; [`Error::Checkpoint`]; [`Error::Io`]; [`Error::Cancelled`]
-    pub(super) fn fill(&self) -> Result<(), Error> {
-        let phase = self.phases.start("copying", self.source_bytes());
+    pub(super) fn fill(&self, phase: &CompactionPhase<'_>) -> Result<(), Error> {
         let advance = |bytes| if phase.advance(bytes).is_break() { Err(Error::Cancelled) } else { Ok(()) };
         for name in UNCHANGED_FILES {
             self.copy_file(Path::new(name), &advance)?;
@@ -61,7 +57,7 @@ impl PartitionsCopy<'_> {
         }
 
         let mut files = Vec::new();
-        for (partition, _) in self.partitions {
+        for partition in self.partitions {
             let directory = PathBuf::from(partition.topic_partition.to_string());
             let copy = self.to.join(&directory);
             fs::create_dir(&copy).map_err(io("create", &copy))?;
@@ -75,10 +71,6 @@ impl PartitionsCopy<'_> {
         parallel_map(&files, self.phases.threads, |file| self.copy_file(file, &advance))?
             .into_iter()
             .collect()
-    }
-
-    fn source_bytes(&self) -> u64 {
-        self.partitions.iter().map(|(_, plan)| plan.bytes_before).sum()
     }
 
     /// The path of a file in the source, if the file exists. Links are refused, as they are for segments.
@@ -119,7 +111,7 @@ impl PartitionsCopy<'_> {
             .map_err(|fault| Error::Checkpoint { path: from, reason: fault.to_string() })?;
         checkpoint
             .entries
-            .retain(|(named, _)| self.partitions.iter().any(|(copied, _)| copied.topic_partition == *named));
+            .retain(|(named, _)| self.partitions.iter().any(|copied| copied.topic_partition == *named));
         self.write_checkpoint(name, &checkpoint)
     }
 
@@ -129,8 +121,15 @@ impl PartitionsCopy<'_> {
         written.map_err(|fault| io("write", &path)(fault.source))
     }
 
-    /// Compacts the copy, closes it cleanly and syncs it.
-    pub(super) fn clean(&self, cleaning: &Cleaning) -> Result<Vec<Cleaned>, Error> {
+    /// Compacts the copy, closes it cleanly and syncs it. `is_from_store` is whether the source is a store's directory,
+    /// whose journal will check the copies if they are swapped in.
+    pub(super) fn clean(
+        &self,
+        cleaning: &Cleaning,
+        plans: &[Cleaned],
+        is_from_store: bool,
+    ) -> Result<Vec<Cleaned>, Error> {
+        assert_eq!(plans.len(), self.partitions.len(), "each partition has a plan");
         // Opening the copy removes its clean shutdown marker. Read the broker epoch first, to write it again at the
         // end.
         let marker = fs::read(self.to.join(CLEAN_SHUTDOWN)).ok();
@@ -145,8 +144,9 @@ impl PartitionsCopy<'_> {
         };
         let (root, _) = LogManager::open(within_file_limit(FileSystem), self.to, &options)?;
 
-        let phase = self.phases.start("compacting", self.source_bytes());
-        let cleaned = parallel_map(self.partitions, self.phases.threads, |(partition, plan)| {
+        let phase = self.phases.start("compacting", plans.iter().map(|plan| plan.bytes_before).sum());
+        let planned = Vec::from_iter(self.partitions.iter().zip(plans));
+        let cleaned = parallel_map(&planned, self.phases.threads, |(partition, plan)| {
             let name = &partition.topic_partition;
             let log = root.log(name).ok_or_else(|| {
                 let reason = root.failed().get(name).map(ToString::to_string).unwrap_or_default();
@@ -159,13 +159,13 @@ impl PartitionsCopy<'_> {
 
         root.close(broker_epoch.unwrap_or(UNKNOWN_BROKER_EPOCH))?;
         let ends = self.partitions.iter().zip(&cleaned);
-        let ends = ends.map(|((one, _), cleaned)| (one.topic_partition.clone(), cleaned.end_offset));
+        let ends = ends.map(|(one, cleaned)| (one.topic_partition.clone(), cleaned.end_offset));
         self.write_checkpoint(
             CLEANER_OFFSETS,
             &OffsetCheckpoint { entries: ends.collect(), repeated: Vec::new() },
         )?;
 
-        if self.is_from_store {
+        if is_from_store {
             self.mark_for_store(&cleaned)?;
         }
 
@@ -177,7 +177,7 @@ impl PartitionsCopy<'_> {
     /// Marks each copy as compacted, so that a store does not take its new size for a loss.
     fn mark_for_store(&self, cleaned: &[Cleaned]) -> Result<(), Error> {
         let dir = LogDir::open(Arc::new(FileSystem), self.to)?;
-        for ((source, _), cleaned) in self.partitions.iter().zip(cleaned) {
+        for (source, cleaned) in self.partitions.iter().zip(cleaned) {
             let topic_partition = source.topic_partition.clone();
             let path = self.to.join(topic_partition.to_string());
             mark_compacted_copy(&dir, &PartitionDir { topic_partition, path }, cleaned.end_offset)?;
