@@ -219,7 +219,7 @@ impl Log {
     }
 
     /// Appends the state of a transactional id to a partition of `__transaction_state`, as a coordinator does. Always use
-    /// the same partition for an id. The record has the oldest version that can hold the state.
+    /// the [same partition](crate::transaction_log::partition_for) for an id. The record has the oldest version that can hold the state.
     ///
     /// # Errors
     /// [`AppendError`]

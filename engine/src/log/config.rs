@@ -80,7 +80,8 @@ impl CleanupPolicy {
 #[derive(Clone, Debug, PartialEq)]
 pub struct LogConfig {
     /// `segment.bytes`: maximum size of a segment and of one append, at least 14. (Since 4.1, Kafka needs
-    /// `internal.segment.bytes` for less than 1 MiB.) Default 1 GiB.
+    /// `internal.segment.bytes` for less than 1 MiB.) Default 1 GiB. With another value, [`Logs`](crate::Logs#upkeep)
+    /// compacts only by Kafka's rules.
     pub segment_bytes: u32,
     /// `segment.ms`: age in ms at which a segment is rolled, at least 1. Default 7 days.
     pub segment_ms: i64,
@@ -129,6 +130,7 @@ pub struct LogConfig {
     /// `message.timestamp.after.max.ms`: how far in the future a record's timestamp may be. Default 1 hour.
     pub message_timestamp_after_max_ms: i64,
     /// `file.delete.delay.ms`: ms between the renaming of a file to `.deleted` and its removal. Default 60 000.
+    /// At that default, [`Logs`](crate::Logs#upkeep) does not wait.
     pub file_delete_delay_ms: i64,
     /// `producer.id.expiration.ms` (a broker setting): idle time after which a producer expires, at least 1. Default
     /// 1 day.

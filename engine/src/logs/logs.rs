@@ -53,7 +53,7 @@ const NO_BROKER_EPOCH: i64 = -1;
 ///
 /// | in the background | when |
 /// |---|---|
-/// | compaction | once most of a log is dead, and that is several MiB; or by Kafka's rules |
+/// | compaction | once most of a log is dead, and that is 1 MiB and its equal share of 16 MiB; or by Kafka's rules |
 /// | retention | within about a second of a segment exceeding a limit |
 /// | freeing the files that those two have replaced | at once, or when their last reader or [map](Self::replay) is dropped |
 /// | a flush | after a roll |
@@ -155,7 +155,8 @@ impl Logs {
     /// [`log`](Self::log).
     ///
     /// The result stays valid through compaction and retention. It reads its entries from the segments
-    /// of this moment, so **their disk space stays in use until you drop it.** A truncation can fail its lookups.
+    /// of this moment, so **their disk space stays in use until you drop it,** although their names are gone. That includes
+    /// what is appended to them later. A truncation can fail its lookups.
     ///
     /// # Errors
     /// - The reason for refusing a partition, such as [`Error::Corrupt`]. If the options
@@ -263,7 +264,7 @@ impl Logs {
         self.jobs().check()
     }
 
-    /// Runs retention and short compaction passes a last time, removes all deleted files, and closes the logs. It also
+    /// Runs retention and short compaction passes a last time, removes the replaced segments, and closes the logs. It also
     /// waits for a long pass if earlier runs were too short for it. Dropping the handle does the same, but can only log an
     /// error. In the callback of a ticket, it may do so on another thread.
     ///
