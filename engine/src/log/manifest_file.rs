@@ -6,7 +6,7 @@
 //! 1. The manifest is durably replaced by one that has both the old tag and the new one.
 //! 2. The witness is overwritten with the new tag, and synced.
 //!
-//! A completed swap or deletion needs no second write, because the manifest that has announced it allows its result.
+//! A completed deletion needs no second write, and a swap seldom does, because the manifest that has announced it allows its result.
 
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -140,12 +140,31 @@ impl ManifestFile {
         self.mark_outdated();
     }
 
-    /// Notes that the swap is durably complete.
-    pub(super) fn end_swap(&self) {
-        self.note(|manifest| {
-            manifest.sealed = manifest.sealed_after_swap();
-            manifest.swap = None;
-        });
+    /// Notes that the swap is durably complete. The file, which still allows the old segments, is written again only if
+    /// shortening the new ones could leave those.
+    pub(super) fn end_swap(&self) -> Result<(), Error> {
+        let Some(state) = &self.state else { return Ok(()) };
+        let mut state = state.lock();
+        let manifest = &mut state.manifest;
+        let after = manifest.sealed_after_swap();
+        // A pass that only adds delete horizons makes a segment longer.
+        let is_within_new = |old: &SegmentSize| {
+            let new = after.binary_search_by_key(&old.base_offset, |new| new.base_offset);
+            new.is_ok_and(|number| after[number].bytes >= old.bytes)
+        };
+        let could_hide_loss = after != manifest.sealed && manifest.sealed.iter().all(is_within_new);
+        manifest.sealed = after;
+        manifest.swap = None;
+        if !could_hide_loss {
+            return Ok(());
+        }
+
+        state.is_outdated = true;
+        match self.write(&mut state, |_| {}) {
+            // The file is still true, and the next write replaces it.
+            Err(error) if error.is_disk_full() && !error.is_failed_sync() => Ok(()),
+            written => written,
+        }
     }
 
     /// Announces a truncation to `offset`, if it can change a sealed segment. Returns whether it can, in which case

@@ -214,7 +214,7 @@ impl Log {
             segment.rename(SegmentFileState::Live)?;
             self.sync_directory()?;
         }
-        self.manifest.end_swap();
+        self.manifest.end_swap()?;
 
         let counts = new.iter().map(|segment| Ok((segment.base_offset(), segment.transactions_count()?)));
         let counts = counts.collect::<Result<Vec<_>, Error>>()?;

@@ -1,14 +1,17 @@
 //! The manifest: every open finds a lost segment by it, and it never refuses a healthy log.
 
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::compaction::Cleaner;
 use redrive::io::Storage;
 use redrive::log::{Log, LogState};
 use redrive::testing::CrashStorage;
 use redrive::{Durability, Error, Offset};
 use redrive_tests::harness::faults::{IO_ERROR, KILL, POWER_LOSS, Sweep, disk_with};
-use redrive_tests::harness::log::{NOW, bounds, log_name};
+use redrive_tests::harness::log::{NOW, bounds, cleanable_from, log_name, with_map_for};
 use redrive_tests::scale::scaled;
 
 use super::checked_open::{append_batch, assert_refused, open_checked, remove_segment, write_log};
@@ -68,6 +71,30 @@ fn a_plain_open_refuses_a_log_that_has_lost_any_segment_or_the_end_of_one() {
         halve(&disk, base_offset);
         assert_refused(&opened(&storage).0, base_offset + 10..base_offset + 20);
     }
+}
+
+#[test]
+fn a_segment_that_a_pass_has_lengthened_is_refused_once_it_has_its_old_size() {
+    let disk = disk_with(LOG_DIR, 0);
+    let storage: Arc<dyn Storage> = Arc::new(disk.clone());
+    let (manager, _) = opened(&storage);
+    let log = create(&manager, 0);
+    let tombstone = NewRecord { timestamp: NOW, key: Some(b"apples"), value: None, headers: &[] };
+    log.append_batch(BatchBuilder::new(Offset(0)).push(&tombstone).unwrap(), 0, NOW).unwrap();
+    log.sync_and_publish().unwrap();
+    log.roll(NOW).unwrap();
+    let old_size = log.size() as usize;
+
+    // The pass adds a delete horizon.
+    let mut cleaner = Cleaner::new(&with_map_for(10)).unwrap();
+    cleaner.clean(&log, cleanable_from(&log, 0), NOW, &|_| ControlFlow::Continue(())).unwrap();
+    manager.close(-1).unwrap();
+    drop(log);
+    let bytes = disk.content(path(&log_name(0))).unwrap();
+    assert!(bytes.len() > old_size);
+    replace(&disk, &log_name(0), &bytes[..old_size]);
+
+    assert_refused(&opened(&storage).0, 0..1);
 }
 
 /// `redrive abort` adds such a segment.
