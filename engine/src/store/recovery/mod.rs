@@ -31,7 +31,7 @@ pub(super) mod reserve;
 mod topics;
 mod transactions;
 
-pub(super) use interrupted::Interrupted;
+pub(super) use interrupted::{Interrupted, topic_id};
 pub(super) use leftovers::Leftovers;
 pub(super) use offline::recover_and_close;
 pub use offline::{RecoveredLog, StoreRecovery, check_store_recovery};

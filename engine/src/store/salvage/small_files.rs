@@ -18,7 +18,7 @@ use crate::log_dir::{JournalRecovery, LogDir, PartitionDir};
 use crate::store::broker::services::PRODUCER_IDS;
 use crate::store::config::file::{self as config_file, ConfigFile};
 use crate::store::error::{Result, StoreError};
-use crate::store::recovery::{RepairReasons, policies};
+use crate::store::recovery::{RepairReasons, policies, topic_id};
 use crate::store::topic::additions;
 
 pub(super) struct SmallFiles<'a> {
@@ -121,6 +121,20 @@ impl SmallFiles<'_> {
             self.write(&path, format!("{next}\n").as_bytes())?;
         }
         Ok(())
+    }
+
+    /// Gives each topic without a stored id that of its partitions, as the next open will. The assignment of that id may
+    /// have been interrupted, so some partitions can lack it.
+    pub(super) fn with_found_ids(&self, dir: &LogDir, settings: &ConfigFile) -> Result<ConfigFile, Error> {
+        let mut settings = settings.clone();
+        for partition in dir.partitions() {
+            if let Some(topic) = settings.topics.get_mut(&partition.topic_partition.topic)
+                && topic.id.is_none()
+            {
+                topic.id = topic_id(self.storage, &partition.path)?;
+            }
+        }
+        Ok(settings)
     }
 
     /// Repairs a partition's two small files: the one with its topic id, and the one that records when it was added to
