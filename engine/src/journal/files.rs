@@ -39,6 +39,8 @@ const GROWTH_MAX: u64 = 1 << 20;
 /// The zeros with which a file is grown, one write at a time. Larger writes would make larger folios in the page cache,
 /// and a sync visits every block of a dirty folio.
 const ZEROS: [u8; 16 << 10] = [0; 16 << 10];
+/// An erasure writes whole pages.
+const ERASED_BLOCK_BYTES: usize = 4096;
 
 /// Durably creates the [`WITNESS`] in a partition directory.
 pub(crate) fn create_witness(storage: &dyn Storage, partition: &Path) -> Result<(), Error> {
@@ -263,10 +265,17 @@ impl JournalFile {
         self.write(0, &ZEROS[..HEADER_BYTES]).and_then(|()| self.sync())
     }
 
-    /// Overwrites all of a superseded file with zeros, without a sync. Its frames may have records that compaction or
+    /// Fills a superseded file with zeros, without a sync. Its frames may have records that compaction or
     /// retention has removed since, and reusing the file would leave those after the new frames.
     pub(super) fn erase(&self) -> Result<(), Error> {
-        self.write_zeros(0..self.len)
+        debug_assert!(self.len <= BYTES_MIN.get(), "the file was shrunk first");
+        // A short lifetime uses little of the file, and the next sync is faster if the rest stays clean.
+        let mut bytes = vec![0; self.len as usize];
+        read_full_at(&*self.file, 0, &mut bytes).map_err(Error::io("read", &self.path))?;
+        let used_blocks = bytes.chunks(ERASED_BLOCK_BYTES).rposition(|block| *block != ZEROS[..block.len()]);
+        // The header is always written, because after a failed sync only the page cache may have its zeros.
+        let used_bytes = (used_blocks.unwrap_or(0) + 1) * ERASED_BLOCK_BYTES;
+        self.write_zeros(0..self.len.min(used_bytes as u64))
     }
 
     /// Frees the space of a file whose frames are obsolete.
