@@ -30,7 +30,7 @@ use crate::types::{Offset, TopicPartition};
 /// let one_day = LogConfig { retention_ms: 86_400_000, ..LogConfig::default() };
 /// let logs = Logs::open(&dir, LogsOptions::new(compacted).topic("clicks", one_day))?;
 /// assert_eq!(logs.log("clicks", 0)?.config().retention_ms, 86_400_000);
-/// # Ok::<(), redrive::Error>(())
+/// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug)]
 pub struct LogsOptions {
