@@ -350,17 +350,15 @@ fn stage(dir: &LogDir) -> Result<(SalvageReport, RepairReasons)> {
     let repairs = files.restore_from_journal(dir)?;
     files.repair_topic_changes()?;
     files.repair_producer_ids(journal)?;
-    // An intact record of topic changes may still undo the assignment of an id.
-    let has_changes = dir.has_file(StoreFile::TopicChanges.facts().name)?;
-    let with_ids = if has_changes { settings.clone() } else { files.with_found_ids(dir, &settings)? };
-    dir.partitions().iter().try_for_each(|partition| files.repair_partition(partition, &with_ids))?;
+    let ids = files.topic_ids(dir, &settings)?;
+    dir.partitions().iter().try_for_each(|partition| files.repair_partition(partition, &ids))?;
 
     // Finish interrupted topic deletions now. That needs their witness files, which step 3 removes.
     Interrupted::find(dir, &settings)?.remove(dir)?;
     for topic_partition in missing_partitions(dir, &settings)? {
         let path = dir.root().join(topic_partition.to_string());
         create_directory(storage, &path)?;
-        files.repair_partition(&PartitionDir { topic_partition, path }, &settings)?;
+        files.repair_partition(&PartitionDir { topic_partition, path }, &ids)?;
     }
 
     let mut logs = survey(&reopen(dir)?.under_own_lock(), journal, &settings)?;

@@ -2,6 +2,7 @@
 //! make an open fail, and that cannot be rebuilt from the logs. Each replacement is atomic. The journal has
 //! [facts](crate::journal) about some of these files.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
 
@@ -13,13 +14,15 @@ use crate::io::Storage;
 use crate::io::storage::{read_small, replace_file};
 use crate::journal::Contents;
 use crate::log_dir::files::layout::{CHECKPOINT_BYTES_MAX, LOG_STARTS, PARTITION_METADATA};
-use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, change_file};
+use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, Uuid, change_file};
 use crate::log_dir::{JournalRecovery, LogDir, PartitionDir};
 use crate::store::broker::services::PRODUCER_IDS;
 use crate::store::config::file::{self as config_file, ConfigFile};
 use crate::store::error::{Result, StoreError};
 use crate::store::recovery::{RepairReasons, policies, topic_id};
 use crate::store::topic::additions;
+
+type TopicIds = BTreeMap<String, Uuid>;
 
 pub(super) struct SmallFiles<'a> {
     pub(super) storage: &'a dyn Storage,
@@ -123,29 +126,31 @@ impl SmallFiles<'_> {
         Ok(())
     }
 
-    /// Gives each topic without a stored id that of its partitions, as the next open will. The assignment of that id may
-    /// have been interrupted, so some partitions can lack it.
-    pub(super) fn with_found_ids(&self, dir: &LogDir, settings: &ConfigFile) -> Result<ConfigFile, Error> {
-        let mut settings = settings.clone();
+    /// The id of each topic that has one. Without a stored id, that is the id of its partitions, as the next open will
+    /// find it. A creation or an assignment may have been interrupted, so some partitions can lack it.
+    pub(super) fn topic_ids(&self, dir: &LogDir, settings: &ConfigFile) -> Result<TopicIds, Error> {
+        let stored = settings.topics.iter().filter_map(|(name, topic)| Some((name.clone(), topic.id?)));
+        let mut ids = TopicIds::from_iter(stored);
+        // An intact record of topic changes may still undo the assignment of an id.
+        if dir.has_file(StoreFile::TopicChanges.facts().name)? {
+            return Ok(ids);
+        }
         for partition in dir.partitions() {
-            if let Some(topic) = settings.topics.get_mut(&partition.topic_partition.topic)
-                && topic.id.is_none()
+            let topic = &partition.topic_partition.topic;
+            if !ids.contains_key(topic)
+                && let Some(id) = topic_id(self.storage, &partition.path)?
             {
-                topic.id = topic_id(self.storage, &partition.path)?;
+                ids.insert(topic.clone(), id);
             }
         }
-        Ok(settings)
+        Ok(ids)
     }
 
     /// Repairs a partition's two small files: the one with its topic id, and the one that records when it was added to
     /// its topic.
-    pub(super) fn repair_partition(
-        &self,
-        partition: &PartitionDir,
-        settings: &ConfigFile,
-    ) -> Result<(), Error> {
+    pub(super) fn repair_partition(&self, partition: &PartitionDir, ids: &TopicIds) -> Result<(), Error> {
         let path = partition.path.join(PARTITION_METADATA);
-        let topic_id = settings.topics.get(&partition.topic_partition.topic).and_then(|topic| topic.id);
+        let topic_id = ids.get(&partition.topic_partition.topic).copied();
         let correct_text = topic_id.map(|topic_id| PartitionMetadata { version: 0, topic_id }.encode());
         let stored = self.read(&path)?;
         let is_malformed = stored.as_ref().is_some_and(|bytes| PartitionMetadata::parse(bytes).is_err());
