@@ -16,7 +16,7 @@ use super::key_map::KeyMap;
 use super::output::Output;
 use super::parts::PartReader;
 use super::records::RecordReader;
-use super::repeats::is_mostly_superseded;
+use super::repeats;
 use super::sum::Sum;
 use super::sweep::{Liveness, SegmentSweep};
 use super::types::{LivePosition, Moved};
@@ -73,17 +73,16 @@ impl Cleaner {
         self
     }
 
-    /// Whether the key map is sure to hold all keys of a range.
-    pub(crate) fn has_room_for(&self, log: &Log, range: CleaningRange) -> bool {
-        keys_max(&log.view(), range) <= self.map.capacity() as u64
-    }
-
-    /// Whether a sample suggests that a pass would remove most of the log. A log that cannot be read is left to the
-    /// pass, which reports the fault.
-    pub(crate) fn expects_mostly_superseded(&mut self, log: &Log, range: CleaningRange) -> bool {
+    /// Whether an index of all keys is likely to beat the key map: because a pass would remove most of the log, or
+    /// because the map may be too small.
+    pub(crate) fn prefers_index(&mut self, log: &Log, range: CleaningRange) -> bool {
+        let view = log.view();
         let is_checked = false;
         self.prepare_reader(log, is_checked);
-        is_mostly_superseded(&log.view(), range, &self.hasher, &mut self.parts.reader).unwrap_or(false)
+        // A log that cannot be read is left to the pass, which reports the fault.
+        let guess = repeats::guess(&view, range, &self.hasher, &mut self.parts.reader).ok().flatten();
+        let keys = keys_max(&view, range).min(guess.map_or(u64::MAX, |guess| guess.dirty_records));
+        keys > self.map.capacity() as u64 || guess.is_some_and(|guess| guess.is_mostly_superseded)
     }
 
     pub(crate) fn threads(&self) -> NonZero<usize> {

@@ -57,8 +57,8 @@ impl Cleaner {
         now_ms: i64,
         pace: &dyn Fn(u64) -> ControlFlow<()>,
     ) -> Result<CleaningReport, Error> {
-        let prefers_index = log.topic_partition().topic == TRANSACTION_STATE_TOPIC
-            && (!self.has_room_for(log, range) || self.expects_mostly_superseded(log, range));
+        let prefers_index =
+            log.topic_partition().topic == TRANSACTION_STATE_TOPIC && self.prefers_index(log, range);
         let method = if prefers_index { Self::clean_indexed } else { Self::clean };
         method(self, log, range, now_ms, pace)
     }

@@ -126,6 +126,24 @@ fn the_index_is_chosen_only_for_a_dirty_log_that_is_mostly_superseded() {
 }
 
 #[test]
+fn a_live_log_with_more_offsets_than_the_key_map_holds_is_compacted_by_key() {
+    let (_manager, log) = open(&disk_with(LOG_DIR, 0), TRANSACTION_STATE_TOPIC);
+    for number in 0..6000 {
+        let mut key = Vec::new();
+        encode_key(format!("id-{number}").as_bytes(), &mut key).unwrap();
+        let record = NewRecord { timestamp: NOW, key: Some(&key), value: EMPTY_STATE, headers: &[] };
+        let batch = BatchBuilder::new(Offset(number * 10)).push(&record).unwrap().build().unwrap();
+        log.append_as_follower(&batch, 0, NOW).unwrap();
+    }
+    seal(&log);
+
+    let mut cleaner = Cleaner::new(&with_map_for(10_000)).unwrap();
+    let report = clean_fastest(&mut cleaner, &log, cleanable_from(&log, 0), NOW).unwrap();
+
+    assert_eq!((report.keys, report.replaced), (6000, 0));
+}
+
+#[test]
 fn a_newest_record_of_an_unknown_version_survives_although_a_replay_skips_it() {
     let (manager, log) = open(&disk_with(LOG_DIR, 0), TRANSACTION_STATE_TOPIC);
     let unknown_version = 99_i16.to_be_bytes();
