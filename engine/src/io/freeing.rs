@@ -29,7 +29,7 @@ const DOUBLINGS_MAX: u32 = 4;
 const FILES_MAX: Threshold<usize> = Threshold::new(64, &[1]);
 /// Freeing is behind once it has had work for this long without a break. It then frees as many bytes as are added
 /// without pauses, so that the backlog cannot grow.
-const BEHIND_AFTER: Threshold<Duration> = Threshold::new(Duration::from_secs(1), &[Duration::ZERO]);
+const BEHIND_AFTER: Threshold<Duration> = Threshold::new(Duration::from_millis(100), &[Duration::ZERO]);
 /// The longest that one call of [`Freeing::work`] goes on taking steps.
 const WORK_TIME: Duration = Duration::from_millis(10);
 /// The shortest and the longest time between two looks at a file that is in use. No event tells when that use ends.
