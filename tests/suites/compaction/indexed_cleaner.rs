@@ -132,7 +132,8 @@ fn a_live_log_with_more_offsets_than_the_key_map_holds_is_compacted_by_key() {
         let mut key = Vec::new();
         encode_key(format!("id-{number}").as_bytes(), &mut key).unwrap();
         let record = NewRecord { timestamp: NOW, key: Some(&key), value: EMPTY_STATE, headers: &[] };
-        let batch = BatchBuilder::new(Offset(number * 10)).push(&record).unwrap().build().unwrap();
+        let batch =
+            BatchBuilder::new(Offset(number * 10)).leader_epoch(0).push(&record).unwrap().build().unwrap();
         log.append_as_follower(&batch, 0, NOW).unwrap();
     }
     seal(&log);
