@@ -210,6 +210,17 @@ impl Manifest {
         [&self.sealed[..start], new, &self.sealed[end..]].concat()
     }
 
+    /// Whether shortening the new segments of the swap could leave the old ones, which this manifest also allows.
+    pub(super) fn could_hide_loss(&self) -> bool {
+        let after = self.sealed_after_swap();
+        // A pass that only adds delete horizons makes a segment longer.
+        let is_within_new = |old: &SegmentSize| {
+            let new = after.binary_search_by_key(&old.base_offset, |new| new.base_offset);
+            new.is_ok_and(|number| after[number].bytes >= old.bytes)
+        };
+        after != self.sealed && self.sealed.iter().all(is_within_new)
+    }
+
     /// Whether this manifest, with its swap and its deletion complete, has the same segments as `current`.
     pub(super) fn leads_to(&self, current: &Self) -> bool {
         let sealed = self.sealed_after_swap();

@@ -146,14 +146,8 @@ impl ManifestFile {
         let Some(state) = &self.state else { return Ok(()) };
         let mut state = state.lock();
         let manifest = &mut state.manifest;
-        let after = manifest.sealed_after_swap();
-        // A pass that only adds delete horizons makes a segment longer.
-        let is_within_new = |old: &SegmentSize| {
-            let new = after.binary_search_by_key(&old.base_offset, |new| new.base_offset);
-            new.is_ok_and(|number| after[number].bytes >= old.bytes)
-        };
-        let could_hide_loss = after != manifest.sealed && manifest.sealed.iter().all(is_within_new);
-        manifest.sealed = after;
+        let could_hide_loss = manifest.could_hide_loss();
+        manifest.sealed = manifest.sealed_after_swap();
         manifest.swap = None;
         if !could_hide_loss {
             return Ok(());

@@ -75,26 +75,36 @@ fn a_plain_open_refuses_a_log_that_has_lost_any_segment_or_the_end_of_one() {
 
 #[test]
 fn a_segment_that_a_pass_has_lengthened_is_refused_once_it_has_its_old_size() {
-    let disk = disk_with(LOG_DIR, 0);
-    let storage: Arc<dyn Storage> = Arc::new(disk.clone());
-    let (manager, _) = opened(&storage);
-    let log = create(&manager, 0);
-    let tombstone = NewRecord { timestamp: NOW, key: Some(b"apples"), value: None, headers: &[] };
-    log.append_batch(BatchBuilder::new(Offset(0)).push(&tombstone).unwrap(), 0, NOW).unwrap();
-    log.sync_and_publish().unwrap();
-    log.roll(NOW).unwrap();
-    let old_size = log.size() as usize;
+    Sweep::of(&[KILL]).until_unreached(|case| {
+        let disk = disk_with(LOG_DIR, 0);
+        let storage: Arc<dyn Storage> = Arc::new(disk.clone());
+        let (manager, _) = opened(&storage);
+        let log = create(&manager, 0);
+        let tombstone = NewRecord { timestamp: NOW, key: Some(b"apples"), value: None, headers: &[] };
+        log.append_batch(BatchBuilder::new(Offset(0)).push(&tombstone).unwrap(), 0, NOW).unwrap();
+        log.sync_and_publish().unwrap();
+        log.roll(NOW).unwrap();
+        let old_size = log.size() as usize;
 
-    // The pass adds a delete horizon.
-    let mut cleaner = Cleaner::new(&with_map_for(10)).unwrap();
-    cleaner.clean(&log, cleanable_from(&log, 0), NOW, &|_| ControlFlow::Continue(())).unwrap();
-    manager.close(-1).unwrap();
-    drop(log);
-    let bytes = disk.content(path(&log_name(0))).unwrap();
-    assert!(bytes.len() > old_size);
-    replace(&disk, &log_name(0), &bytes[..old_size]);
+        // The pass adds a delete horizon. If it is killed, the next open may complete its swap.
+        let fault = case.inject(&disk);
+        let mut cleaner = Cleaner::new(&with_map_for(10)).unwrap();
+        let _ = cleaner.clean(&log, cleanable_from(&log, 0), NOW, &|_| ControlFlow::Continue(()));
+        let is_reached = fault.is_reached();
+        drop((log, manager));
+        case.end(&disk);
+        if is_reached {
+            opened(&storage).0.close(-1).unwrap();
+        }
 
-    assert_refused(&opened(&storage).0, 0..1);
+        let bytes = disk.content(path(&log_name(0))).unwrap();
+        assert!(is_reached || bytes.len() > old_size);
+        if bytes.len() > old_size {
+            replace(&disk, &log_name(0), &bytes[..old_size]);
+            assert_refused(&opened(&storage).0, 0..1);
+        }
+        is_reached
+    });
 }
 
 /// `redrive abort` adds such a segment.

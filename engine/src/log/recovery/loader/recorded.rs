@@ -77,7 +77,9 @@ impl LogLoader {
             Manifest::of(sizes_of(&self.segments), synced_below, stored.and_then(|stored| stored.tag));
         let needs_write = match stored {
             // A failed sync may have lost the file's name.
-            Some(stored) => !stored.leads_to(&current) || self.report.sync_had_failed,
+            Some(stored) => {
+                !stored.leads_to(&current) || stored.could_hide_loss() || self.report.sync_had_failed
+            }
             None if self.has_manifest_witness => true,
             None => self.recording == Recording::FromOpen && !current.sealed.is_empty(),
         };
