@@ -147,7 +147,7 @@ impl JournalFiles {
 
     /// Opens a file for use. The first call takes the newest file and the second the one before it. If none is left, it
     /// opens or creates the spare. Any files older than the newest two are removed.
-    pub(super) fn take(&mut self) -> Result<JournalFile, Error> {
+    pub(super) fn take(&mut self, was_clean: bool) -> Result<JournalFile, Error> {
         let surplus = self.numbers.len().saturating_sub(2);
         for number in self.numbers.drain(..surplus).collect::<Vec<_>>() {
             let path = self.path(number);
@@ -164,7 +164,10 @@ impl JournalFiles {
         };
         let file = file.map_err(Error::io("open", &path))?;
 
-        let mut file = JournalFile { len: file.written(), file, path, position: 0, salt: Salt::default() };
+        let len = file.written();
+        let may_differ_on_disk = len > 0 && !was_clean;
+        let mut file =
+            JournalFile { file, path, len, position: 0, salt: Salt::default(), may_differ_on_disk };
         file.rewrite_last_byte()?;
         file.grow(BYTES_MIN.get())?;
         Ok(file)
@@ -218,6 +221,8 @@ pub(super) struct JournalFile {
     /// Where the next frame goes.
     pub(super) position: u64,
     salt: Salt,
+    /// Whether an earlier run may have failed to sync an erasure. Only the page cache then has the zeros.
+    may_differ_on_disk: bool,
 }
 
 impl JournalFile {
@@ -267,13 +272,16 @@ impl JournalFile {
 
     /// Fills a superseded file with zeros, without a sync. Its frames may have records that compaction or
     /// retention has removed since, and reusing the file would leave those after the new frames.
-    pub(super) fn erase(&self) -> Result<(), Error> {
+    pub(super) fn erase(&mut self) -> Result<(), Error> {
         debug_assert!(self.len <= BYTES_MIN.get(), "the file was shrunk first");
+        if std::mem::take(&mut self.may_differ_on_disk) {
+            return self.write_zeros(0..self.len);
+        }
+
         // A short lifetime uses little of the file, and the next sync is faster if the rest stays clean.
         let mut bytes = vec![0; self.len as usize];
         read_full_at(&*self.file, 0, &mut bytes).map_err(Error::io("read", &self.path))?;
         let used_blocks = bytes.chunks(ERASED_BLOCK_BYTES).rposition(|block| *block != ZEROS[..block.len()]);
-        // The header is always written, because after a failed sync only the page cache may have its zeros.
         let used_bytes = (used_blocks.unwrap_or(0) + 1) * ERASED_BLOCK_BYTES;
         self.write_zeros(0..self.len.min(used_bytes as u64))
     }

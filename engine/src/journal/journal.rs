@@ -162,15 +162,16 @@ impl Journal {
         JournaledLog { journal: Arc::clone(self), slot, unsynced: Mutex::default() }
     }
 
-    /// Supersedes the files of the previous run with one that lists the attached logs.
-    pub(crate) fn start(&self) -> Result<(), Error> {
+    /// Supersedes the files of the previous run with one that lists the attached logs. `was_clean` is whether that run
+    /// has ended with a clean shutdown.
+    pub(crate) fn start(&self, was_clean: bool) -> Result<(), Error> {
         let mut spare = self.spare.lock();
         let mut writer = self.writer.lock();
         self.unless_failed(|| {
             // The newest file of the previous run must stay intact until the new one is durable. So set it aside first,
             // and start the new journal in the other file.
-            let previous = if writer.files.exist() { Some(writer.files.take()?) } else { None };
-            let mut file = writer.files.take()?;
+            let previous = if writer.files.exist() { Some(writer.files.take(was_clean)?) } else { None };
+            let mut file = writer.files.take(was_clean)?;
 
             let (table, _dirty) = self.take_queued(&mut writer, Queue::table_and_dirty_logs);
             // The table replaces the queued entries, which must therefore have no bytes for a segment.
@@ -182,7 +183,7 @@ impl Journal {
             // That newest file becomes the spare. A new store has none, and creates one.
             let previous = match previous {
                 Some(previous) => previous,
-                None => writer.files.take()?,
+                None => writer.files.take(was_clean)?,
             };
             previous.invalidate()?;
             writer.file = Some(file);

@@ -134,7 +134,8 @@ fn with_queued_append(counts: &Arc<CountingLog>) -> Result<JournaledLog, Error> 
     let journal = Arc::new(Journal::new(files, true, 4 << 20, ProducerId(0)));
     let FrameEntry::Log(_, entry) = log() else { unreachable!() };
     let journaled = journal.attach(entry, Arc::<CountingLog>::downgrade(counts));
-    journal.start()?;
+    let was_clean = false;
+    journal.start(was_clean)?;
     journaled.push(Arc::<CountingLog>::clone(counts), &[7; 100], Offset(2));
     Ok(journaled)
 }

@@ -8,6 +8,7 @@ use std::thread;
 use redrive::io::{EntryKind, Storage};
 use redrive::store::{Store, Topic, TopicConfig};
 use redrive::testing::{CrashStorage, ManualClock};
+use redrive_tests::harness::faults::{IO_ERROR, Sweep};
 use redrive_tests::harness::stop_flag::SetOnDrop;
 
 use super::hooked::hooked;
@@ -82,6 +83,29 @@ fn a_removed_record_is_in_no_file_after_a_close_or_remove_deleted() -> Outcome {
         }
     }
     Ok(())
+}
+
+#[test]
+fn a_removed_record_is_not_on_the_disk_after_a_close_that_follows_a_failed_one() {
+    Sweep::of(&[IO_ERROR]).seeds(8).until_unreached(|case| {
+        let disk = CrashStorage::new(case.seed);
+        let store = on(&disk).open(DIR).unwrap();
+        let topic = store.topic("t", TopicConfig::partitions(1)).unwrap();
+        topic.append(0, "key", format!("{SECRET:>9000}")).unwrap();
+        store.delete_topic("t").unwrap();
+
+        let fault = case.inject(&disk);
+        let _ = store.close();
+        let is_reached = fault.is_reached();
+        drop((store, topic));
+        case.end(&disk);
+
+        // After a failed sync, the page cache can have zeros that the disk lacks.
+        on(&disk).open(DIR).unwrap().close().unwrap();
+        disk.power_loss(case.seed);
+        assert_eq!(files_with_secret(&disk, Path::new(DIR)), [""; 0]);
+        is_reached
+    });
 }
 
 #[test]

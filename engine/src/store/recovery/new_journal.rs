@@ -23,7 +23,7 @@ const NO_TOPIC_ID: [u8; 16] = [0; 16];
 pub(crate) fn start(journal: &Journal, root: &LogManager, settings: &ConfigFile) -> Result<(), Error> {
     root.queue_facts()?;
     policies::queue_facts(root, settings);
-    journal.start()?;
+    journal.start(root.was_clean())?;
 
     let logs = root.logs();
     match logs.iter().find(|log| log.topic_partition().topic == TRANSACTION_STATE_TOPIC) {
