@@ -479,25 +479,17 @@ impl Log {
     /// [`Error::Io`]
     pub fn rename_directory(&self, to: &Path) -> Result<(), Error> {
         self.refuse_in_store("Log::rename_directory", "Store::delete_topic")?;
-        self.rename_directory_unguarded(to)
+        let renamed = self.close_unflushed(Some(to));
+        self.notify_waiters();
+        renamed
     }
 
-    /// Like [`rename_directory`](Self::rename_directory), also on a store's log.
-    pub(crate) fn rename_directory_unguarded(&self, to: &Path) -> Result<(), Error> {
-        self.close_unflushed(Some(to))
-    }
-
-    /// Like [`rename_directory`](Self::rename_directory), for a directory that cannot be renamed and is deleted in
-    /// place.
-    pub(crate) fn close_for_deletion(&self) -> Result<(), Error> {
-        self.close_unflushed(None)
-    }
-
-    /// Closes the log of a deleted partition, and renames its directory if `new_directory` is given.
-    fn close_unflushed(&self, new_directory: Option<&Path>) -> Result<(), Error> {
+    /// Closes the log of a deleted partition, also in a store, and renames its directory if `new_directory` is given. The
+    /// pending tickets fail, so the caller must then call [`notify_waiters`](Self::notify_waiters).
+    pub(crate) fn close_unflushed(&self, new_directory: Option<&Path>) -> Result<(), Error> {
         self.check_process()?;
         self.compaction.close();
-        let files = self.core.segment_files.lock();
+        let _files = self.core.segment_files.lock();
         let mut writer = self.lock();
         // This lock waits for a recovery checkpoint that is being written under the old name.
         let mut deferred = self.deferred_snapshot.lock();
@@ -527,9 +519,12 @@ impl Log {
         self.core.owner.lock().take();
         self.core.mark_deleted(&syncing);
         self.publish(&writer, segments);
-        drop((syncing, deferred, writer, files));
-        self.core.notify();
         Ok(())
+    }
+
+    /// Runs the callbacks of completed tickets. They may take any lock, so the caller must hold none.
+    pub(crate) fn notify_waiters(&self) {
+        self.core.notify();
     }
 
     /// Syncs the batches and indexes below `offset`, and advances the recovery point to it. Appends can run

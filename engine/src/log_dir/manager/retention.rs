@@ -6,13 +6,15 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::sync::Arc;
 
+use parking_lot::ReentrantMutexGuard;
+
 use super::directories::{is_immovable, remove_in_place, unlink_tree};
 use super::log_manager::{LogManager, PendingRemoval};
 use crate::error::Error;
 use crate::io::storage::list_names;
 use crate::io::{EntryKind, Freeing};
-use crate::log::DeletedSegments;
 use crate::log::core::LogOwner;
+use crate::log::{DeletedSegments, Log};
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState, deleted_name};
 use crate::types::{Offset, TopicPartition};
 
@@ -52,26 +54,35 @@ impl LogManager {
     /// # Errors
     /// [`Error::Io`]
     pub fn delete(&self, partition: &TopicPartition, now_ms: i64) -> Result<bool, Error> {
-        let existed = self.delete_log(partition, None, now_ms)?;
-        if !existed {
-            return Ok(false);
-        }
-        self.checkpoints.forget_cleaner_offsets(std::slice::from_ref(partition))?;
-        self.checkpoint().map(|()| true)
+        self.delete_and_checkpoint(partition, &|| Ok(()), now_ms)
     }
 
-    /// Like [`delete`](Self::delete), but first lowers the checkpointed recovery point to 0. So no crash or error leaves
-    /// an entry that looks like a [lost partition](crate::log_dir::LogDir::absent_partitions).
+    /// Like [`delete`](Self::delete), but first lowers the checkpointed recovery point and high watermark to 0. So no
+    /// crash or error leaves an entry that looks like a [lost partition](crate::log_dir::LogDir::absent_partitions).
     pub(crate) fn delete_after_recovery_point(
         &self,
         partition: &TopicPartition,
         now_ms: i64,
     ) -> Result<bool, Error> {
-        let _no_checkpoint = self.reopening.lock();
-        if self.log(partition).is_some() {
-            self.checkpoints.lower_recovery_point(partition, Offset(0))?;
+        let lower = || {
+            self.checkpoints.lower_high_watermark(partition, Offset(0))?;
+            self.checkpoints.lower_recovery_point(partition, Offset(0))
+        };
+        self.delete_and_checkpoint(partition, &lower, now_ms)
+    }
+
+    fn delete_and_checkpoint(
+        &self,
+        partition: &TopicPartition,
+        prepare: &dyn Fn() -> Result<(), Error>,
+        now_ms: i64,
+    ) -> Result<bool, Error> {
+        let existed = self.delete_log(partition, prepare, None, now_ms)?;
+        if !existed {
+            return Ok(false);
         }
-        self.delete(partition, now_ms)
+        self.checkpoints.forget_cleaner_offsets(std::slice::from_ref(partition))?;
+        self.checkpoint().map(|()| true)
     }
 
     /// Deletes partitions in the given order, and with `freeing` unlinks their files at once. Their checkpoint
@@ -83,15 +94,17 @@ impl LogManager {
         now_ms: i64,
     ) -> Result<(), Error> {
         for partition in partitions {
-            self.delete_log(partition, freeing, now_ms)?;
+            self.delete_log(partition, &|| Ok(()), freeing, now_ms)?;
         }
         self.checkpoints.forget_cleaner_offsets(partitions)
     }
 
-    /// Deletes one partition by durably renaming its directory, and returns whether it existed.
+    /// Deletes one partition by durably renaming its directory, and returns whether it existed. No checkpoint is written
+    /// between `prepare` and the rename.
     fn delete_log(
         &self,
         partition: &TopicPartition,
+        prepare: &dyn Fn() -> Result<(), Error>,
         freeing: Option<&Freeing>,
         now_ms: i64,
     ) -> Result<bool, Error> {
@@ -102,9 +115,24 @@ impl LogManager {
         }
 
         let reopening = self.reopening.lock();
-        let mut logs = self.logs.write();
-        let Some(log) = logs.get(partition).cloned() else { return Ok(false) };
+        let Some(log) = self.log(partition) else { return Ok(false) };
+        prepare()?;
+        let removed = self.remove_log(&log, reopening, freeing, now_ms);
+        // The callbacks of its tickets may use this manager, so they run only now that its locks are free.
+        log.notify_waiters();
+        removed.map(|()| true)
+    }
 
+    /// The part of [`delete_log`](Self::delete_log) that holds locks. `reopening` keeps `log` from being replaced.
+    fn remove_log(
+        &self,
+        log: &Log,
+        reopening: ReentrantMutexGuard<'_, ()>,
+        freeing: Option<&Freeing>,
+        now_ms: i64,
+    ) -> Result<(), Error> {
+        let partition = log.topic_partition();
+        let mut logs = self.logs.write();
         let name = OsString::from(deleted_name(partition));
         let renamed = self.path.join(&name);
         let delay_ms = if freeing.is_some() { 0 } else { log.config().file_delete_delay_ms };
@@ -112,10 +140,10 @@ impl LogManager {
         // directory, and remove it without the delay.
         let mut deleted = self.deleted.lock();
         // The lock on `logs` keeps the name from being reused. If the rename fails, the log stays open.
-        match log.rename_directory_unguarded(&renamed) {
+        match log.close_unflushed(Some(&renamed)) {
             Ok(()) => _ = deleted.insert(name.clone(), PendingRemoval::new(now_ms, delay_ms)),
             Err(error) if is_immovable(&error) => {
-                log.close_for_deletion()?;
+                log.close_unflushed(None)?;
                 remove_in_place(&*self.storage, &log.directory())?;
             }
             Err(error) => return Err(error),
@@ -136,7 +164,7 @@ impl LogManager {
                 deleted.remove(&name);
             }
         }
-        Ok(true)
+        Ok(())
     }
 
     /// The Unix time in ms at which the next deleted partition may be removed.
