@@ -1,6 +1,7 @@
 //! The background jobs of [`Logs`](super::Logs). As in a store, each change of a log schedules its `Follow` job, which
 //! schedules the longer jobs that are due. So nothing runs while no log changes and no deadline passes.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -74,6 +75,8 @@ pub(super) struct Jobs {
     scheduler: Scheduler<Job>,
     freeing: Freeing,
     opened: Instant,
+    /// The high watermarks at the open, if the previous lifetime has ended in a crash.
+    published_before_crash: BTreeMap<TopicPartition, Offset>,
     /// The name of the first job that has panicked, and the message.
     panic: OnceLock<(&'static str, String)>,
 }
@@ -95,6 +98,8 @@ impl Jobs {
     ) -> Result<Arc<Self>, Error> {
         let cleaner_threads = config.threads.max(1);
         let cleaner_backoff = Duration::from_millis(config.backoff_ms.min(u32::MAX.into()));
+        let crashed = if root.was_clean() { Vec::new() } else { root.logs() };
+        let published = |log: &Arc<Log>| (log.topic_partition().clone(), log.high_watermark());
         let jobs = Arc::new(Self {
             root: Arc::new(root),
             cleaner,
@@ -102,11 +107,14 @@ impl Jobs {
             scheduler: Scheduler::new(move |job: &Job| job.policy(cleaner_threads), WallClock::system()),
             freeing: Freeing::default(),
             opened: Instant::now(),
+            published_before_crash: crashed.iter().map(published).collect(),
             panic: OnceLock::new(),
         });
 
         jobs.cleaner.add_root(Arc::clone(&jobs.root));
         jobs.root.logs().iter().for_each(|log| jobs.watch(log));
+        // If each lifetime ends in a crash before a pass does, only this bounds the disk use.
+        jobs.cleaner.after_crash(&crashed);
         jobs.schedule_removal_of_partitions();
         jobs.scheduler.start(jobs.clone())?;
         Ok(jobs)
@@ -239,8 +247,12 @@ impl Jobs {
             }
         }
 
-        // The open has just written the checkpoints.
-        let first_checkpoint = self.opened + Duration::from_millis(CHECKPOINT_INTERVAL_MS.unsigned_abs());
+        // The open has just written the checkpoints. But another crash may follow one soon, and the next open can
+        // compact only below the stored high watermark.
+        let before_crash = self.published_before_crash.get(log.topic_partition());
+        let is_urgent = before_crash.is_some_and(|published| log.high_watermark() > *published);
+        let delay_ms = if is_urgent { 0 } else { CHECKPOINT_INTERVAL_MS };
+        let first_checkpoint = self.opened + Duration::from_millis(delay_ms.unsigned_abs());
         self.scheduler.schedule(&Job::CheckpointDirectory, Due::At(first_checkpoint));
     }
 }

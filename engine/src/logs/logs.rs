@@ -68,6 +68,8 @@ const NO_BROKER_EPOCH: i64 = -1;
 /// stops at an open transaction. It keeps each marker and tombstone for `delete_retention_ms`, a day by default, so lower
 /// that if no replica or consumer lags so far.
 ///
+/// After a crash, the open compacts a log that earlier crashes have left to grow by half.
+///
 /// A job that fails is retried, and [`check`](Self::check) reports it. An idle handle has
 /// one thread, which sleeps.
 pub struct Logs {
@@ -143,9 +145,11 @@ impl Logs {
         self.jobs().root.failed()
     }
 
-    /// The losses that the open has accepted: unflushed records that a power loss can have taken, and offset gaps that
+    /// The losses that the open has accepted: unflushed records that are damaged or gone, as after a power loss, and offset gaps that
     /// [may be lost segments](crate::log_dir::LogManager::suspected_losses). If the options skip refused logs, it also
     /// lists each partition whose whole directory was gone. Creating that with [`log`](Self::log) accepts the loss.
+    ///
+    /// The evidence for unflushed records is the checkpoint of the high watermarks, which can be five seconds old.
     pub fn suspected_losses(&self) -> &[MissingRecords] {
         &self.suspected_losses
     }

@@ -11,8 +11,8 @@ use crate::compaction::LogCleanerConfig;
 use crate::coordinator::{Clock, SystemClock};
 use crate::error::{Error, MissingRecords};
 use crate::io::{FileSystem, Storage};
-use crate::log::{CleanupPolicy, LogConfig, Opener};
-use crate::log_dir::files::layout::RECOVERY_POINTS;
+use crate::log::{CleanupPolicy, Log, LogConfig, Opener};
+use crate::log_dir::files::layout::{HIGH_WATERMARKS, RECOVERY_POINTS};
 use crate::log_dir::{DirectoryName, DirectoryState, LogDir, LogManager, OpenOptions, PartitionDir};
 use crate::machine::sync::Mutex;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
@@ -129,13 +129,23 @@ impl LogsOptions {
         let check = |log: &PartitionDir| match found.check_complete(log) {
             // A power loss may take records that were never flushed, so this log can be healthy.
             Err(Error::MissingRecords(loss)) if loss.may_be_unflushed => {
-                tracing::warn!(directory = ?loss.directory, offsets = ?loss.offsets, "unflushed records are missing");
                 unflushed.lock().push(*loss);
                 Ok(())
             }
             result => result,
         };
         let (root, _) = LogManager::open_as(opener, storage, path, &options, &check)?;
+
+        // Recovery has replaced the evidence of these losses, so warn of them even if the open now fails.
+        let mut unflushed = unflushed.into_inner();
+        for loss in root.logs().iter().filter_map(|log| lost_end(&found, log)) {
+            if !unflushed.iter().any(|known| known.directory == loss.directory) {
+                unflushed.push(loss);
+            }
+        }
+        for loss in &unflushed {
+            tracing::warn!(directory = ?loss.directory, offsets = ?loss.offsets, "unflushed records are missing");
+        }
         let root = if self.skips_refused { root } else { root.into_complete()? };
 
         // A crash during `LogManager::delete` leaves the partition's checkpoint entries. Once its `-delete` directory is
@@ -143,7 +153,7 @@ impl LogsOptions {
         let deleted = deleted_partitions(&found);
         root.forget_deleted(|name| deleted.contains(name) && !root.failed().contains_key(name))?;
 
-        losses.extend(unflushed.into_inner());
+        losses.extend(unflushed);
         losses.extend_from_slice(root.suspected_losses());
         Ok((root, losses))
     }
@@ -153,14 +163,33 @@ pub(super) fn cores() -> NonZero<usize> {
     thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN)
 }
 
-/// The partitions that have had flushed records, and whose whole directory is gone.
+/// The partitions that have had flushed or published records, and whose whole directory is gone.
 fn lost_partitions(dir: &LogDir) -> Vec<MissingRecords> {
-    let loss = |(name, end): (TopicPartition, Offset)| {
+    let loss = |(name, flushed): (TopicPartition, Offset)| {
+        let published = dir.high_watermarks.get(&name).unwrap_or_default();
+        let (end, evidence) =
+            if published > flushed { (published, HIGH_WATERMARKS) } else { (flushed, RECOVERY_POINTS) };
         let directory = dir.root().join(name.to_string());
+        // The name of a log's directory is synced when it is created.
         let may_be_unflushed = false;
-        MissingRecords::new(directory, Offset(0)..end, dir.root().join(RECOVERY_POINTS), may_be_unflushed)
+        (end.0 > 0).then(|| {
+            MissingRecords::new(directory, Offset(0)..end, dir.root().join(evidence), may_be_unflushed)
+        })
     };
-    dir.absent_partitions().into_iter().map(loss).collect()
+    dir.absent_recovery_points().into_iter().filter_map(loss).collect()
+}
+
+/// The published records that recovery has cut from a log, because they were damaged or gone. `before` is the directory as
+/// it was before that recovery.
+fn lost_end(before: &LogDir, log: &Log) -> Option<MissingRecords> {
+    // A broker does not lower its checkpoint before it truncates a log.
+    let is_from_broker = before.meta_properties().is_some();
+    let published = before.high_watermarks.get(log.topic_partition()).filter(|_| !is_from_broker)?;
+    let offsets = log.log_end_offset()..published;
+    // The files do not tell whether the caller had synced them before it raised the high watermark.
+    let may_be_unflushed = true;
+    let evidence = before.root().join(HIGH_WATERMARKS);
+    (!offsets.is_empty()).then(|| MissingRecords::new(log.directory(), offsets, evidence, may_be_unflushed))
 }
 
 /// The partitions that have a `-delete` directory.

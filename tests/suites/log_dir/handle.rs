@@ -3,17 +3,20 @@
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use redrive::batch::{BatchBuilder, NewRecord};
-use redrive::io::FileSystem;
+use redrive::compaction::LogCleanerConfig;
+use redrive::io::{FileSystem, Storage};
 use redrive::log::{AppendError, CleanupPolicy, Log, LogConfig, MarkerRequest};
 use redrive::replay::Loaded;
-use redrive::testing::CrashStorage;
+use redrive::testing::{CrashFault, CrashStorage};
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionMetadata};
-use redrive::{Clock, Error, Isolation, Logs, LogsOptions, Offset, ProducerId, Store, SystemClock};
+use redrive::{
+    Clock, Durability, Error, Isolation, Logs, LogsOptions, Offset, ProducerId, Store, SystemClock,
+};
 use redrive_tests::harness::faults::{Ending, Sweep, disk_with};
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{bases, log_name};
@@ -168,6 +171,78 @@ fn a_loss_fails_each_open_unless_the_options_skip_refused_logs() -> Outcome {
         assert_eq!(logs.log(TRANSACTION_STATE_TOPIC, 1)?.log_end_offset(), Offset(1));
         assert!(matches!(logs.replay(), Err(Error::Incomplete { .. })));
     }
+    Ok(())
+}
+
+/// Publishes records, waits for the checkpoint of their high watermark, and kills the process.
+fn publish_and_crash(disk: &CrashStorage, logs: Logs, values: &[&[u8]]) -> Outcome {
+    let log = logs.log("stock", 0)?;
+    values.iter().try_for_each(|value| put(&log, "apples", value))?;
+    log.sync_and_publish()?;
+
+    let entry = format!("stock 0 {}\n", log.log_end_offset());
+    let checkpoint = || disk.content("/logs/replication-offset-checkpoint").unwrap_or_default();
+    wait_until(|| checkpoint().ends_with(entry.as_bytes()));
+
+    disk.set_fault(disk.operations(), CrashFault::Stop);
+    drop((log, logs));
+    disk.kill();
+    disk.clear_fault();
+    Ok(())
+}
+
+#[test]
+fn a_loss_of_published_records_that_were_never_flushed_is_reported() -> Outcome {
+    for loses_directory in [false, true] {
+        let disk = disk_with("/logs", 0);
+        publish_and_crash(&disk, open_on(&disk)?, &[b"12", b"11"])?;
+        let directory = Path::new("/logs/stock-0");
+
+        if loses_directory {
+            disk.rename(directory, Path::new("/elsewhere"))?;
+            assert!(matches!(open_on(&disk), Err(Error::MissingRecords(_))));
+        } else {
+            disk.open_writable(&directory.join(log_name(0)))?.write_at(70, b"damage")?;
+            assert_eq!(open_on(&disk)?.suspected_losses()[0].offsets, Offset(0)..Offset(2));
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_log_is_compacted_although_each_lifetime_crashes_before_a_pass_ends() -> Outcome {
+    let disk = disk_with("/logs", 0);
+    let slow = LogCleanerConfig { io_max_bytes_per_second: 1.0, ..LogCleanerConfig::default() };
+    let options = LogsOptions::new(compacted()).cleaner(slow).storage(Arc::new(disk.clone()));
+    let value = vec![7; 1_000_000];
+    for _ in 0..4 {
+        publish_and_crash(&disk, Logs::open("/logs", options.clone())?, &[value.as_slice(); 20])?;
+    }
+
+    let size = Logs::open("/logs", options)?.log("stock", 0)?.size();
+
+    assert!(size < 50_000_000, "{size}");
+    Ok(())
+}
+
+#[test]
+fn the_callback_of_a_ticket_that_a_deletion_fails_may_use_the_handle() -> Outcome {
+    let logs = Arc::new(open_on(&disk_with("/logs", 0))?);
+    let log = logs.log("stock", 0)?;
+    log.set_durability(Durability::OnFlush, None)?;
+    let record = NewRecord { key: Some(b"apples"), ..NewRecord::default() };
+    let appended = log.append_batch(BatchBuilder::new(Offset(0)).push(&record)?, 0, 0)?;
+    let (sender, receiver) = mpsc::channel();
+    let handle = Arc::clone(&logs);
+    appended.ticket.on_done(move |result| {
+        // Another thread cannot enter a reentrant lock that this one holds.
+        let others = std::thread::spawn(move || handle.delete("other", 0).map(|_| handle.all().len()));
+        let _ = sender.send((result.is_err(), others.join().unwrap().unwrap()));
+    });
+
+    std::thread::spawn(move || logs.delete("stock", 0));
+
+    assert_eq!(receiver.recv_timeout(Duration::from_secs(60))?, (true, 0));
     Ok(())
 }
 

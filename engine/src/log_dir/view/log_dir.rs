@@ -340,13 +340,20 @@ impl LogDir {
 
     /// Partitions that have a positive recovery point but no directory, each with that offset.
     pub fn absent_partitions(&self) -> Vec<(TopicPartition, Offset)> {
+        let mut absent = self.absent_recovery_points();
+        absent.retain(|(_, offset)| offset.0 > 0);
+        absent
+    }
+
+    /// Like [`absent_partitions`](Self::absent_partitions), but also with those that were never flushed.
+    pub(crate) fn absent_recovery_points(&self) -> Vec<(TopicPartition, Offset)> {
         let StoredOffsets::Entries(mut absent) = self.recovery_points.clone() else { return Vec::new() };
         let paths =
             self.partitions.iter().map(|one| &one.path).chain(self.notices.iter().map(|one| &one.path));
         for name in paths.filter_map(|path| DirectoryName::parse(path.file_name()?.to_str()?)) {
             absent.remove(&name.topic_partition);
         }
-        absent.into_iter().filter(|(_, offset)| offset.0 > 0).collect()
+        absent.into_iter().collect()
     }
 
     /// Names the `-stray` directory of a missing partition, if it has one, and says what to do.
