@@ -219,7 +219,7 @@ pub enum Error {
     /// No file was changed, unless the reason says that recovery could not keep the records.
     #[error(
         "{} does not match the rest of the store: {reason}; restore the whole directory, or accept the loss with \
-         StoreOptions::accept_data_loss or `redrive recover --accept-data-loss`",
+         StoreOptions::accept_data_loss or `redrive recover --in-place --accept-data-loss`",
         path.display()
     )]
     Inconsistent {

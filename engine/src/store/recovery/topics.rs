@@ -88,7 +88,7 @@ pub(super) fn missing_partition_error(root: &Path, partition: &TopicPartition) -
     let file = root.join(config_file::NAME);
     let reason = format!(
         "partition {partition} is missing; restore it, remove [{topic}] from {}, or accept the loss with \
-         StoreOptions::accept_data_loss or `redrive recover --accept-data-loss`",
+         StoreOptions::accept_data_loss or `redrive recover --in-place --accept-data-loss`",
         file.display()
     );
     Error::Config { reason }

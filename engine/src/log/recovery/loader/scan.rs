@@ -82,8 +82,7 @@ impl LogLoader {
             let keeps_flushed = matches!(self.opener, Opener::Manager { keeps_flushed: true, .. });
             if keeps_flushed && limit.is_none() && scan.next_offset < self.state.recovery_point {
                 let reason = format!(
-                    "at byte {position}, {reason}, but the log was flushed up to offset {}; restore the segment, or accept \
-                     the loss with `redrive recover --in-place`",
+                    "at byte {position}, {reason}, but the log was flushed up to offset {}",
                     self.state.recovery_point
                 );
                 return Err(Error::Inconsistent { path, reason });
