@@ -275,7 +275,7 @@ impl CompactionRun<'_> {
     /// Runs the two steps side by side, because neither can keep all cores busy on one partition. The copy's result
     /// matters only if no plan is refused.
     fn plan_and_fill(&self, copy: &PartitionsCopy<'_>) -> Result<(Vec<Plan>, Result<(), Error>), Error> {
-        let phase = self.phases.start("planning and copying", 2 * self.bytes());
+        let phase = self.phases.start("planning and copying", self.bytes()).with_two_steps();
         let plans = OnceLock::new();
         let filled = OnceLock::new();
         let plan = || _ = plans.set(self.plan(&phase));

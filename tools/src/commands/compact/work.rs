@@ -33,6 +33,12 @@ pub(super) struct CompactionPhase<'a> {
 }
 
 impl CompactionPhase<'_> {
+    /// Makes the bar expect two steps that each process all bytes.
+    pub(super) fn with_two_steps(self) -> Self {
+        self.bar.bytes(0, 2 * self.bytes);
+        self
+    }
+
     /// The threads for a partition of `bytes`: its share of the phase's, so that one huge partition gets them all.
     pub(super) fn threads_for(&self, bytes: u64) -> NonZero<usize> {
         let share = bytes as f64 / self.bytes.max(bytes).max(1) as f64;
