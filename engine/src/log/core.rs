@@ -408,6 +408,13 @@ impl Core {
         self.syncing.lock()
     }
 
+    /// Like [`lock_syncs`](Self::lock_syncs), for a change that relies on a sync of its own. That sync would seem to succeed
+    /// if another one has [failed](Self::fail) while this call waited.
+    pub(super) fn lock_working_syncs(&self) -> Result<Syncing<'_>, Error> {
+        let syncing = self.lock_syncs();
+        self.check_can_sync().map(|()| syncing)
+    }
+
     /// Syncs the batches below an offset.
     ///
     /// # Errors

@@ -144,7 +144,7 @@ impl Log {
     fn sync_sealed(&self, sealed: &Segment, next_base: Offset) -> Result<(), Error> {
         if self.core.recovery_point() >= next_base {
             // Recovery will skip the sealed segment, so its closing index entries must be durable.
-            let syncing = self.core.lock_syncs();
+            let syncing = self.core.lock_working_syncs()?;
             sealed.flush().inspect_err(|error| self.core.fail_unless_transient(error))?;
             let view = self.core.view.load();
             self.core.record_sealed_abort_counts(
@@ -155,7 +155,7 @@ impl Log {
             )?;
         } else if self.core.is_in_synced_mode() || self.core.durable_offset() >= next_base {
             // If the new segment became durable before the sealed one, a power loss could leave a gap.
-            let _syncing = self.core.lock_syncs();
+            let _syncing = self.core.lock_working_syncs()?;
             sealed.sync().inspect_err(|error| self.core.fail_unless_transient(error))?;
         }
         Ok(())

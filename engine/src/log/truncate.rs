@@ -77,7 +77,7 @@ impl Log {
             self.finish_snapshot_writes()?;
             // Load the producers that are still only in the recovery checkpoint, because the truncation may remove it.
             writer.producers.read_all_idle()?;
-            let syncing = self.core.lock_syncs();
+            let syncing = self.core.lock_working_syncs()?;
             self.truncate_segments(&syncing, writer, offset, now_ms)
                 .inspect_err(|error| self.fail_truncation(writer, error))?;
             Ok(true)
@@ -373,7 +373,7 @@ impl Log {
     ) -> Result<(), Error> {
         self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
         self.finish_snapshot_writes()?;
-        self.restart_locked(&self.core.lock_syncs(), writer, offset, log_start, now_ms)
+        self.restart_locked(&self.core.lock_working_syncs()?, writer, offset, log_start, now_ms)
             .inspect_err(|error| self.fail_truncation(writer, error))
     }
 
