@@ -340,8 +340,10 @@ fn a_state_that_needs_version_1_is_stored_whole_and_an_id_that_is_too_long_is_re
 }
 
 fn open_on(disk: &CrashStorage) -> Result<Logs, Error> {
-    let clicks = LogConfig { retention_bytes: 1, ..LogConfig::default() };
-    Logs::open("/logs", LogsOptions::new(compacted()).topic("clicks", clicks).storage(Arc::new(disk.clone())))
+    // The simulated disk has no sparse files, and would fill 20 MB of indexes for each segment.
+    let small = LogConfig { segment_index_bytes: 1024, ..compacted() };
+    let clicks = LogConfig { cleanup_policy: CleanupPolicy::DELETE, retention_bytes: 1, ..small.clone() };
+    Logs::open("/logs", LogsOptions::new(small).topic("clicks", clicks).storage(Arc::new(disk.clone())))
 }
 
 /// Uses each call and job of the handle. `published` follows the epoch that the id durably has.
