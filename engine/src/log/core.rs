@@ -112,6 +112,8 @@ pub(super) struct Core {
     pub(super) offsets: PublishedOffsets,
     /// Batches and index entries below this offset are durable.
     pub(super) recovery_point: AtomicI64,
+    /// The recovery point that the latest flush aims at, from before its first sync.
+    flush_target: AtomicI64,
     /// The offsets that the last truncation has left without records, from the end of the remaining batches to the new
     /// log end offset. While a truncation runs, and after it has failed, the range has no upper bound.
     pub(super) truncated_gap: Mutex<Range<Offset>>,
@@ -248,6 +250,7 @@ impl Core {
             view: ArcSwap::from_pointee(view),
             offsets: PublishedOffsets::new(offsets),
             recovery_point: AtomicI64::new(recovery_point.0),
+            flush_target: AtomicI64::new(recovery_point.0),
             truncated_gap: Mutex::default(),
             durable: AtomicI64::new(durable.0),
             is_in_synced_mode: AtomicBool::new(false),
@@ -293,8 +296,14 @@ impl Core {
         Offset(self.recovery_point.load(Ordering::Acquire))
     }
 
+    /// The recovery point once a running flush has ended.
+    pub(super) fn coming_recovery_point(&self) -> Offset {
+        self.recovery_point().max(Offset(self.flush_target.load(Ordering::Acquire)))
+    }
+
     pub(super) fn set_recovery_point(&self, offset: Offset) {
         self.recovery_point.store(offset.0, Ordering::Release);
+        self.flush_target.store(offset.0, Ordering::Release);
     }
 
     pub(super) fn durable_offset(&self) -> Offset {
@@ -489,6 +498,8 @@ impl Core {
         if end <= from {
             return Ok(());
         }
+        // A seal and a flush both lock the segment's files. So a roll sees this target, or this flush sees its seal.
+        self.flush_target.store(end.0, Ordering::Release);
         let view = self.view.load_full();
         self.write_buffered(&view)?;
 

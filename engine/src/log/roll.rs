@@ -142,7 +142,7 @@ impl Log {
 
     /// Syncs as much of a segment that was just sealed as must be durable before a segment starts at `next_base`.
     fn sync_sealed(&self, sealed: &Segment, next_base: Offset) -> Result<(), Error> {
-        if self.core.recovery_point() >= next_base {
+        if self.core.coming_recovery_point() >= next_base {
             // Recovery will skip the sealed segment, so its closing index entries must be durable.
             let syncing = self.core.lock_working_syncs()?;
             sealed.flush().inspect_err(|error| self.core.fail_unless_transient(error))?;

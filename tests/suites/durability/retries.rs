@@ -3,6 +3,7 @@
 use std::num::NonZero;
 use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
 
 use redrive::durability::Durability;
 use redrive::io::Storage;
@@ -147,4 +148,41 @@ fn a_sync_that_races_with_the_failed_sync_of_a_roll_completes_no_ticket() {
         assert!(log.sync().is_err());
     });
     assert_eq!(ticket_state(&appended), Failed);
+}
+
+/// The flush has already synced the indexes, and then moves the recovery point past the segment.
+#[test]
+fn a_segment_that_rolls_during_a_flush_to_its_end_keeps_its_closing_index_entry_through_a_power_loss() {
+    let time_index = "/log/t-0/00000000000000000001.timeindex";
+    for seed in 0..8 {
+        let inner = crash_storage();
+        let (paused, is_paused) = mpsc::channel();
+        let rolling = Arc::new(Mutex::new(None::<ThreadProbe>));
+        let awaited = Arc::clone(&rolling);
+        let storage = hooked(Arc::new(inner.clone()), move |call, _| {
+            let rolling = awaited.lock().expect("a lock").take_if(|_| call == "sync_directory");
+            if let Some(rolling) = rolling {
+                paused.send(()).expect("a receiver");
+                rolling.wait_until_blocked();
+            }
+            Ok(())
+        });
+        let log = Fixture::on(storage, "/log/t-0").open(&config());
+        // The flush of a new segment ends with a sync of the directory.
+        append(&log);
+        log.roll(NOW).expect("a roll");
+        append(&log);
+        *rolling.lock().expect("a lock") = Some(ThreadProbe::current());
+
+        std::thread::scope(|scope| {
+            scope.spawn(|| log.flush(Offset(2)).expect("a flush"));
+            is_paused.recv_timeout(Duration::from_secs(60)).expect("a sync of the directory");
+            log.roll(NOW).expect("a roll");
+        });
+        let closing_entry = inner.content(time_index).expect("a time index");
+        assert_eq!(closing_entry.len(), 12);
+
+        inner.power_loss(seed);
+        assert_eq!(inner.content(time_index), Some(closing_entry), "seed {seed}");
+    }
 }
