@@ -473,8 +473,11 @@ impl Core {
         let view = self.view.load_full();
         self.write_buffered(&view)?;
 
-        let segments = view.segments_from(durable);
-        self.syncs.fetch_add(segments.len() as u64, Ordering::Relaxed);
+        // Start with the segment of the last durable record, which a roll may have trimmed during the previous sync. If its
+        // preallocated zeros came back, recovery would take them for a torn tail, and delete the later segments.
+        let segments = view.segments_from(Offset(durable.0 - 1));
+        let unsynced = segments.iter().filter(|segment| !segment.is_synced()).count();
+        self.syncs.fetch_add(unsynced as u64, Ordering::Relaxed);
         note_commit();
         let synced = segments.iter().try_for_each(|segment| segment.sync_written());
         synced
