@@ -1,11 +1,15 @@
 //! Items that redrive's own programs and tests need, and that an embedder should not.
 
+mod compat;
 mod methods;
+
+#[doc(hidden)]
+pub use compat::*;
 
 pub use crate::batch::coordinator::CoordinatorBatches;
 pub use crate::batch::marker::{MARKER_LEN, MarkerBatches};
 pub use crate::batch::mutable::MutableBatch;
-pub use crate::checkpoint::{AfterDamage, Checkpoint, FileFacts, StoreFile};
+pub use crate::checkpoint::{AfterDamage, Checkpoint, FileFacts, StoreFileKind};
 pub use crate::cold::{ColdCollect, ColdSort};
 pub use crate::compaction::choice::LogToClean;
 pub use crate::compaction::types::{LivePosition, Moved};

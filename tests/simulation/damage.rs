@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use redrive::Offset;
-use redrive::internals::{AfterDamage, StoreFile};
+use redrive::internals::{AfterDamage, StoreFileKind};
 use redrive::io::Storage;
 use redrive_tests::logs::Rng;
 
@@ -175,7 +175,7 @@ impl Image {
         Ok(())
     }
 
-    fn kinds(&self) -> BTreeSet<StoreFile> {
+    fn kinds(&self) -> BTreeSet<StoreFileKind> {
         self.files.keys().map(|name| kind_of(name)).collect()
     }
 
@@ -215,7 +215,8 @@ impl Image {
 
     /// Whether the partition of a file has a batch.
     fn has_records_beside(&self, file: &Path) -> bool {
-        let is_segment = |name: &Path| name.parent() == file.parent() && kind_of(name) == StoreFile::Segment;
+        let is_segment =
+            |name: &Path| name.parent() == file.parent() && kind_of(name) == StoreFileKind::Segment;
         self.files.iter().any(|(name, bytes)| is_segment(name) && frames(bytes).next().is_some())
     }
 
@@ -223,7 +224,7 @@ impl Image {
     fn next_segment(&self, segment: &Path) -> Option<Offset> {
         let is_later = |name: &&PathBuf| {
             name.parent() == segment.parent()
-                && kind_of(name) == StoreFile::Segment
+                && kind_of(name) == StoreFileKind::Segment
                 && base_of(name) > base_of(segment)
         };
         self.files.keys().find(is_later).and_then(|name| base_of(name))
@@ -257,10 +258,10 @@ impl Image {
 
         let relative_offset = match kind_of(name) {
             // An entry of the offset index is a relative offset and a position.
-            StoreFile::OffsetIndex => before_last_field.last_chunk(),
+            StoreFileKind::OffsetIndex => before_last_field.last_chunk(),
             // An entry of the time index is a timestamp and a relative offset. If it has the segment's largest
             // timestamp, it names a batch that is still there.
-            StoreFile::TimeIndex => {
+            StoreFileKind::TimeIndex => {
                 let timestamp = before_last_field.last_chunk().copied().map(i64::from_be_bytes);
                 let largest = frames(segment).map(|batch| batch.max_timestamp()).max();
                 (timestamp != largest).then_some(last_field)
@@ -276,35 +277,36 @@ impl Image {
 
     /// Whether the store may be unable to detect the damage. `docs/design/crash-recovery.md` lists these cases.
     fn may_lack_evidence(&self, name: &Path, damage: Damage, earlier: &[Image]) -> bool {
-        let has_crashed = !self.kinds().contains(&StoreFile::CleanShutdown);
+        let has_crashed = !self.kinds().contains(&StoreFileKind::CleanShutdown);
         match (kind_of(name), damage) {
             // An offset can move within a gap that compaction has left.
-            (StoreFile::Segment, Damage::FlippedBit { position, .. }) => {
+            (StoreFileKind::Segment, Damage::FlippedBit { position, .. }) => {
                 self.is_offset_beside_gap(name, position)
             }
             // The journal has only the size of the sealed segments, which compaction can leave as it was.
-            (StoreFile::Segment, Damage::Older { image }) => {
+            (StoreFileKind::Segment, Damage::Older { image }) => {
                 self.next_segment(name).is_some()
                     && earlier[image].files[name].len() == self.files[name].len()
             }
             // The journal learns of added partitions when the call ends.
-            (StoreFile::PartitionsAdded, _) => {
+            (StoreFileKind::PartitionsAdded, _) => {
                 let is_own = |topic: &str| name.to_string_lossy().starts_with(topic);
                 has_crashed
                     && self.model.names.iter().any(|(topic, possible)| is_own(topic) && possible.len() > 1)
             }
             // The journal learns of a new topic with its next frame. Before that, only a malformed id shows damage.
             (
-                StoreFile::TopicId,
+                StoreFileKind::TopicId,
                 Damage::FlippedBit { position: TOPIC_ID_AT.., .. } | Damage::Older { .. },
             ) => has_crashed && !self.has_records_beside(name),
             // The loss of the last frames looks like a torn write.
-            (StoreFile::Journal, Damage::FlippedBit { position, .. } | Damage::ZeroedBlock { position }) => {
-                has_crashed && position >= JOURNAL_HEADER_BYTES
-            }
-            (StoreFile::Journal, Damage::Older { .. }) => has_crashed,
+            (
+                StoreFileKind::Journal,
+                Damage::FlippedBit { position, .. } | Damage::ZeroedBlock { position },
+            ) => has_crashed && position >= JOURNAL_HEADER_BYTES,
+            (StoreFileKind::Journal, Damage::Older { .. }) => has_crashed,
             // In a topic that is being deleted, only this file shows that no other program has opened the partition.
-            (StoreFile::Witness, _) => !name.to_string_lossy().starts_with("__transaction_state"),
+            (StoreFileKind::Witness, _) => !name.to_string_lossy().starts_with("__transaction_state"),
             _ => false,
         }
     }
@@ -314,14 +316,14 @@ fn base_of(segment: &Path) -> Option<Offset> {
     segment.file_stem()?.to_str()?.parse().ok().map(Offset)
 }
 
-fn kind_of(path: &Path) -> StoreFile {
+fn kind_of(path: &Path) -> StoreFileKind {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    StoreFile::of(&name).unwrap_or_else(|| panic!("{name} is not a listed file"))
+    StoreFileKind::of(&name).unwrap_or_else(|| panic!("{name} is not a listed file"))
 }
 
 /// The name of each kind of file that histories leave often. It is the event that counts the kind's damaged copies.
 pub(crate) fn usual_files() -> impl Iterator<Item = &'static str> {
-    use StoreFile::{
+    use StoreFileKind::{
         AbortCounts, CleanShutdown, CleanerOffsets, HighWatermarks, Journal, LeaderEpochs, LogStarts,
         Manifest, OffsetIndex, PartitionsAdded, ProducerIds, ProducerSnapshot, RecoveryPoints, Segment,
         Settings, TimeIndex, TopicId, TransactionIndex, Witness,
@@ -398,7 +400,7 @@ pub(crate) fn check_copies(world: &World, images: &[Image], random: &mut Rng) ->
         world.scheduler.reseed(random.draw());
         let misleading_index = image.looks_like_lost_end(name, damage, earlier).then(|| copy.join(name));
         check_copy(world, &copy, image, kind, misleading_index.as_deref()).map_err(|violation| {
-            let has_closed = image.kinds().contains(&StoreFile::CleanShutdown);
+            let has_closed = image.kinds().contains(&StoreFileKind::CleanShutdown);
             let case = format!("{}, {damage:?}, clean shutdown {has_closed}", name.display());
             violation.invariant.violated(format!("{case}: {}", violation.detail))
         })?;
@@ -412,7 +414,7 @@ pub(crate) fn check_routes(world: &World, images: &[Image], random: &mut Rng) ->
         return Ok(());
     }
     // Few crashes strike inside a topic change, so such an image is always taken.
-    let interrupted = images.iter().position(|image| image.kinds().contains(&StoreFile::TopicChanges));
+    let interrupted = images.iter().position(|image| image.kinds().contains(&StoreFileKind::TopicChanges));
     world.count_event("routes after a topic change", interrupted.is_some().into());
     let number = interrupted.unwrap_or_else(|| random.below(images.len() as u64) as usize);
     let image = &images[number];
@@ -432,11 +434,11 @@ pub(crate) fn check_routes(world: &World, images: &[Image], random: &mut Rng) ->
     }
 
     let has_damaged_batches = chosen.is_some_and(|(name, _)| {
-        kind_of(name) == StoreFile::Segment && !bytes.unwrap_or_default().starts_with(&image.files[name])
+        kind_of(name) == StoreFileKind::Segment && !bytes.unwrap_or_default().starts_with(&image.files[name])
     });
     world.scheduler.reseed(random.draw());
     routes::check(world, recovered, salvaged, has_damaged_batches).map_err(|violation| {
-        let has_closed = image.kinds().contains(&StoreFile::CleanShutdown);
+        let has_closed = image.kinds().contains(&StoreFileKind::CleanShutdown);
         violation.invariant.violated(format!("{chosen:?}, clean shutdown {has_closed}: {}", violation.detail))
     })
 }
@@ -448,12 +450,15 @@ fn check_copy(
     world: &World,
     copy: &Path,
     image: &Image,
-    kind: StoreFile,
+    kind: StoreFileKind,
     misleading_index: Option<&Path>,
 ) -> Checked {
     let is_replaceable = match kind.facts().after_damage {
         AfterDamage::LosesRecords | AfterDamage::LosesEvidence => false,
-        _ => !matches!(kind, StoreFile::Settings | StoreFile::ProducerIds | StoreFile::TopicChanges),
+        _ => !matches!(
+            kind,
+            StoreFileKind::Settings | StoreFileKind::ProducerIds | StoreFileKind::TopicChanges
+        ),
     };
 
     let store = match world.options().open(copy) {
@@ -478,7 +483,7 @@ fn check_copy(
     let observer =
         Observer { world, store: &store, may_fail, access: Access::Writable, may_be_truncated: true };
     // Only these files have the topics' properties, and the changes that have begun.
-    let may_change_topics = matches!(kind, StoreFile::Settings | StoreFile::TopicChanges);
+    let may_change_topics = matches!(kind, StoreFileKind::Settings | StoreFileKind::TopicChanges);
     match model.check(&observer.observe()?, OPENED) {
         Err(violation) if may_change_topics && violation.invariant == Invariant::Topics => Ok(()),
         checked => checked.and_then(|()| check_tables(world, &store, may_fail)),

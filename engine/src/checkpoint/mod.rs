@@ -29,7 +29,7 @@ pub use checkpoint::Checkpoint;
 pub(crate) use damage::Damage;
 pub(crate) use format::{Format, HeaderBytes, TRUNCATED, checked, count, read};
 pub(crate) use mismatch::Mismatch;
-pub use store_file::{AfterDamage, FileFacts, StoreFile};
+pub use store_file::{AfterDamage, FileFacts, StoreFileKind};
 pub(crate) use tree::{
     BLOCK_BYTES, BYTES_PER_SEEK, BlockSource, Blocks, Content, EncodedTree, Leaf, Reference,
     SMALL_TREE_BYTES, Summary, TreeBlock, TreeWriter,

@@ -12,7 +12,8 @@ const TEMPORARY_SUFFIXES: [&str; 4] = [".tmp", ".cleaned", ".swap", ".deleted"];
 
 /// A kind of file in a store's directory or in one of its partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum StoreFile {
+#[non_exhaustive]
+pub enum StoreFileKind {
     /// A segment of a log.
     Segment,
     /// The commit journal.
@@ -95,7 +96,7 @@ pub enum AfterDamage {
     Harmless,
 }
 
-/// The description of a [`StoreFile`].
+/// The description of a [`StoreFileKind`].
 #[derive(Clone, Copy, Debug)]
 pub struct FileFacts {
     /// The file name, in which `#` stands for digits and a final `*` for any text.
@@ -108,7 +109,7 @@ pub struct FileFacts {
     pub after_damage: AfterDamage,
 }
 
-impl StoreFile {
+impl StoreFileKind {
     /// Every kind.
     pub const ALL: &[Self] = &[
         Self::Segment,

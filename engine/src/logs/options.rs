@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 
-use crate::checkpoint::StoreFile;
+use crate::checkpoint::StoreFileKind;
 use crate::compaction::LogCleanerConfig;
 use crate::coordinator::{Clock, SystemClock};
 use crate::error::{Error, MissingRecords};
@@ -105,7 +105,7 @@ impl LogsOptions {
             config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
         }
         let found = LogDir::open_or_create(Arc::clone(&self.storage), path)?;
-        if found.has_file(StoreFile::Settings.facts().name)? {
+        if found.has_file(StoreFileKind::Settings.facts().name)? {
             // Retention with other settings than the store's could delete its records.
             let reason = format!("{} belongs to a Store; open it with Store::open", found.root().display());
             return Err(Error::Config { reason });

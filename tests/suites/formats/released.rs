@@ -338,3 +338,23 @@ mod old_paths {
     use redrive::testing::Sabotage as _;
     use redrive::transaction_log::{EncodeFault, KeyFault, ValueFault, java_string_hash, status_code};
 }
+
+#[test]
+fn a_match_on_every_store_file_of_0_8_0_compiles_and_finds_its_names() {
+    use redrive::internals::StoreFile::{self, *};
+
+    for &file in StoreFile::ALL {
+        // A new variant would need another arm.
+        let pattern = match file {
+            Checkpoint(checkpoint) => checkpoint.name(),
+            Segment | Journal | OffsetIndex | TimeIndex | TransactionIndex | AbortCounts
+            | ProducerSnapshot | LeaderEpochs | RecoveryPoints | HighWatermarks | CleanerOffsets
+            | LogStarts | TopicId | PartitionsAdded | Settings | ProducerIds | TopicChanges | Witness
+            | CleanShutdown | SyncFailed | Compacting | Lock | SpareJournal | Reserve | OverlapBackup
+            | Salvaging | Staged | Removed => file.facts().name,
+        };
+        assert_eq!(StoreFile::of(&pattern.replace(['#', '*'], "5")), Some(file), "{pattern}");
+    }
+    assert_eq!(StoreFile::ALL.len(), 34);
+    assert_eq!(StoreFile::of("redrive-manifest"), None);
+}

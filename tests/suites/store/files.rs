@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Mutex};
 
 use redrive::TransactionVersion::V2;
-use redrive::internals::{AfterDamage, Checkpoint, StoreFile};
+use redrive::internals::{AfterDamage, Checkpoint, StoreFileKind};
 use redrive::store::{Store, StoreOptions, TopicConfig, block_on};
 use redrive::testing::CrashStorage;
 use redrive_tests::scale::scaled;
@@ -17,12 +17,12 @@ use super::support::{DIR, Outcome, append_as_client, batch, eventually, init, on
 
 const IDS: u32 = 8;
 /// The files that only a failure or its repair leaves.
-const AFTER_FAILURES: &[StoreFile] = &[
-    StoreFile::SyncFailed,
-    StoreFile::OverlapBackup,
-    StoreFile::Salvaging,
-    StoreFile::Staged,
-    StoreFile::Removed,
+const AFTER_FAILURES: &[StoreFileKind] = &[
+    StoreFileKind::SyncFailed,
+    StoreFileKind::OverlapBackup,
+    StoreFileKind::Salvaging,
+    StoreFileKind::Staged,
+    StoreFileKind::Removed,
 ];
 
 /// A store that has used every feature with a file of its own.
@@ -37,8 +37,8 @@ struct History {
 
 static HISTORY: LazyLock<History> = LazyLock::new(|| history().expect("a history"));
 
-fn kind_of(path: &Path) -> Option<StoreFile> {
-    StoreFile::of(path.file_name()?.to_str()?)
+fn kind_of(path: &Path) -> Option<StoreFileKind> {
+    StoreFileKind::of(path.file_name()?.to_str()?)
 }
 
 fn history() -> Outcome<History> {
@@ -91,7 +91,7 @@ fn run(disk: &CrashStorage, options: &StoreOptions, rounds: Range<u32>, ending: 
     }
 
     write(&store, rounds)?;
-    let id_offsets = Some(StoreFile::Checkpoint(Checkpoint::IdOffsets));
+    let id_offsets = Some(StoreFileKind::Checkpoint(Checkpoint::IdOffsets));
     eventually(|| capture(disk).keys().any(|path| kind_of(path) == id_offsets));
 
     ending.apply(disk, &store)?;
@@ -146,12 +146,12 @@ fn answers(image: &Image) -> Outcome<Vec<String>> {
 fn a_store_writes_all_listed_files_and_no_others() {
     let mut kinds = BTreeSet::from_iter(AFTER_FAILURES.iter().copied());
     for path in &HISTORY.paths {
-        kinds.insert(kind_of(path).unwrap_or_else(|| panic!("add {} to StoreFile", path.display())));
+        kinds.insert(kind_of(path).unwrap_or_else(|| panic!("add {} to StoreFileKind", path.display())));
     }
-    assert_eq!(kinds, StoreFile::ALL.iter().copied().collect());
+    assert_eq!(kinds, StoreFileKind::ALL.iter().copied().collect());
 
     for name in ["redrive-new-cache", "redrive-new-cache.tmp", "00000000000000000000.bloom", "notes.log"] {
-        assert_eq!(StoreFile::of(name), None, "{name}");
+        assert_eq!(StoreFileKind::of(name), None, "{name}");
     }
 }
 
@@ -173,15 +173,16 @@ fn damaged_versions(path: &Path, bytes: &[u8]) -> Vec<(String, Option<Vec<u8>>)>
 
 #[test]
 fn damage_to_a_replaceable_file_changes_no_answer() -> Outcome {
-    let is_replaceable =
-        |kind: &StoreFile| matches!(kind.facts().after_damage, AfterDamage::Rebuilt | AfterDamage::Restored);
-    let kinds = BTreeSet::from_iter(StoreFile::ALL.iter().copied().filter(is_replaceable));
+    let is_replaceable = |kind: &StoreFileKind| {
+        matches!(kind.facts().after_damage, AfterDamage::Rebuilt | AfterDamage::Restored)
+    };
+    let kinds = BTreeSet::from_iter(StoreFileKind::ALL.iter().copied().filter(is_replaceable));
     let mut damaged_kinds = BTreeSet::new();
 
     for (ending, image) in [("closed", &HISTORY.closed), ("killed", &HISTORY.killed)] {
         // The expected answers come from the logs, without any checkpoint.
         let mut replayed = image.clone();
-        replayed.retain(|path, _| !matches!(kind_of(path), Some(StoreFile::Checkpoint(_))));
+        replayed.retain(|path, _| !matches!(kind_of(path), Some(StoreFileKind::Checkpoint(_))));
         let expected = answers(&replayed)?;
 
         // Damage the largest file of each kind, preferably one of `events`.

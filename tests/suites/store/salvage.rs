@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use redrive::TransactionVersion::{self, V1, V2};
 use redrive::batch::{BatchBuilder, BatchFrame, NewRecord};
-use redrive::internals::{SalvageReport, StoreFile, can_salvage, salvage};
+use redrive::internals::{SalvageReport, StoreFileKind, can_salvage, salvage};
 use redrive::io::{Overlay, Storage};
 use redrive::log_dir::LogDir;
 use redrive::store::{Store, StoreError, StoreOptions, TopicConfig, block_on};
@@ -359,7 +359,7 @@ fn a_store_works_again_after_damage_to_any_other_file_or_the_loss_of_a_partition
         let before = committed(&restore(&intact))?;
 
         // One file of each kind is deleted or overwritten.
-        let kind = |path: &Path| StoreFile::of(path.file_name()?.to_str()?);
+        let kind = |path: &Path| StoreFileKind::of(path.file_name()?.to_str()?);
         let files = BTreeMap::from_iter(
             intact.keys().filter(|path| !is_segment(path)).map(|path| (kind(path), path)),
         );

@@ -8,7 +8,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::layout::CHECKPOINT_BYTES_MAX;
-use crate::checkpoint::StoreFile;
+use crate::checkpoint::StoreFileKind;
 use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::io::Storage;
@@ -19,7 +19,7 @@ use crate::types::TopicPartition;
 pub(crate) const SETTINGS_HEADER: &str = "version=1";
 
 pub(crate) fn path(root: &Path) -> PathBuf {
-    let file_name = StoreFile::Settings.facts().name;
+    let file_name = StoreFileKind::Settings.facts().name;
     root.join(file_name)
 }
 

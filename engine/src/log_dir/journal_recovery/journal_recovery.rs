@@ -21,7 +21,7 @@ use super::comparison::{Patch, Scan};
 use super::policies;
 use super::repairs::{Repair, Repairs};
 use super::witness::{Witness, remove_durably};
-use crate::checkpoint::StoreFile;
+use crate::checkpoint::StoreFileKind;
 use crate::cold::{ColdCollect, ColdSort};
 use crate::error::Error;
 use crate::io::Storage;
@@ -298,7 +298,7 @@ impl JournalRecovery {
         ignored: &[TopicPartition],
         accepts_loss: bool,
     ) -> Result<(), Error> {
-        if dir.has_file(StoreFile::Salvaging.facts().name)? {
+        if dir.has_file(StoreFileKind::Salvaging.facts().name)? {
             let reason = "its salvage was interrupted".to_owned();
             return Err(Error::Inconsistent { path: dir.root().to_owned(), reason });
         }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::foreign_directories::find_foreign;
 use super::notice::{Notice, NoticeKind};
 use super::segments::{NamedFile, segments};
-use crate::checkpoint::StoreFile;
+use crate::checkpoint::StoreFileKind;
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::storage::{list_names, read_small};
@@ -175,7 +175,7 @@ impl LogDir {
         owner: RootOwner,
     ) -> Result<Self, Error> {
         let has = |name: &str| entries.iter().any(|entry| entry.name == name);
-        let looks_like_store = has(StoreFile::Settings.facts().name) && !has(META_PROPERTIES);
+        let looks_like_store = has(StoreFileKind::Settings.facts().name) && !has(META_PROPERTIES);
 
         let mut dir = Self::with_root_files(storage, root, &entries)?;
         dir.add_entries(entries);

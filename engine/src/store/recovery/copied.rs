@@ -7,7 +7,7 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use crate::checkpoint::StoreFile;
+use crate::checkpoint::StoreFileKind;
 use crate::error::Error;
 use crate::io::storage::list_names;
 use crate::io::{EntryKind, Storage};
@@ -30,10 +30,10 @@ pub(super) fn sync_all(dir: &LogDir, partitions: &[PartitionDir], threads: usize
 fn sync_contents(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
     for entry in list_names(storage, directory).map_err(Error::io("list", directory))? {
         // Skip files that are not the store's. Some must not be opened for writing, such as a running binary.
-        let Some(kind) = entry.name.to_str().and_then(StoreFile::of) else { continue };
+        let Some(kind) = entry.name.to_str().and_then(StoreFileKind::of) else { continue };
         // Skip the lock file, because closing any of its descriptors can release the lock. Skip the reserve file,
         // because it only occupies disk space.
-        if matches!(kind, StoreFile::Lock | StoreFile::Reserve)
+        if matches!(kind, StoreFileKind::Lock | StoreFileKind::Reserve)
             || !matches!(entry.kind, EntryKind::File { .. })
         {
             continue;

@@ -21,7 +21,7 @@ use super::small_files::SmallFiles;
 use super::staging::{self, names_in, removed_path, sync_directory};
 use super::survey::Survey;
 use super::transactions::end_doubtful;
-use crate::checkpoint::StoreFile;
+use crate::checkpoint::StoreFileKind;
 use crate::error::Error;
 use crate::inspect::Origin;
 use crate::io::storage::file_exists;
@@ -45,7 +45,7 @@ use crate::types::TopicPartition;
 
 /// The path of `redrive-salvaging`.
 fn salvaging_path(root: &Path) -> PathBuf {
-    root.join(StoreFile::Salvaging.facts().name)
+    root.join(StoreFileKind::Salvaging.facts().name)
 }
 
 fn is_unfinished(storage: &dyn Storage, root: &Path) -> Result<bool, Error> {
@@ -105,7 +105,7 @@ pub fn check_stored_partitions(dir: &LogDir) -> Result<(), Error> {
             format!(
                 "restore it, remove [{}] from {}, or open the store with StoreOptions::accept_data_loss",
                 partition.topic,
-                dir.root().join(StoreFile::Settings.facts().name).display()
+                dir.root().join(StoreFileKind::Settings.facts().name).display()
             )
         });
         return Err(Error::Config { reason: format!("partition {partition} is missing: {remedy}") });
@@ -114,14 +114,14 @@ pub fn check_stored_partitions(dir: &LogDir) -> Result<(), Error> {
 }
 
 fn has_witness(dir: &LogDir) -> Result<bool, Error> {
-    Ok(state_files(dir)?.contains(&StoreFile::Witness))
+    Ok(state_files(dir)?.contains(&StoreFileKind::Witness))
 }
 
 /// The kinds of the files in the first partition of `__transaction_state`.
-fn state_files(dir: &LogDir) -> Result<Vec<StoreFile>, Error> {
+fn state_files(dir: &LogDir) -> Result<Vec<StoreFileKind>, Error> {
     let state = dir.partitions().iter().filter(|one| one.topic_partition.topic == TRANSACTION_STATE_TOPIC);
     let Some(first) = state.min_by_key(|one| one.topic_partition.partition) else { return Ok(Vec::new()) };
-    Ok(names_in(&**dir.storage(), &first.path)?.iter().filter_map(|name| StoreFile::of(name)).collect())
+    Ok(names_in(&**dir.storage(), &first.path)?.iter().filter_map(|name| StoreFileKind::of(name)).collect())
 }
 
 /// Recovers the directory of a store [without replicas](can_salvage) as an open would, and closes it cleanly. It reads
@@ -175,8 +175,11 @@ fn needless_salvage(
 
     // A manifest's bytes depend on its history too, and the check above has shown that it accepts the logs.
     let is_rewritten_anyway = |path: &PathBuf| {
-        let kind = path.file_name().and_then(|name| name.to_str()).and_then(StoreFile::of);
-        matches!(kind, Some(StoreFile::Journal | StoreFile::Manifest | StoreFile::ManifestWitness))
+        let kind = path.file_name().and_then(|name| name.to_str()).and_then(StoreFileKind::of);
+        matches!(
+            kind,
+            Some(StoreFileKind::Journal | StoreFileKind::Manifest | StoreFileKind::ManifestWitness)
+        )
     };
     let is_needless = report == SalvageReport::default() && tracker.changes().keys().all(is_rewritten_anyway);
     is_needless.then_some(recovery)
@@ -322,7 +325,7 @@ fn read_journal(dir: &LogDir) -> Result<Option<Contents>, Error> {
     };
     // If the witness exists, no other program has changed the logs. If `__transaction_state` has lost its segments, the
     // witness was lost with them, so its absence proves nothing.
-    let has_state = state_files(dir)?.contains(&StoreFile::Segment);
+    let has_state = state_files(dir)?.contains(&StoreFileKind::Segment);
     if has_witness(dir)? || !has_state {
         return Ok(Some(contents));
     }
@@ -408,7 +411,7 @@ fn remove_journal(storage: &Arc<dyn Storage>, root: &Path) -> Result<(), Error> 
         matches!(StoredJournal::read(&files)?, StoredJournal::Readable(Contents { is_closed: true, .. }));
     if !was_closed {
         for name in names_in(&**storage, root)? {
-            if StoreFile::of(&name) == Some(StoreFile::Journal) {
+            if StoreFileKind::of(&name) == Some(StoreFileKind::Journal) {
                 let path = root.join(name);
                 storage
                     .rename(&path, &removed_path(&**storage, &path)?)

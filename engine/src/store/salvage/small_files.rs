@@ -8,7 +8,7 @@ use std::path::Path;
 
 use super::plan::LogPlan;
 use super::staging::{removed_path, staged_path, sync_directory};
-use crate::checkpoint::StoreFile;
+use crate::checkpoint::StoreFileKind;
 use crate::error::Error;
 use crate::io::Storage;
 use crate::io::storage::{read_small, replace_file};
@@ -104,7 +104,7 @@ impl SmallFiles<'_> {
         match change_file::read(self.storage, self.root) {
             Ok(_) => Ok(()),
             Err(error @ Error::Io { .. }) => Err(error),
-            Err(_) => self.save_and_remove(&self.root.join(StoreFile::TopicChanges.facts().name)),
+            Err(_) => self.save_and_remove(&self.root.join(StoreFileKind::TopicChanges.facts().name)),
         }
     }
 
@@ -132,7 +132,7 @@ impl SmallFiles<'_> {
         let stored = settings.topics.iter().filter_map(|(name, topic)| Some((name.clone(), topic.id?)));
         let mut ids = TopicIds::from_iter(stored);
         // An intact record of topic changes may still undo the assignment of an id.
-        if dir.has_file(StoreFile::TopicChanges.facts().name)? {
+        if dir.has_file(StoreFileKind::TopicChanges.facts().name)? {
             return Ok(ids);
         }
         for partition in dir.partitions() {

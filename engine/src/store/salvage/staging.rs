@@ -17,7 +17,7 @@ use super::plan::{Edit, LogPlan, Part, SegmentPlan, Stamp};
 use crate::batch::cursor::Frame;
 use crate::batch::marker::MarkerBatches;
 use crate::batch::{BatchBuilder, TransactionMarker};
-use crate::checkpoint::{AfterDamage, StoreFile};
+use crate::checkpoint::{AfterDamage, StoreFileKind};
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::Storage;
@@ -58,7 +58,7 @@ fn target_of(name: &str) -> Option<&str> {
 fn original_of(name: &str) -> Option<&str> {
     let numbered = target_of(name)?.strip_prefix(REMOVED)?;
     let original = numbered.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
-    StoreFile::of(original).map(|_| original)
+    StoreFileKind::of(original).map(|_| original)
 }
 
 /// The small files of a directory that have been replaced or removed since the last complete salvage.
@@ -211,11 +211,11 @@ pub(super) fn install(storage: &dyn Storage, directory: &Path) -> Result<(), Err
     let targets = Vec::from_iter(names.iter().filter_map(|name| target_of(name)));
     let offset_of = |name: &str| SegmentFileName::parse(name).map(|name| name.offset);
     let first_changed = targets.iter().copied().filter_map(offset_of).min();
-    let is_obsolete = |name: &str| match StoreFile::of(name) {
+    let is_obsolete = |name: &str| match StoreFileKind::of(name) {
         // Keep the snapshots up to the first changed segment, because only they know the producers of deleted segments.
-        Some(StoreFile::ProducerSnapshot) => first_changed.is_some() && offset_of(name) > first_changed,
+        Some(StoreFileKind::ProducerSnapshot) => first_changed.is_some() && offset_of(name) > first_changed,
         // These files would tell recovery that the logs are as the store left them.
-        Some(StoreFile::Witness | StoreFile::CleanShutdown) => true,
+        Some(StoreFileKind::Witness | StoreFileKind::CleanShutdown) => true,
         // Remove what recovery can rebuild, except for `.cleaned` files. Recovery needs those to decide whether to
         // complete or undo compaction's interrupted replacement of segments.
         Some(kind) => kind.facts().after_damage == AfterDamage::Rebuilt && !name.ends_with(".cleaned"),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::internals::{FileChange, SalvageReport, SalvagedLog, Segment, StoreFile};
+use redrive::internals::{FileChange, SalvageReport, SalvagedLog, Segment, StoreFileKind};
 use redrive::io::Storage;
 use redrive::log::LogRecovery;
 use redrive::log_dir::{MissingRecords, Notice, NoticeKind};
@@ -196,16 +196,18 @@ pub(super) fn participle(change: FileChange) -> &'static str {
 
 /// Whether a change is one that a startup and a clean shutdown make to a healthy directory.
 fn is_routine(path: &Path, change: FileChange) -> bool {
-    use StoreFile::{CleanShutdown, HighWatermarks, Journal, Lock, LogStarts, RecoveryPoints, SpareJournal};
-    let kind = path.file_name().and_then(|name| StoreFile::of(name.to_str()?));
+    use StoreFileKind::{
+        CleanShutdown, HighWatermarks, Journal, Lock, LogStarts, RecoveryPoints, SpareJournal,
+    };
+    let kind = path.file_name().and_then(|name| StoreFileKind::of(name.to_str()?));
     // These files are written whenever they are absent. Replacing or removing one is a repair.
     if matches!(
         kind,
         Some(
-            StoreFile::ProducerSnapshot
-                | StoreFile::AbortCounts
-                | StoreFile::Manifest
-                | StoreFile::ManifestWitness
+            StoreFileKind::ProducerSnapshot
+                | StoreFileKind::AbortCounts
+                | StoreFileKind::Manifest
+                | StoreFileKind::ManifestWitness
         )
     ) {
         return change == FileChange::Created;
