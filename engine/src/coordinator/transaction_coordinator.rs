@@ -387,6 +387,11 @@ impl TransactionCoordinator {
         request_timeouts_ms.chain(markers_ms).chain(self.states.next_overdue_ms()).min()
     }
 
+    /// Appends the queued records of all shards on this thread. They are acknowledged as after a poll.
+    pub(crate) fn append_queued(&self, now_ms: i64) {
+        self.states.served().values().for_each(|shard| self.append(shard, now_ms));
+    }
+
     /// Appends a shard's queued records, and arranges for them to be acknowledged once they are durable and replicated.
     fn append(&self, shard: &Shard, now_ms: i64) {
         // An append's ticket completes when its records are durable. The high watermark cannot pass them before that,

@@ -477,9 +477,7 @@ impl Engine {
             thread::sleep(Duration::from_micros(200));
         }
         if is_local && context.check().is_ok() {
-            for shard in coordinator.states().served().values() {
-                _ = shard.append_waiting(context.now_ms());
-            }
+            coordinator.append_queued(context.now_ms());
         }
     }
 }
