@@ -514,6 +514,7 @@ mod tests {
     use crate::coordinator::{
         InitProducerIdRequest, LocalMarkers, PartitionSet, PendingAnswer, ProducerIdFile, TransactionVersion,
     };
+    use crate::durability::Durability;
     use crate::io::Storage;
     use crate::io::memory::MemoryStorage;
     use crate::log::{LogConfig, LogState};
@@ -580,6 +581,24 @@ mod tests {
         let (reply, answer) = PendingAnswer::new();
         shard.end_transaction(b"id", producer, true, TransactionVersion::V2, 0, reply);
         acknowledged(answer)?;
+        assert!(is_woken.load(Ordering::SeqCst));
+        Ok(())
+    }
+
+    /// A store's close appends the last records itself, and then waits for their acknowledgement.
+    #[test]
+    fn records_that_are_appended_outside_a_poll_wake_the_coordinator_once_they_are_durable()
+    -> Result<(), Box<dyn std::error::Error>> {
+        let is_woken = Arc::new(AtomicBool::new(false));
+        let coordinator = owned(&is_woken)?;
+        let shard = coordinator.shard("", Some(b"id"))?;
+        shard.log().set_durability(Durability::OnFlush, None)?;
+        let (reply, _answer) = PendingAnswer::new();
+        shard.init_producer_id(b"id", &InitProducerIdRequest::new(60_000), 0, reply);
+
+        coordinator.append_queued(0);
+        is_woken.store(false, Ordering::SeqCst);
+        shard.log().sync()?;
         assert!(is_woken.load(Ordering::SeqCst));
         Ok(())
     }
