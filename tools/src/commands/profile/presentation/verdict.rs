@@ -268,7 +268,7 @@ fn narrow_pass(window: TimeRange, max_window: Option<Duration>) -> Option<String
     let max = duration(max_window?);
     is_over(window.high_seconds, max_window).then(|| {
         format!(
-            "The estimate is within --max-window ({max}), but its upper end of {} is not, and Kafka is often slower than \
+            "The estimate is within --max-window ({max}), but its upper end of {} is not, and Kafka can be slower than \
              estimated.",
             time(window.high_seconds)
         )
