@@ -508,7 +508,10 @@ impl Core {
 
         let mut segments = view.segments_from(from).iter().take_while(|segment| segment.base_offset() < end);
         let flushed = segments.try_for_each(|segment| segment.flush());
-        let sealed_count = view.segments.len().saturating_sub(1);
+        // A roll may have sealed the last segment without publishing the next one yet. Once the recovery point has passed
+        // that segment, no flush returns to it, so its abort count must be recorded now.
+        let has_active = view.segments.last().is_some_and(|last| !last.is_sealing());
+        let sealed_count = view.segments.len() - usize::from(has_active);
         flushed
             .and_then(|()| self.record_sealed_abort_counts(syncing, &view, from, sealed_count))
             .and_then(|()| self.write_deferred_epochs(syncing))

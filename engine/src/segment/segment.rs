@@ -27,7 +27,9 @@ use crate::io::storage::remove_if_there;
 use crate::io::{FileId, Region, Storage, StorageFile, WritableFile};
 use crate::journal::SegmentSink;
 use crate::machine::mapping::prefetch_pages;
-use crate::machine::sync::{ArcSwapOption, AtomicI64, AtomicU32, AtomicU64, Mutex, OnceLock, RwLock};
+use crate::machine::sync::{
+    ArcSwapOption, AtomicBool, AtomicI64, AtomicU32, AtomicU64, Mutex, OnceLock, RwLock,
+};
 use crate::types::Offset;
 
 /// One segment of a partition, shared by its readers (Kafka's LogSegment). A
@@ -62,6 +64,8 @@ pub struct Segment {
     pub(super) rebuilt_index: OnceLock<LiveOffsetIndex>,
     /// The aborted transactions whose markers are in this segment. Empty until they are loaded.
     pub(super) transactions: ArcSwapOption<AbortedTransactions>,
+    /// Whether a writer has begun to seal this segment, and appends have not resumed since.
+    pub(super) is_sealing: AtomicBool,
     /// The index files. Searches do not take this lock once the indexes are loaded.
     pub(super) files: Mutex<IndexFiles>,
 }
@@ -201,6 +205,7 @@ impl Segment {
             time_index: OnceLock::new(),
             rebuilt_index: OnceLock::new(),
             transactions: ArcSwapOption::empty(),
+            is_sealing: AtomicBool::new(false),
             files: Mutex::new(IndexFiles::new()),
         }
     }
@@ -347,8 +352,14 @@ impl Segment {
         Ok(stored)
     }
 
-    /// Loads the aborted transactions into memory, so that more can be appended.
-    pub(super) fn keep_transactions_in_memory(&self) -> Result<(), Error> {
+    /// Whether a writer has begun to seal this segment. It may still be the last in its log's list of segments.
+    pub(crate) fn is_sealing(&self) -> bool {
+        self.is_sealing.load(Ordering::Acquire)
+    }
+
+    /// Undoes a seal, and loads the aborted transactions into memory, so that more can be appended.
+    pub(super) fn allow_appends(&self) -> Result<(), Error> {
+        self.is_sealing.store(false, Ordering::Release);
         let entries = self.transactions()?;
         if !entries.is_in_memory() {
             self.set_transactions(entries.iter_from(0));

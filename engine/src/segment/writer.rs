@@ -7,6 +7,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::SegmentFileState;
 use super::config::SegmentConfig;
@@ -224,7 +225,7 @@ impl SegmentWriter {
 
         segment.log.reserve(config.segment_bytes_max.into());
         segment.set_offset_max(Offset(next_offset.0.saturating_sub(1)));
-        segment.keep_transactions_in_memory()?;
+        segment.allow_appends()?;
         // The largest timestamp may so far be only in the time index. Store it in the segment, where appends update it.
         segment.set_max_timestamp(segment.max_timestamp_so_far()?);
         Ok(Self::new(segment, config, now_ms))
@@ -600,11 +601,12 @@ impl SegmentWriter {
 
     /// Allows appends again after [`seal_in_place`](Self::seal_in_place), whether or not that succeeded.
     pub(crate) fn unseal(&self) -> Result<(), Error> {
-        self.segment.keep_transactions_in_memory()
+        self.segment.allow_appends()
     }
 
     /// Like [`seal`](Self::seal), but keeps the writer in case the next segment cannot be created.
     pub(crate) fn seal_in_place(&self) -> Result<Arc<Segment>, Error> {
+        self.segment.is_sealing.store(true, Ordering::Release);
         seal(&self.segment).map(|()| Arc::clone(&self.segment))
     }
 
