@@ -146,8 +146,12 @@ fn is_being_removed(
     let log_start = log.log_start_offset().0.max(epoch_start.unwrap_or(0));
     let by_deletion = number == 0 && log.segments[1].base_offset.0 <= log_start;
 
-    // A reset creates its empty segment first, and then deletes the old ones from the end.
-    let is_before_empty = matches!(&log.segments[number + 1..], [last] if last.len == 0);
+    // A reset creates its empty segment first, and then deletes the old ones from the end. With `preallocate`, the file of
+    // that segment is full of zeros.
+    let is_empty = |path: &Path| {
+        world.disk.storage.content(path).is_some_and(|bytes| bytes.iter().all(|byte| *byte == 0))
+    };
+    let is_before_empty = matches!(&log.segments[number + 1..], [last] if is_empty(&last.path));
     let by_reset = world.is_replicated() && is_before_empty && !log.recovery.clean_shutdown;
     by_swap || by_reset || (by_deletion && loss.kept_bytes.is_none())
 }
