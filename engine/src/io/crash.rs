@@ -23,6 +23,7 @@ use crate::machine::mapping::borrowed_bytes;
 use content::{CrashContent, Random, Survival};
 
 mod content;
+pub(crate) mod copy;
 
 /// An in-memory file system that simulates crashes, for durability tests. Reads see a page cache, and only synced
 /// data is certain to survive. It behaves as badly as a file system legally can, deterministically for a given seed.
@@ -327,7 +328,7 @@ impl CrashStorage {
             Some(Sabotage::Rot(suffix)) => Some(suffix),
             _ => None,
         };
-        reload_from_disk(&self.root, random, corrupted_suffix);
+        reload_from_disk(&self.root, random, &Survival::choose, corrupted_suffix);
         state.end_process();
     }
 
@@ -437,9 +438,14 @@ fn forget_files(dir: &CrashDir, name: &OsStr) {
     }
 }
 
-/// Applies a power loss to everything below `dir`: some unsynced data of each file reaches the disk, and then the cache
-/// is reloaded from the disk. One bit is flipped in each file whose name ends with `corrupted_suffix`.
-fn reload_from_disk(dir: &CrashDir, random: &mut Random, corrupted_suffix: Option<&str>) {
+/// Applies a power loss to everything below `dir`: as much unsynced data of each file as `choose` says reaches the disk,
+/// and then the cache is reloaded from the disk. One bit is flipped in each file whose name ends with `corrupted_suffix`.
+fn reload_from_disk(
+    dir: &CrashDir,
+    random: &mut Random,
+    choose: &dyn Fn(&mut Random) -> Survival,
+    corrupted_suffix: Option<&str>,
+) {
     let nodes = {
         let names = &mut dir.names.lock();
         names[CACHE] = names[DISK].clone();
@@ -447,10 +453,10 @@ fn reload_from_disk(dir: &CrashDir, random: &mut Random, corrupted_suffix: Optio
     };
     for (name, node) in nodes {
         match node {
-            CrashNode::Directory(inner) => reload_from_disk(&inner, random, corrupted_suffix),
+            CrashNode::Directory(inner) => reload_from_disk(&inner, random, choose, corrupted_suffix),
             CrashNode::File(inode) => {
                 let content = &mut *inode.content.lock();
-                let survival = Survival::choose(random);
+                let survival = choose(random);
                 content.sync_in_part(random, survival);
                 let is_corrupted =
                     corrupted_suffix.is_some_and(|suffix| name.to_string_lossy().ends_with(suffix));

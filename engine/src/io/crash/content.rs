@@ -15,7 +15,7 @@ const SECTOR: usize = 512;
 /// The page cache's page size, in bytes.
 const PAGE: usize = 4096;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct CrashContent {
     /// The copy in the page cache, which reads see.
     pub(super) cache: Vec<u8>,
@@ -38,6 +38,11 @@ pub(super) struct CrashContent {
 }
 
 impl CrashContent {
+    /// A copy that no process has open.
+    pub(super) fn unopened(&self) -> Self {
+        Self { shared_end: 0, handles: Arc::default(), ..self.clone() }
+    }
+
     /// Counts a change, and marks the pages of a range of bytes dirty.
     fn mark_dirty(&mut self, range: Range<usize>) {
         self.changes += 1;
