@@ -15,7 +15,7 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 
 use super::compaction_gate::CompactionGate;
 use super::config::{ConfigError, LogConfig};
-use super::core::{Core, LogOwner};
+use super::core::{Core, LogOwner, Syncing};
 use super::epochs::LeaderEpochFileCache;
 use super::manifest_file::ManifestFile;
 use super::offsets::LogOffsets;
@@ -466,8 +466,31 @@ impl Log {
         }
     }
 
-    /// Publishes a new segment list to readers.
+    /// Publishes a new segment list to readers. Syncs and flushes look only at that list, so a segment may leave it only
+    /// once it is flushed.
     pub(super) fn publish(&self, writer: &Writer, segments: Vec<Arc<Segment>>) {
+        debug_assert_eq!(self.unflushed_outside(&segments), None, "an unflushed segment leaves the list");
+        self.store_view(writer, segments);
+    }
+
+    /// Like [`publish`](Self::publish), for a truncation. That may drop unflushed segments, because it holds the sync lock
+    /// until their removal is durable.
+    pub(super) fn publish_truncated(&self, _: &Syncing<'_>, writer: &Writer, segments: Vec<Arc<Segment>>) {
+        self.store_view(writer, segments);
+    }
+
+    /// The base offset of a current segment that has unflushed batches, and is not among `segments`.
+    fn unflushed_outside(&self, segments: &[Arc<Segment>]) -> Option<Offset> {
+        let view = self.core.view.load();
+        let mut above_recovery_point = view.segments_from(self.recovery_point()).iter();
+        let unflushed = above_recovery_point.find(|old| {
+            let stays = segments.iter().rev().any(|new| Arc::ptr_eq(new, old));
+            !stays && old.appended_size() > 0 && !old.is_flushed()
+        });
+        unflushed.map(|segment| segment.base_offset())
+    }
+
+    fn store_view(&self, writer: &Writer, segments: Vec<Arc<Segment>>) {
         let next = self.core.view.load().next(writer.directory.clone(), segments);
         self.core.view.store(Arc::new(next));
         self.core.call_listener();

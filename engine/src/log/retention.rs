@@ -197,6 +197,7 @@ impl Log {
         // rebuild may need this segment or its snapshot.
         self.read_checkpointed_producers()?;
         self.check_writable(&self.lock())?;
+        self.flush_first_segment(first_end)?;
         self.manifest
             .begin_deletion(first_end, log_start)
             .inspect_err(|error| self.core.fail_unless_transient(error))?;
@@ -209,6 +210,18 @@ impl Log {
         self.core.leaving_segments.lock().remove(&first.base_offset());
         self.manifest.end_deletion(first.base_offset());
         Ok(Some(first))
+    }
+
+    /// Flushes the first segment, which ends at `end`, before it leaves the list. Later syncs and flushes no longer find
+    /// it. If a power loss then brought it back with less than it had, recovery would delete the segments after it.
+    fn flush_first_segment(&self, end: Offset) -> Result<(), Error> {
+        if self.recovery_point() >= end {
+            return Ok(());
+        }
+        // This is no flush of the log, whose abort counts need disk space. Retention must work on a full disk.
+        let _syncing = self.core.lock_working_syncs()?;
+        let first = Arc::clone(&self.core.view.load().segments[0]);
+        first.flush().inspect_err(|error| self.core.fail_unless_transient(error))
     }
 
     /// Removes the first segment from the list that readers and the journal see, if all of it is below the log start.

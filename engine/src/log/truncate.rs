@@ -134,12 +134,12 @@ impl Log {
 
         // Then remove the records.
         if removes_segments {
-            self.delete_later_segments(writer, &view.segments, last, now_ms)?;
+            self.delete_later_segments(syncing, writer, &view.segments, last, now_ms)?;
         }
         self.lower_cleaner_offset(remaining[last].base_offset())?;
         // While anything still holds the last segment, its file must be copied instead of truncated in place.
         drop(view);
-        let data_end = self.truncate_last_segment(writer, remaining, offset, new_start, now_ms)?;
+        let data_end = self.truncate_last_segment(syncing, writer, remaining, offset, new_start, now_ms)?;
 
         if data_end < new_start {
             // The batch that held the log start is gone. What is left can no longer be read, and recovery would find
@@ -175,6 +175,7 @@ impl Log {
     /// Deletes the `segments` after number `last`, and makes that one the active segment.
     fn delete_later_segments(
         &self,
+        syncing: &Syncing<'_>,
         writer: &mut Writer,
         segments: &[Arc<Segment>],
         last: usize,
@@ -188,7 +189,7 @@ impl Log {
 
         // Readers must stop finding the segments before their files are deleted.
         writer.truncations += 1;
-        self.publish(writer, segments[..=last].to_vec());
+        self.publish_truncated(syncing, writer, segments[..=last].to_vec());
 
         // The newest segment is deleted first, so that a crash leaves no gap.
         let newest_first: Vec<_> = segments[last + 1..].iter().rev().cloned().collect();
@@ -203,6 +204,7 @@ impl Log {
     /// offset after the last remaining record, which can be below `offset`.
     fn truncate_last_segment(
         &self,
+        syncing: &Syncing<'_>,
         writer: &mut Writer,
         mut segments: Vec<Arc<Segment>>,
         offset: Offset,
@@ -223,12 +225,12 @@ impl Log {
         });
 
         // Publish the shorter `Segment` before the file shrinks, so that no new reader can take the longer one.
-        self.publish(writer, segments.clone());
+        self.publish_truncated(syncing, writer, segments.clone());
         writer.active().truncate_file()?;
 
         // If a reader still held the longer one, the file was copied, which has replaced the `Segment` once more.
         segments[last] = Arc::clone(writer.active().segment());
-        self.publish(writer, segments);
+        self.publish_truncated(syncing, writer, segments);
         Ok(data_end)
     }
 
@@ -457,7 +459,7 @@ impl Log {
             high_watermark: log_start,
             log_end_offset: offset,
         });
-        self.publish(writer, segments);
+        self.publish_truncated(syncing, writer, segments);
         self.store_high_watermark(writer, offset);
         self.core.set_recovery_point(recovery_point);
         *self.core.truncated_gap.lock() = offset..offset;

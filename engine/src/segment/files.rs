@@ -314,11 +314,21 @@ impl IndexFiles {
             if file.is_none() {
                 *file = open_if_there(storage, &path)?;
             }
-            if let Some(file) = file {
-                files.push(UnsyncedFile { path, file: Arc::clone(file), changes: Arc::clone(changes) });
+            match file {
+                Some(file) => {
+                    files.push(UnsyncedFile { path, file: Arc::clone(file), changes: Arc::clone(changes) })
+                }
+                // A file that does not exist has nothing to sync, and its creation counts as a change.
+                None => changes.sync(|| Ok::<_, Error>(()))?,
             }
         }
         Ok(files)
+    }
+
+    pub(super) fn are_synced(&self) -> bool {
+        [&self.offset.changes, &self.time.changes, &self.transaction_changes]
+            .iter()
+            .all(|changes| changes.are_synced())
     }
 
     /// Closes the transaction index, before appends to a sealed segment resume. That segment's entries may have been

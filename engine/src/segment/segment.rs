@@ -552,6 +552,11 @@ impl Segment {
         self.buffer.changes.are_synced()
     }
 
+    /// Whether the batches and the index files are synced.
+    pub(crate) fn is_flushed(&self) -> bool {
+        self.is_synced() && self.files.lock().are_synced()
+    }
+
     /// Starts writing dirty pages without waiting.
     pub(crate) fn start_writeback(&self) {
         if self.write_buffered().is_ok() {
