@@ -501,6 +501,9 @@ impl Core {
         if end <= from {
             return Ok(());
         }
+        if self.is_deleted.load(Ordering::Acquire) {
+            return Err(Error::Closed { partition: self.topic_partition.clone() });
+        }
         // A seal and a flush both lock the segment's files. So a roll sees this target, or this flush sees its seal.
         self.flush_target.store(end.0, Ordering::Release);
         let view = self.view.load_full();

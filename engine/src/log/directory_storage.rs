@@ -4,17 +4,21 @@
 //! failed sync may lose the file names of all those threads, but the kernel may report it to only one of them. So every
 //! such sync passes through one [`DirectoryStorage`], which runs the syncs one at a time and repeats the first failure
 //! to every later caller.
+//!
+//! A handle can outlive its log's close, deletion or reopening, after which the directory may belong to another log. So
+//! each of those *revokes* the storage, which then creates, renames and opens no file for writing.
 
 use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use nix::libc;
 
 use crate::error::Error;
 use crate::io::{Changes, Entry, Storage, StorageFile, WritableFile, clone_error};
-use crate::machine::sync::Mutex;
+use crate::machine::sync::{AtomicBool, Mutex};
 
 /// The storage through which an open log and its segments reach their directory. Do not use it for another directory.
 #[derive(Debug)]
@@ -26,11 +30,30 @@ pub(crate) struct DirectoryStorage {
     required: Changes,
     /// The first failure of a sync. Locked during each sync.
     failure: Mutex<Option<io::Error>>,
+    is_revoked: AtomicBool,
 }
 
 impl DirectoryStorage {
     pub(super) fn new(inner: Arc<dyn Storage>) -> Self {
-        Self { inner, all: Changes::none(), required: Changes::none(), failure: Mutex::new(None) }
+        Self {
+            inner,
+            all: Changes::none(),
+            required: Changes::none(),
+            failure: Mutex::new(None),
+            is_revoked: AtomicBool::new(false),
+        }
+    }
+
+    /// Removals stay possible, because a closed log still removes the files of its deleted segments.
+    pub(super) fn revoke(&self) {
+        self.is_revoked.store(true, Ordering::Release);
+    }
+
+    fn check_not_revoked(&self) -> io::Result<()> {
+        if self.is_revoked.load(Ordering::Acquire) {
+            return Err(io::Error::other("its log was closed, deleted or reopened"));
+        }
+        Ok(())
     }
 
     /// The storage below this one, for other directories and for files that need no sync of the directory.
@@ -93,14 +116,17 @@ impl Storage for DirectoryStorage {
     }
 
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
+        self.check_not_revoked()?;
         self.count_change(self.inner.create_file(path))
     }
 
     fn copy_start(&self, from: &Path, to: &Path, len: u64) -> io::Result<Arc<dyn WritableFile>> {
+        self.check_not_revoked()?;
         self.count_change(self.inner.copy_start(from, to, len))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.check_not_revoked()?;
         self.count_change(self.inner.rename(from, to))
     }
 
@@ -129,6 +155,7 @@ impl Storage for DirectoryStorage {
     }
 
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
+        self.check_not_revoked()?;
         self.inner.open_writable(path)
     }
 

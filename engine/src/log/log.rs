@@ -524,8 +524,8 @@ impl Log {
         // Under this lock, a concurrent flush either ends before the rename, or finds the log deleted.
         let syncing = self.core.lock_syncs();
         if let Some(to) = new_directory {
-            self.core
-                .storage
+            // A retired log can still be deleted, so this passes by its revoked storage.
+            self.storage()
                 .rename(&writer.directory, to)
                 .inspect_err(|_| self.compaction.reopen())
                 .map_err(Error::io("rename", &writer.directory))?;
@@ -535,6 +535,7 @@ impl Log {
             }
         }
 
+        self.revoke_writes();
         writer.active = None;
         writer.checkpoint_status.abandon();
         *deferred = None;
@@ -554,7 +555,8 @@ impl Log {
     /// concurrently.
     ///
     /// # Errors
-    /// [`Error::Io`], which poisons the log if a sync failed; [`Error::Poisoned`].
+    /// [`Error::Io`], which poisons the log if a sync failed; [`Error::Poisoned`]; [`Error::Closed`] if the partition was
+    /// deleted.
     pub fn flush(&self, offset: Offset) -> Result<(), Error> {
         self.check_process()?;
         self.core.check_not_poisoned()?;
@@ -606,6 +608,7 @@ impl Log {
             if self.core.storage.has_changed() {
                 self.core.storage.sync(&writer.directory)?;
             }
+            self.revoke_writes();
             self.core.record_closed(&syncing, end);
             Ok(())
         });
@@ -653,9 +656,7 @@ impl Log {
         *self.deferred_snapshot.lock() = None;
         let syncing = self.core.lock_syncs();
         self.core.view.load().segments.iter().for_each(|segment| load_indexes(segment));
-        // Write the buffered appends now. If they stayed, a reader of this log would later write them into the file of
-        // the reopened log.
-        let _ = writer.write_buffered();
+        self.revoke_writes();
         self.core.poison_and_stop_syncs("the log was reopened");
         writer.active = None;
         writer.checkpoint_status.abandon();
@@ -663,6 +664,20 @@ impl Log {
         self.core.owner.lock().take();
         drop((syncing, writer, files));
         self.core.notify();
+    }
+
+    /// Ends this log's writes to its directory, which another log may open next. The caller holds all of the log's locks.
+    fn revoke_writes(&self) {
+        self.empty_buffers();
+        self.core.storage.revoke();
+    }
+
+    /// Writes the buffered appends, so that no later read does so through a file that is still open. A failed write is
+    /// never repeated. After a failed truncation, any segment may have such appends, and there may be no active one.
+    fn empty_buffers(&self) {
+        for segment in &self.core.view.load().segments {
+            let _ = segment.write_buffered();
+        }
     }
 
     /// Copies the settings that are not part of [`LogConfig`].
@@ -681,8 +696,8 @@ impl Drop for Log {
             // The core is leaked, because dropping it could wait for the parent's sync threads.
             return std::mem::forget(Arc::clone(&self.core));
         }
-        // A `LogView` can outlive the log. Write the buffered appends now, so that its reads have nothing to write.
-        let _ = self.lock().write_buffered();
+        // A `LogView` can outlive the log.
+        self.empty_buffers();
         if self.core.is_poisoned() {
             // The syncer may keep the core alive, which must not block reopening the log.
             self.core.owner.lock().take();
