@@ -67,6 +67,8 @@ impl SegmentWriter {
         let log = if segment.file_size()? == kept {
             Arc::clone(&segment.log)
         } else {
+            // Only the old handle knows of a sync that has failed when a file cache closed it.
+            segment.sync_written()?;
             // Give the new segment a handle of its own. The storage can then tell whether readers still hold the old
             // segment's handle.
             storage.open_writable(&location.path(SegmentFileKind::Log)).map_err(|e| segment.io("open", e))?
