@@ -111,10 +111,29 @@ impl Log {
         })
     }
 
+    /// Prepares a new log `start` after a truncation inside a batch. The files then end before the log does, and recovery
+    /// refuses a log that ends below its start. So a segment or a batch after that gap must be durable first.
+    fn store_end_after_gap(&self, writer: &mut Writer, start: Offset) -> Result<(), Error> {
+        let gap = self.core.truncated_gap.lock().clone();
+        if gap.is_empty() || start <= gap.start || self.durable_offset() > gap.end {
+            return Ok(());
+        }
+        let end = self.log_end_offset();
+        let active = writer.active();
+        if end == gap.end && active.base_offset() < end {
+            // The caller has given no time, and the new segment needs one only if its records have no timestamps.
+            let now_ms = active.created_ms();
+            self.roll_at(writer, end, now_ms)?;
+        }
+        self.core.sync_to(end)?;
+        self.sync_directory_if_required()
+    }
+
     pub(super) fn raise_log_start(&self, writer: &mut Writer, offset: Offset) -> Result<bool, Error> {
         if offset <= self.log_start_offset() {
             return Ok(false);
         }
+        self.store_end_after_gap(writer, offset)?;
         // A roll may have left its producer snapshot to be written later. After a crash, that snapshot is rebuilt from
         // the last sealed segment. If the new log start rules out such a rebuild, write the snapshot now.
         let last_sealed_base =

@@ -599,6 +599,11 @@ impl SegmentWriter {
         self.seal_in_place()
     }
 
+    /// The Unix time in ms from which the age of a segment without timestamps counts.
+    pub(crate) fn created_ms(&self) -> i64 {
+        self.created_ms
+    }
+
     /// Allows appends again after [`seal_in_place`](Self::seal_in_place), whether or not that succeeded.
     pub(crate) fn unseal(&self) -> Result<(), Error> {
         self.segment.allow_appends()
