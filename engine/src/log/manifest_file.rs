@@ -118,7 +118,8 @@ impl ManifestFile {
         })
     }
 
-    /// Notes that the first segments, up to the one at `base_offset`, are durably deleted.
+    /// Notes that the first segments, up to the one at `base_offset`, are deleted. That is durable, or the directory requires
+    /// a sync.
     pub(super) fn end_deletion(&self, base_offset: Offset) {
         self.note(|manifest| manifest.sealed.retain(|segment| segment.base_offset > base_offset));
     }

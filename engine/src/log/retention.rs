@@ -204,11 +204,14 @@ impl Log {
         let Some(first) = self.change_unnotified(|writer| self.unpublish_first(writer))? else {
             return Ok(None);
         };
-        self.rename_to_deleted(&first, now_ms).inspect_err(|error| self.core.fail_unless_transient(error))?;
-        // After a transient failure, the next sync of the log repeats this one.
-        self.sync_directory().inspect_err(|_| self.core.storage.require_sync())?;
-        self.core.leaving_segments.lock().remove(&first.base_offset());
+        // Nothing would repeat the rename, so even a transient failure poisons the log.
+        self.rename_to_deleted(&first, now_ms).inspect_err(|error| self.core.fail(error))?;
+
+        // After a transient failure, the next sync of the log or write of the manifest repeats this sync first.
+        let synced = self.sync_directory().inspect_err(|_| self.core.storage.require_sync());
         self.manifest.end_deletion(first.base_offset());
+        synced?;
+        self.core.leaving_segments.lock().remove(&first.base_offset());
         Ok(Some(first))
     }
 
