@@ -105,7 +105,7 @@ pub struct LogManager {
     /// The partitions whose checkpointed log start offset is at or below their first local segment, as with tiered
     /// storage.
     pub(super) remote_starts: Mutex<BTreeMap<TopicPartition, TieredStart>>,
-    /// Serialises reopening, deleting and checkpoints.
+    /// Serialises creating, reopening, deleting and checkpoints.
     pub(crate) reopening: ReentrantMutex<()>,
     was_clean: bool,
     /// The four checkpoint files, and the directory's lock.
@@ -360,13 +360,6 @@ impl LogManager {
         now_ms: i64,
     ) -> Result<Arc<Log>, Error> {
         self.reopen(partition, now_ms)?;
-        let mut logs = self.logs.write();
-        if let Some(log) = logs.get(partition) {
-            if let Some(topic_id) = topic_id {
-                self.keep_topic_id(log, topic_id)?;
-            }
-            return Ok(Arc::clone(log));
-        }
 
         let name = partition.to_string();
         let path = self.path.join(&name);
@@ -380,14 +373,14 @@ impl LogManager {
             return Err(Error::NotRead { path, reason: "not a legal partition name".to_owned() });
         }
 
-        // The checkpoint files may still have entries of an earlier partition with this name.
-        let had_entries = self.unopened_entries.lock().remove(partition);
-        if had_entries {
-            self.stale.lock().insert(partition.clone());
-        }
-        if self.stale.lock().contains(partition) {
-            // Rewrite the files without those entries, so that the new partition does not inherit them.
-            self.write_checkpoints(&logs, ONE_THREAD)?;
+        let _reopening = self.reopening.lock();
+        // This may run callbacks, which can create the partition themselves. So it precedes the lookup.
+        self.forget_predecessor(partition)?;
+        if let Some(log) = self.log(partition) {
+            if let Some(topic_id) = topic_id {
+                self.keep_topic_id(&log, topic_id)?;
+            }
+            return Ok(log);
         }
         self.checkpoints.forget_cleaner_offsets(std::slice::from_ref(partition))?;
 
@@ -399,8 +392,19 @@ impl LogManager {
 
         log.set_checkpoint_owner(Arc::clone(&self.checkpoints) as _);
         let log = Arc::new(log);
-        logs.insert(partition.clone(), Arc::clone(&log));
+        self.logs.write().insert(partition.clone(), Arc::clone(&log));
         Ok(log)
+    }
+
+    /// Rewrites the checkpoint files if they still have entries of an earlier partition with this name, which a new one
+    /// would inherit.
+    fn forget_predecessor(&self, partition: &TopicPartition) -> Result<(), Error> {
+        let had_entries = self.unopened_entries.lock().remove(partition);
+        if had_entries {
+            self.stale.lock().insert(partition.clone());
+        }
+        let is_stale = self.stale.lock().contains(partition);
+        if is_stale { self.checkpoint() } else { Ok(()) }
     }
 
     /// Recovers a [poisoned](Log::is_poisoned) log from its files and returns the new log. Returns a healthy log as it
