@@ -1,7 +1,7 @@
 //! Names and paths of earlier releases.
 
 pub use super::append::CoordinatorRecord;
-pub use super::core::LogOwner;
+pub use super::owner::LogOwner;
 pub use super::{CheckpointError as CheckpointFault, LogListing as LogSnapshot, LogView as HeldLog};
 
 impl super::Log {

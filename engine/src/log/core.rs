@@ -22,6 +22,7 @@ use super::abort_counts::AbortCounts;
 use super::directory_storage::DirectoryStorage;
 use super::epochs::LeaderEpochFileCache;
 use super::offsets::{LogOffsets, PublishedOffsets};
+use super::owner::LogOwner;
 pub(super) use super::segment_list::SegmentList;
 use super::state_files;
 use crate::batch::Limits;
@@ -32,53 +33,6 @@ use crate::journal::JournaledLog;
 use crate::machine::sync::{ArcSwap, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock};
 use crate::segment::SegmentFileKind;
 use crate::types::{Offset, TopicPartition};
-
-/// The keeper of a log's recovery point and cleaner checkpoints.
-pub trait LogOwner: Debug + Send + Sync {
-    /// Durably lowers the checkpointed recovery point to at most `offset`. Called during a truncation, before the
-    /// next append.
-    ///
-    /// # Errors
-    /// Any error fails the truncation.
-    fn lower_recovery_point(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error>;
-
-    /// Durably lowers the checkpointed high watermark to at most `offset`. Called before a truncation removes records.
-    /// The default does nothing.
-    ///
-    /// # Errors
-    /// Any error fails the truncation.
-    fn lower_high_watermark(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
-        let _ = (partition, offset);
-        Ok(())
-    }
-
-    /// Lowers the cleaner checkpoint to at most `offset`, the base offset of the last remaining segment. Called
-    /// during a truncation, before the next append.
-    ///
-    /// # Errors
-    /// Any error fails the truncation.
-    fn lower_cleaner_offset(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error>;
-
-    /// Durably lowers the checkpointed log start offset to at most `offset`. Called before a truncation that may make
-    /// the log end below its present start, even if only for a moment. The default does nothing.
-    ///
-    /// # Errors
-    /// Any error fails the truncation.
-    fn lower_log_start(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
-        let _ = (partition, offset);
-        Ok(())
-    }
-
-    /// Returns the checkpointed log start offset, which is 0 without an entry. The default is `None`, for an owner that
-    /// does not know it.
-    ///
-    /// # Errors
-    /// Any error fails the truncation.
-    fn stored_log_start(&self, partition: &TopicPartition) -> Result<Option<Offset>, Error> {
-        let _ = partition;
-        Ok(None)
-    }
-}
 
 /// The ways in which a log gives disk space back sooner than its Kafka settings would. By default there are none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -15,10 +15,11 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 
 use super::compaction_gate::CompactionGate;
 use super::config::{ConfigError, LogConfig};
-use super::core::{Core, LogOwner, Syncing};
+use super::core::{Core, Syncing};
 use super::epochs::LeaderEpochFileCache;
 use super::manifest_file::ManifestFile;
 use super::offsets::LogOffsets;
+use super::owner::LogOwner;
 use super::recovery::{Extent, WrittenFile, check_transaction_indexes, producers_at, remove_stray_snapshots};
 use super::state_files::list_snapshots;
 use super::writer::{DeferredSnapshot, SEGMENT_DESCRIPTORS, Writer, load_indexes, segment_config};

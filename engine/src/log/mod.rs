@@ -83,6 +83,7 @@ pub(crate) mod manifest;
 pub(crate) mod manifest_file;
 mod markers;
 mod offsets;
+pub(crate) mod owner;
 mod producers;
 mod reclaim;
 mod records;

@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use super::core::LogOwner;
 use super::log::Log;
+use super::owner::LogOwner;
 use super::writer::Writer;
 use crate::error::Error;
 use crate::segment::segment::Segment;

@@ -13,7 +13,7 @@ use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::io::storage::{read_small, replace_file, replace_file_unsynced};
 use crate::io::{FileLock, Storage};
-use crate::log::core::LogOwner;
+use crate::log::owner::LogOwner;
 use crate::log_dir::files::OffsetCheckpoint;
 use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,

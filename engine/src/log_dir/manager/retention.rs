@@ -13,7 +13,7 @@ use super::log_manager::{LogManager, PendingRemoval};
 use crate::error::Error;
 use crate::io::storage::list_names;
 use crate::io::{EntryKind, Freeing};
-use crate::log::core::LogOwner;
+use crate::log::owner::LogOwner;
 use crate::log::{DeletedSegments, Log};
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState, deleted_name};
 use crate::types::{Offset, TopicPartition};
