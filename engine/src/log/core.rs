@@ -300,6 +300,14 @@ impl Core {
         if self.are_syncs_stopped.load(Ordering::Acquire) { self.check_not_poisoned() } else { Ok(()) }
     }
 
+    /// Fails if the partition was deleted. Its directory may then be gone, or belong to a new partition.
+    fn check_not_deleted(&self) -> Result<(), Error> {
+        if self.is_deleted.load(Ordering::Acquire) {
+            return Err(Error::Closed { partition: self.topic_partition.clone() });
+        }
+        Ok(())
+    }
+
     /// Rejects further writes. Existing records can still become durable.
     pub(super) fn poison(&self, cause: impl Into<Poison>) {
         let cause = cause.into();
@@ -424,6 +432,7 @@ impl Core {
         if end <= durable {
             return Ok(());
         }
+        self.check_not_deleted()?;
         let view = self.view.load_full();
         self.write_buffered(&view)?;
 
@@ -455,9 +464,7 @@ impl Core {
         if end <= from {
             return Ok(());
         }
-        if self.is_deleted.load(Ordering::Acquire) {
-            return Err(Error::Closed { partition: self.topic_partition.clone() });
-        }
+        self.check_not_deleted()?;
         // A seal and a flush both lock the segment's files. So a roll sees this target, or this flush sees its seal.
         self.flush_target.store(end.0, Ordering::Release);
         let view = self.view.load_full();

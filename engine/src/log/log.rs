@@ -118,7 +118,8 @@ impl Log {
     /// neither syncs the indexes nor advances the recovery point. Appends can run concurrently.
     ///
     /// # Errors
-    /// [`Error::Io`], which poisons the log if a sync failed; [`Error::Poisoned`].
+    /// [`Error::Io`], which poisons the log if a sync failed; [`Error::Poisoned`]; [`Error::Closed`] if the partition was
+    /// deleted.
     pub fn sync(&self) -> Result<(), Error> {
         self.check_process()?;
         let synced = self.core.sync_to(self.log_end_offset()).and_then(|()| self.sync_page_cache());

@@ -200,7 +200,13 @@ impl Store {
         }
         let partitions = self.0.catalog().partitions();
         partitions.iter().for_each(|partition| partition.log().start_writeback());
-        partitions.iter().try_for_each(|partition| partition.check_write(partition.log().sync()))?;
+        for partition in &partitions {
+            let synced = partition.check_write(partition.log().sync());
+            // Its topic may have been deleted since the list was taken.
+            if !partition.is_deleted() {
+                synced?;
+            }
+        }
         maintenance::checkpoint(self.0.catalog())
     }
 
