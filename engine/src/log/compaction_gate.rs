@@ -1,6 +1,6 @@
 //! State that a log shares with its compaction passes:
 //!
-//! - a gate, through which a deletion or a reopening of the log cancels a pass and waits for it;
+//! - a gate, through which a close, a deletion or a reopening of the log cancels a pass and waits for it;
 //! - a flag that lifts the pass's throttle;
 //! - the tombstones that the pass must keep.
 
@@ -86,6 +86,17 @@ impl CompactionGate {
     pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
         drop(self.running.lock());
+    }
+
+    /// Like [`close`](Self::close), but only for the time of `work`.
+    pub(crate) fn without_passes<T>(&self, work: impl FnOnce() -> T) -> T {
+        let was_closed = self.is_closed();
+        self.close();
+        let result = work();
+        if !was_closed {
+            self.reopen();
+        }
+        result
     }
 
     pub(crate) fn reopen(&self) {

@@ -570,7 +570,7 @@ impl Log {
     }
 
     /// Flushes the log, trims the index files and writes a producer snapshot. It syncs only the files that have
-    /// changed. The log stays readable. A second call does nothing.
+    /// changed, and cancels a running compaction pass. The log stays readable. A second call does nothing.
     ///
     /// # Errors
     /// [`Error::Io`] or [`Error::Poisoned`]. The caller must then not write the clean shutdown marker.
@@ -581,7 +581,17 @@ impl Log {
 
     /// Like [`close`](Self::close), also on a store's log.
     pub(crate) fn close_unguarded(&self) -> Result<(), Error> {
-        let result = self.change_segments(|writer| {
+        self.check_process()?;
+        // A running pass would go on to write through its open files. A later one finds the log closed.
+        let closed = self.compaction.without_passes(|| self.flush_and_close());
+        match closed {
+            Err(Error::Closed { .. }) => Ok(()),
+            other => other,
+        }
+    }
+
+    fn flush_and_close(&self) -> Result<(), Error> {
+        self.change_segments(|writer| {
             let end = self.log_end_offset();
             self.finish_snapshot_writes()?;
             let syncing = self.core.lock_syncs();
@@ -613,11 +623,7 @@ impl Log {
             self.revoke_writes();
             self.core.record_closed(&syncing, end);
             Ok(())
-        });
-        match result {
-            Err(Error::Closed { .. }) => Ok(()),
-            other => other,
-        }
+        })
     }
 
     /// Writes a producer snapshot at the log's `end`, which spares the next open a replay, unless a recent one exists.
