@@ -301,7 +301,7 @@ impl Core {
     }
 
     /// Fails if the partition was deleted. Its directory may then be gone, or belong to a new partition.
-    fn check_not_deleted(&self) -> Result<(), Error> {
+    pub(super) fn check_not_deleted(&self) -> Result<(), Error> {
         if self.is_deleted.load(Ordering::Acquire) {
             return Err(Error::Closed { partition: self.topic_partition.clone() });
         }

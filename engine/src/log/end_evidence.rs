@@ -52,8 +52,12 @@ impl Log {
         Ok(())
     }
 
-    /// The recovery point and the high watermark for the checkpoint files. Neither claims a truncated record.
+    /// The recovery point and the high watermark for the checkpoint files. Neither claims a truncated or deleted record.
     pub(crate) fn offsets_to_checkpoint(&self) -> (Offset, Offset) {
+        // A deletion in place that has failed leaves its log among the open ones, without some of its segments.
+        if self.core.check_not_deleted().is_err() {
+            return (Offset(0), Offset(0));
+        }
         // Read the gap first. Otherwise a truncation could finish in between, and its gap would miss the old offsets.
         let gap = self.core.truncated_gap.lock().clone();
         (before_gap(&gap, self.recovery_point()), before_gap(&gap, self.high_watermark()))

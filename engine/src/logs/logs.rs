@@ -238,7 +238,7 @@ impl Logs {
     }
 
     /// Durably deletes a partition, and returns whether it was open. Its files are removed after its
-    /// `file_delete_delay_ms`, or by the close.
+    /// `file_delete_delay_ms`, or by the close. On overlayfs, a crash can [leave a part](crate::log_dir::LogManager::delete) of it.
     ///
     /// # Errors
     /// [`Error::Io`]

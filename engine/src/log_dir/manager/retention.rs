@@ -49,7 +49,7 @@ impl LogManager {
     /// stay valid.
     ///
     /// A directory that cannot be renamed, as in a lower layer of overlayfs, is removed at once. A crash or an error
-    /// may then leave a part of the partition; call this again.
+    /// may then leave a part of the partition. Call this again, or remove its directory if the next open refuses it.
     ///
     /// # Errors
     /// [`Error::Io`]
