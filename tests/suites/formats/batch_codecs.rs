@@ -121,6 +121,19 @@ fn the_decompression_limit_is_exact_and_inclusive() {
 }
 
 #[test]
+fn a_zstd_block_over_128_kib_is_refused_even_after_a_larger_batch() {
+    // A frame with a window of 2 MiB, and one block that repeats a byte 200,000 times.
+    let frame = [0x28, 0xb5, 0x2f, 0xfd, 0, 0x58, 0x03, 0x6a, 0x18, 7];
+    let larger = Codec::Zstd.compress(&[7; 220_000]);
+    let limits = Limits::default();
+
+    let mut decompressor = Decompressor::new();
+    decompressor.decompress(Compression::Zstd, &larger, &limits).expect("a valid frame");
+    let result = decompressor.decompress(Compression::Zstd, &frame, &limits).map(<[u8]>::len);
+    assert!(matches!(result, Err(CompressionError::Damaged { .. })), "{result:?}");
+}
+
+#[test]
 fn a_corrupt_stream_is_refused_or_stays_within_the_limit() {
     let limits = Limits::default().with_decompressed_bytes_max(1 << 20);
     let mut refused = 0;

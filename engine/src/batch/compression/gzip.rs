@@ -7,11 +7,15 @@ use std::io::Write;
 
 use super::{Compression, CompressionError, Limits, read_bounded};
 
+fn damaged(error: std::io::Error) -> CompressionError {
+    CompressionError::Damaged { codec: Compression::Gzip, reason: error.to_string() }
+}
+
 pub(super) fn decompress(stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionError> {
     let mut rest = stored;
     loop {
         let mut member = GzDecoder::new(rest);
-        read_bounded(Compression::Gzip, &mut member, out, limits)?;
+        read_bounded(Compression::Gzip, &mut member, damaged, out, limits)?;
         rest = member.into_inner();
         // Another member follows only if the rest starts with gzip's magic number.
         if !rest.starts_with(&[0x1f, 0x8b]) {
@@ -27,8 +31,5 @@ pub(super) fn compress(
 ) -> Result<(), CompressionError> {
     let level = level.map(|level| flate2::Compression::new(level.clamp(0, 9).unsigned_abs()));
     let mut encoder = GzEncoder::new(out, level.unwrap_or_default());
-    encoder
-        .write_all(records)
-        .and_then(|()| encoder.try_finish())
-        .map_err(|e| CompressionError::Damaged { codec: Compression::Gzip, reason: e.to_string() })
+    encoder.write_all(records).and_then(|()| encoder.try_finish()).map_err(damaged)
 }

@@ -298,25 +298,30 @@ impl Decompressor {
     }
 }
 
-/// Reads `reader` to its end into `out`, refusing to hold more than the limit.
+/// Reads `reader` to its end into `out`, refusing to hold more than the limit. `convert` maps the reader's errors.
 #[cfg(any(feature = "gzip", feature = "zstd"))]
 fn read_bounded(
     codec: Compression,
     reader: &mut dyn std::io::Read,
+    convert: fn(std::io::Error) -> CompressionError,
     out: &mut Vec<u8>,
     limits: &Limits,
 ) -> Result<(), CompressionError> {
     use std::io::Read;
-    let capacity = limits.decompressed_bytes_max.saturating_sub(out.len());
+    // zstd skips its checks of the window and the blocks for a frame whose stated size fits in one read. So the size of a
+    // read must not depend on how far `out` has grown, as it would with `read_to_end`. Kafka reads this many bytes too.
+    const READ_BYTES: usize = 16 << 10;
+
     // Ask for one byte more than fits, to tell output that is exactly at the limit from output that exceeds it.
-    let read =
-        reader.take((capacity as u64).saturating_add(1)).read_to_end(out).map_err(|error| {
-            match error.kind() {
-                std::io::ErrorKind::OutOfMemory => CompressionError::OutOfMemory(codec),
-                _ => CompressionError::Damaged { codec, reason: error.to_string() },
-            }
-        })?;
-    if read > capacity {
+    let capacity = limits.decompressed_bytes_max.saturating_sub(out.len());
+    let mut reader = reader.take((capacity as u64).saturating_add(1));
+    let mut chunk = [0; READ_BYTES];
+    while let len @ 1.. = reader.read(&mut chunk).map_err(convert)? {
+        out.try_reserve(len).map_err(|_| CompressionError::OutOfMemory(codec))?;
+        out.extend_from_slice(&chunk[..len]);
+    }
+
+    if reader.limit() == 0 {
         return Err(CompressionError::TooLarge { limit: limits.decompressed_bytes_max });
     }
     Ok(())

@@ -1,10 +1,12 @@
 //! Concatenated zstd frames. Trailing bytes or a truncated stream are errors.
 
 use std::fmt;
-use std::io::{self, ErrorKind, Read};
+use std::io;
 
 use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode::ZSTD_error_memory_allocation;
-use zstd::zstd_safe::{CCtx, CParameter, DCtx, compress_bound, find_frame_compressed_size};
+use zstd::zstd_safe::{
+    CCtx, CParameter, DCtx, compress_bound, find_frame_compressed_size, get_frame_content_size,
+};
 
 use super::{Compression, CompressionError, Limits, read_bounded};
 use crate::machine::memory_bound::refuse_if_bounded;
@@ -19,10 +21,12 @@ const LEVEL_MAX: i32 = 22;
 /// The base-2 logarithm of the largest accepted window: 128 MiB, as in the reference decoder. Every level below 20
 /// needs at most 8 MiB.
 const WINDOW_LOG_MAX: u32 = 27;
-/// The largest context that is kept for the next batch. It has space for the 2 MiB window of the default level.
+/// The largest context that the encoder keeps for the next batch. It has space for the default level's 2 MiB window.
 const KEPT_BYTES_MAX: usize = 3 << 20;
 /// The space for the output that a frame gets at least, when it is decoded in one call.
 const ONE_CALL_BYTES_MIN: usize = 64 << 10;
+/// The most bytes that a block may decode to (RFC 8878).
+const BLOCK_BYTES_MAX: usize = 128 << 10;
 
 /// The library allocates its window with `malloc`, and reports a failure like corrupt data. This tells the two apart by
 /// the error code, because any crate in a program can strip the library's messages with the feature `thin`.
@@ -43,22 +47,7 @@ fn convert(error: io::Error) -> CompressionError {
     CompressionError::Damaged { codec: Compression::Zstd, reason: error.to_string() }
 }
 
-/// A decoder whose failed allocations have the kind [`ErrorKind::OutOfMemory`], which [`read_bounded`] looks for.
-struct CheckedDecoder<R>(R);
-
-impl<R: Read> Read for CheckedDecoder<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        match self.0.read(buffer) {
-            Err(error) if is_out_of_memory(&error) => {
-                refuse_if_bounded();
-                Err(ErrorKind::OutOfMemory.into())
-            }
-            result => result,
-        }
-    }
-}
-
-/// The decoder's state between batches. Setting it up costs as much as decoding a small batch.
+/// The state of the [fast path](decode_in_one_call) between batches. Setting it up costs as much as decoding a small batch.
 #[derive(Default)]
 pub(super) struct ZstdContext(Option<DCtx<'static>>);
 
@@ -75,17 +64,18 @@ impl ZstdContext {
         out: &mut Vec<u8>,
         limits: &Limits,
     ) -> Result<(), CompressionError> {
-        // After an error the context may be in the middle of a frame, so it is put back only on success.
-        let mut context = self.0.take().or_else(DCtx::try_create).ok_or_else(out_of_memory)?;
-        if !decode_in_one_call(&mut context, stored, out, limits) {
-            out.clear();
-            let mut decoder = zstd::stream::read::Decoder::with_context(stored, &mut context);
-            decoder.window_log_max(WINDOW_LOG_MAX).map_err(convert)?;
-            read_bounded(Compression::Zstd, &mut CheckedDecoder(decoder), out, limits)?;
+        self.0 = self.0.take().or_else(DCtx::try_create);
+        if decode_in_one_call(self.0.as_mut().ok_or_else(out_of_memory)?, stored, out, limits) {
+            return Ok(());
         }
-        // Keep the context for the next batch, unless a large window has made it grow.
-        self.0 = (context.sizeof() <= KEPT_BYTES_MAX).then_some(context);
-        Ok(())
+
+        // The stream gets a new context. A used one keeps the largest window that it has seen, and would then accept a
+        // match that reaches beyond this frame's window.
+        let mut context = DCtx::try_create().ok_or_else(out_of_memory)?;
+        let mut decoder = zstd::stream::read::Decoder::with_context(stored, &mut context);
+        decoder.window_log_max(WINDOW_LOG_MAX).map_err(convert)?;
+        out.clear();
+        read_bounded(Compression::Zstd, &mut decoder, convert, out, limits)
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
@@ -96,10 +86,10 @@ impl ZstdContext {
 /// The fast path: decodes a single frame straight into the empty `out`, without the stream's window and its copy.
 /// After false, the stream must decide, which also grows `out` for the next batch.
 fn decode_in_one_call(context: &mut DCtx<'_>, stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> bool {
-    // Only the stream holds a frame to its window, as a consumer does. A frame whose input and output both fit in its
-    // window cannot break that rule.
-    let Some(window_bytes) = window_bytes_min(stored) else { return false };
-    if stored.len() > window_bytes || find_frame_compressed_size(stored) != Ok(stored.len()) {
+    // Only the stream holds a frame to its window and its blocks to their maximum size, as a consumer does. A frame whose
+    // whole output is within both limits cannot break those rules.
+    let Some(bytes_max) = block_bytes_max(stored) else { return false };
+    if !may_fit_one_block(stored) || find_frame_compressed_size(stored) != Ok(stored.len()) {
         return false;
     }
 
@@ -107,16 +97,39 @@ fn decode_in_one_call(context: &mut DCtx<'_>, stored: &[u8], out: &mut Vec<u8>, 
         return false;
     }
     let decoded = context.decompress(out, stored);
-    decoded.is_ok_and(|len| len <= window_bytes.min(limits.decompressed_bytes_max))
+    decoded.is_ok_and(|len| len <= bytes_max.min(limits.decompressed_bytes_max))
 }
 
-/// A lower bound for the window of the first frame (RFC 8878, section 3.1.1.1). `None` if the window may be too large
-/// to accept, or if the frame has none because it states its size. The stream decodes the latter in one call itself.
-fn window_bytes_min(stored: &[u8]) -> Option<usize> {
+/// A size that exceeds neither a block nor the window of the first frame (RFC 8878, section 3.1.1.1). `None` if the
+/// window may be too large to accept, or is smaller than the frame.
+fn block_bytes_max(stored: &[u8]) -> Option<usize> {
     const SINGLE_SEGMENT: u8 = 0x20;
     let &[0x28, 0xb5, 0x2f, 0xfd, flags, window, ..] = stored else { return None };
+    if flags & SINGLE_SEGMENT != 0 {
+        // The window of such a frame is its whole output.
+        return Some(BLOCK_BYTES_MAX);
+    }
+
     let window_log = 10 + u32::from(window >> 3);
-    (flags & SINGLE_SEGMENT == 0 && window_log < WINDOW_LOG_MAX).then(|| 1 << window_log)
+    let is_usual = window_log < WINDOW_LOG_MAX && stored.len() <= 1 << window_log;
+    is_usual.then(|| BLOCK_BYTES_MAX.min(1 << window_log))
+}
+
+/// Guesses whether a frame's output fits in a block, so that the fast path does not decode a large frame in vain.
+fn may_fit_one_block(stored: &[u8]) -> bool {
+    // The header of a frame that states no size.
+    const HEADER_BYTES: usize = 6;
+    // An empty last block, and a checksum.
+    const TRAILER_BYTES_MAX: usize = 3 + 4;
+
+    if let Ok(Some(size)) = get_frame_content_size(stored) {
+        return size <= BLOCK_BYTES_MAX as u64;
+    }
+
+    // An encoder usually begins a second block only when the first is full.
+    let Some([low, middle, high, rest @ ..]) = stored.get(HEADER_BYTES..) else { return false };
+    let first_block_bytes = u32::from_be_bytes([0, *high, *middle, *low]) >> 3;
+    rest.len() <= first_block_bytes as usize + TRAILER_BYTES_MAX
 }
 
 pub(super) fn compress(
@@ -191,6 +204,7 @@ mod tests {
         let small = frame(&records(3000), 21);
         let cases = [
             ("a usual frame", small.clone(), 3000, true),
+            ("a stated size", zstd::bulk::compress(&records(3000), LEVEL).unwrap(), 3000, true),
             ("output over the limit", small.clone(), 2999, false),
             ("output over the window", frame(&records(3000), 11), 3000, false),
             ("a window over the maximum", frame(&records(3000), 28), 3000, false),
@@ -208,12 +222,5 @@ mod tests {
             );
             assert!(!is_decoded || out == records(3000), "{what}");
         }
-
-        // The stream takes over with the same context.
-        let mut out = Vec::new();
-        ZstdContext::default()
-            .decompress(&frame(&records(100_000), 21), &mut out, &Limits::default())
-            .unwrap();
-        assert_eq!(out, records(100_000));
     }
 }
