@@ -13,7 +13,10 @@ use crate::types::Offset;
 /// is forgotten, and its headers are checked again. The values in brackets are alternatives for tests.
 const RANGES_MAX: Threshold<usize> = Threshold::new(4096, &[0, 2]);
 
-/// Consecutive whole batches whose headers have been checked.
+/// Consecutive whole batches whose headers have been checked, and which a valid header or the segment's end follows.
+///
+/// Only what follows a batch confirms its length and its last offset. Without that, a range could reach into the next
+/// batch, or merge with the next range and hide that their offsets overlap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CheckedRange {
     /// Their byte positions in the segment.

@@ -197,43 +197,53 @@ impl Segment {
     /// before, and remembers those that it checks.
     fn find_corrupt_header(&self, bytes: &[u8], mut walk: SegmentWalk<'_>, end: u64) -> Option<u64> {
         while walk.position() < end {
-            let known = self.checked_headers.range_from(walk.position());
-
-            // Include the first header of the known range, which has not been checked against the batch before it.
-            let unknown_end = known.as_ref().map_or(end, |known| end.min(known.bytes.start + 1));
-            if walk.position() < unknown_end
-                && let Some(corrupt) = self.check_headers(bytes, &mut walk, unknown_end)
-            {
-                return Some(corrupt);
-            }
-
-            if let Some(known) = known.filter(|known| known.bytes.contains(&walk.position())) {
-                walk.jump_to(known.bytes.end, known.next_offset);
+            let position = walk.position();
+            match self.checked_headers.range_from(position) {
+                Some(known) if known.bytes.contains(&position) => {
+                    // A damaged length can lead into the range, and the range's first header has not been checked against
+                    // the batch before it. So jump only from a valid header.
+                    if walk.next_usual_first().is_err() {
+                        return Some(position);
+                    }
+                    if walk.position() < known.bytes.end {
+                        walk.jump_to(known.bytes.end, known.next_offset);
+                    }
+                }
+                next_known => {
+                    let unknown_end = next_known.map_or(end, |known| end.min(known.bytes.start));
+                    if let Some(corrupt) = self.check_headers(bytes, &mut walk, unknown_end) {
+                        return Some(corrupt);
+                    }
+                }
             }
         }
         None
     }
 
-    /// Advances `walk` over the batches that start before `end`, and remembers them. Stops at a corrupt header, and
-    /// returns its position.
+    /// Advances `walk` over the batches that start before `end`, or returns the position of a corrupt header among them.
+    /// Remembers the batches if they form a [`CheckedRange`].
     fn check_headers(&self, bytes: &[u8], walk: &mut SegmentWalk<'_>, end: u64) -> Option<u64> {
         let start = walk.position();
         // Loading the index only to prefetch with it would take longer than the walk.
         let mut prefetch_after = header_prefetcher(self.offset_index.get(), bytes, start);
 
-        let checked_end = loop {
+        loop {
             walk.skip_usual(end, &mut prefetch_after);
             let position = walk.position();
-            if position >= end || !matches!(walk.next(), Ok(Some(_))) {
-                break position;
+            if position >= end {
+                break;
             }
-        };
-
-        if checked_end > start {
-            let next_offset = walk.order().next;
-            self.checked_headers.insert(CheckedRange { bytes: start..checked_end, next_offset });
+            if !matches!(walk.next(), Ok(Some(_))) {
+                return Some(position);
+            }
         }
-        (checked_end < end).then_some(checked_end)
+
+        let is_last_batch_confirmed = walk.clone().next_usual_first().is_ok();
+        if is_last_batch_confirmed {
+            let next_offset = walk.order().next;
+            self.checked_headers.insert(CheckedRange { bytes: start..walk.position(), next_offset });
+        }
+        None
     }
 
     /// The offset after the last batch, or the base offset. Cost: a scan of the batches after the last index entry.

@@ -9,7 +9,7 @@ use redrive::types::Offset;
 use redrive_tests::harness::log::{Fixture, NOW, every_batch, follow, log_name, memory, on_disk, range};
 use redrive_tests::logs::Rng;
 
-use crate::support::AT_LEAST_ONE;
+use crate::support::{AT_LEAST_ONE, LENGTH_FIELD};
 
 const BATCHES: i64 = 60;
 
@@ -66,6 +66,23 @@ fn every_read_ends_before_a_damaged_header_whatever_was_read_before() {
                 let end = if from < damaged { damaged } else { BATCHES + 5 };
                 assert_eq!(found.expect(&context), count.min(end - from), "{context}");
             }
+        }
+    }
+}
+
+#[test]
+fn a_damaged_length_ends_a_read_before_it_and_does_not_affect_one_after_it() {
+    // The damaged batch seems to end inside the next one.
+    let before = (0, 6);
+    let after = (6, BATCHES - 6);
+    for reads in [[before, after], [after, before]] {
+        let (dir, _) = memory();
+        write_closed_log(&dir);
+        dir.edit(log_name(0), |bytes| bytes[5 * batch_bytes() as usize + LENGTH_FIELD.end - 1] += 20);
+
+        let log = dir.open(&every_batch());
+        for (from, count) in reads {
+            assert_eq!(read(&log, from, 100).expect("a read"), count, "from {from} in {reads:?}");
         }
     }
 }
