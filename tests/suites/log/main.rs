@@ -39,5 +39,6 @@ mod support;
 mod torn_tail;
 mod truncation;
 mod unread_producers;
+mod used_and_fresh;
 mod validate;
 mod write_coalescing;
