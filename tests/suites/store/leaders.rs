@@ -187,6 +187,33 @@ fn a_held_request_does_not_act_on_the_next_transaction() -> Outcome {
 }
 
 #[test]
+fn an_id_is_evicted_only_after_its_held_request_has_succeeded() -> Outcome {
+    let options =
+        in_memory().set("redrive.hold.max.ms", 600_000).set("transaction.state.log.num.partitions", 1);
+    let (store, _, transport, producer) = decided(options)?;
+    let broker = store.broker();
+    let states = broker.coordinator().states();
+    let shard = states.shard(Some(ID))?;
+    let evict_idle_ids = || eventually(|| states.renew(0, i64::MAX).expect("a load"));
+
+    let request = redrive::InitProducerIdRequest::new(60_000);
+    let mut new_producer = pin!(broker.init_producer_id(Some(ID), &request));
+    assert!(poll_once(new_producer.as_mut()).is_pending());
+
+    // The commit completes, and the id is idle before the request runs again.
+    transport.deliver(&broker);
+    eventually(|| {
+        block_on(broker.describe_transaction(ID)).is_ok_and(|found| found.state().name() == "CompleteCommit")
+    });
+    evict_idle_ids();
+    assert_eq!(block_on(new_producer)?.producer_epoch, producer.producer_epoch + 1);
+
+    evict_idle_ids();
+    assert_eq!(shard.decoded(), 0);
+    Ok(())
+}
+
+#[test]
 fn a_partition_that_the_store_lacks_can_be_added_only_if_it_has_a_leader_and_was_not_deleted() -> Outcome {
     let (store, _) = with_orders(in_memory().markers(Arc::new(Transport::default())))?;
     let broker = store.broker();

@@ -115,13 +115,7 @@ pub(super) fn poll_once<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
 
 /// Sends InitProducerId for a transactional id, with a transaction timeout of a minute.
 pub(super) fn init(broker: &Broker, id: &[u8]) -> Result<ProducerIdAndEpoch, StoreError> {
-    let request = || block_on(broker.init_producer_id(Some(id), &InitProducerIdRequest::new(60_000)));
-    match request() {
-        // As from Kafka, a client can get this retriable answer while its previous transaction completes. A store gives
-        // it if the id is evicted while the request waits, because it then cannot tell that nothing else has happened.
-        Err(StoreError::Coordinator(redrive::CoordinatorError::ConcurrentTransactions)) => request(),
-        answer => answer,
-    }
+    block_on(broker.init_producer_id(Some(id), &InitProducerIdRequest::new(60_000)))
 }
 
 /// A transaction's first batch.

@@ -236,6 +236,7 @@ impl PartitionLoad<'_> {
                 Arc::clone(&loaded.outcome),
                 leadership,
                 Arc::clone(&self.manager.producer_ids),
+                Arc::clone(&self.manager.pinned_ids),
                 self.now_ms,
             )?);
             if followed.is_some() {

@@ -14,7 +14,7 @@ use super::held::{HeldRequest, HoldQueue};
 use super::metrics::Windows;
 use crate::cold::ColdCollect;
 use crate::coordinator::producer_ids::ProducerIds;
-use crate::coordinator::shard::{Arrival, Boundary, Shard};
+use crate::coordinator::shard::{Arrival, Boundary, PinnedIds, Shard};
 use crate::coordinator::state_machine::{CoordinatorError, transactional_id};
 use crate::error::Error;
 use crate::log::Log;
@@ -57,6 +57,8 @@ pub struct TransactionStateManager {
     /// The requests that wait for a load. They are added and released with `partitions` locked, so that a load cannot
     /// finish between a request's check and its entry into the queue.
     pub(super) hold_queue: Arc<HoldQueue>,
+    /// Shared with the shards. A request can arrive before its shard exists.
+    pub(super) pinned_ids: Arc<PinnedIds>,
     /// Never held while a callback runs.
     pub(super) partitions: Mutex<LedPartitions>,
     /// The logs whose indexes are kept current in the background, by partition number.
@@ -143,6 +145,7 @@ impl TransactionStateManager {
             producer_ids,
             config,
             hold_queue,
+            pinned_ids: Arc::default(),
             partitions: Mutex::default(),
             followed: Mutex::default(),
         }
@@ -304,9 +307,12 @@ impl TransactionStateManager {
 
     /// Notes the arrival of a request that may be held, and that may act only `until` its id passes that boundary.
     pub(crate) fn arrival(&self, id: &[u8], until: Boundary) -> Arrival {
+        // Pin the id first, so that an eviction that misses the pin drops only records below `acknowledged_to`.
+        let _pin = self.pinned_ids.pin(id);
+
         let partitions = self.partitions.lock();
         let Some(led) = partitions.led.get(&partition_for(id, self.partition_count)) else {
-            return Arrival { epoch: None, acknowledged_to: Offset(0), until };
+            return Arrival { epoch: None, acknowledged_to: Offset(0), until, _pin };
         };
         let epoch = Some(led.election.leadership.epoch);
         let log_end = led.election.log.log_end_offset();
@@ -315,7 +321,7 @@ impl TransactionStateManager {
 
         // During a load nothing is appended, and the earlier coordinator may have acknowledged the whole log.
         let acknowledged_to = shard.map_or(log_end, |shard| shard.acknowledged_to());
-        Arrival { epoch, acknowledged_to, until }
+        Arrival { epoch, acknowledged_to, until, _pin }
     }
 
     /// Fails timed-out held requests with CoordinatorLoadInProgress. Call it about ten times a second.

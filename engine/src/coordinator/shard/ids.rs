@@ -319,21 +319,22 @@ impl TransactionalIds {
         self.pruned_to.is_some()
     }
 
-    /// Evicts the idle ids in `slots` whose latest record is in the loaded map. An id's last epoch is kept in
-    /// `last_epochs` if the id was updated at or after `retries_since_ms`, because its client may still retry.
+    /// Evicts the idle ids in `slots` whose latest record is below `loaded_to`, which the loaded map must have reached. An
+    /// id's last epoch is kept in `last_epochs` if the id was updated at or after `retries_since_ms`, because its client
+    /// may still retry.
     pub(super) fn evict(
         &mut self,
         slots: Range<usize>,
+        loaded_to: Offset,
         retries_since_ms: i64,
-        is_idle: impl Fn(&TransactionStateMachine) -> bool,
+        is_idle: impl Fn(&DecodedId) -> bool,
     ) {
-        let Some(loaded_to) = self.loaded_to() else { return };
         let offsets_in_map = Offset(0)..loaded_to;
         self.last_epochs.prune(retries_since_ms);
 
         for slot in slots {
-            let Some(DecodedId { transaction, offset, .. }) = &self.by_slot[slot] else { continue };
-            if !offsets_in_map.contains(offset) || !is_idle(transaction) {
+            let Some(decoded @ DecodedId { transaction, offset, .. }) = &self.by_slot[slot] else { continue };
+            if !offsets_in_map.contains(offset) || !is_idle(decoded) {
                 continue;
             }
             debug_assert_eq!(transaction.pending_state(), None, "an eviction drops a change in flight");

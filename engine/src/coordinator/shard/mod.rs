@@ -32,7 +32,7 @@ mod shard;
 mod timeouts;
 
 pub use append::Truncated;
-pub(crate) use arrival::{Arrival, Boundary};
+pub(crate) use arrival::{Arrival, Boundary, PinnedIds};
 pub use completion::DecidedTransaction;
 pub(super) use listing::Selection;
 pub use listing::{ListedTransaction, TransactionFilter};

@@ -13,7 +13,7 @@ use std::time::Duration;
 use parking_lot::MutexGuard;
 
 use super::append_queue::{AppendQueue, IdChange};
-use super::arrival::Arrival;
+use super::arrival::{Arrival, PinnedIds};
 use super::catch_up::read_from;
 use super::expired::BatchKey;
 use super::ids::{DecodedId, IdStatus, TransactionalIds};
@@ -105,6 +105,7 @@ pub struct Shard {
     pub(super) elected_at: Offset,
     pub(super) elected_ms: i64,
     pub(super) producer_ids: Arc<dyn ProducerIds>,
+    pinned_ids: Arc<PinnedIds>,
     pub(super) inner: Mutex<ShardState>,
     /// Held during appends, so that they are recorded in log order. It holds the queue that is being written.
     pub(super) appending: Mutex<AppendQueue>,
@@ -216,7 +217,7 @@ impl Shard {
         producer_ids: Arc<dyn ProducerIds>,
         now_ms: i64,
     ) -> Result<Self, Error> {
-        let shard = Self::install(log, loaded, leadership, producer_ids, now_ms)?;
+        let shard = Self::install(log, loaded, leadership, producer_ids, Arc::default(), now_ms)?;
         shard.take_over()?;
         Ok(shard)
     }
@@ -228,6 +229,7 @@ impl Shard {
         loaded: Arc<ReplayedPartition>,
         leadership: Leadership,
         producer_ids: Arc<dyn ProducerIds>,
+        pinned_ids: Arc<PinnedIds>,
         now_ms: i64,
     ) -> Result<Self, Error> {
         let (_, stats) = loaded.loaded()?;
@@ -267,6 +269,7 @@ impl Shard {
             elected_at,
             elected_ms: now_ms,
             producer_ids,
+            pinned_ids,
             inner: Mutex::new(inner),
             appending: Mutex::default(),
             scanning: RwLock::default(),
@@ -432,7 +435,7 @@ impl Shard {
         &self,
         id: &[u8],
         change: Change<'_>,
-        arrival: Option<Arrival>,
+        arrival: Option<&Arrival>,
         now_ms: i64,
         reply: Reply,
     ) {
@@ -467,8 +470,8 @@ impl Shard {
     }
 
     /// Whether an id has moved on since a held request's [arrival](super::arrival).
-    pub(crate) fn is_outdated(&self, id: &[u8], arrival: Option<Arrival>) -> bool {
-        let is_outdated = |arrival: Arrival| {
+    pub(crate) fn is_outdated(&self, id: &[u8], arrival: Option<&Arrival>) -> bool {
+        let is_outdated = |arrival: &Arrival| {
             self.with_id(id, |inner, slot| {
                 arrival.is_outdated(self.leadership.epoch, slot.and_then(|slot| inner.ids.get(slot)))
             })
@@ -562,7 +565,7 @@ impl Shard {
         &self,
         id: &[u8],
         if_unknown: IfIdUnknown<'_>,
-        arrival: Option<Arrival>,
+        arrival: Option<&Arrival>,
         now_ms: i64,
         reply: Reply,
         decide: impl FnMut(&mut TransactionStateMachine, Option<ProducerId>) -> Result<Step, CoordinatorError>,
@@ -665,8 +668,9 @@ impl Shard {
     }
 
     /// Adopts a newer load of the same log and evicts idle decoded ids, concurrently with requests. The log must have
-    /// had only appends since that load started. Ids changed within the last second stay decoded. Retried requests need
-    /// some state that records do not store; it is kept for at least `transaction.max.timeout.ms`.
+    /// had only appends since that load started. An id stays decoded if it has changed within the last second, or if a
+    /// store holds a request for it. Retried requests need some state that records do not store; it is kept for at least
+    /// `transaction.max.timeout.ms`.
     ///
     /// Returns `false` with [`IdleValues::Decoded`], or while some of the loaded records are unacknowledged.
     pub fn renew(&self, loaded: &Arc<ReplayedPartition>, now_ms: i64) -> bool {
@@ -684,10 +688,12 @@ impl Shard {
             now_ms.saturating_sub(self.leadership.config.transaction_timeout_ms_max.into());
         let active_since_ms = now_ms.saturating_sub(ACTIVE_MS);
         let version = self.leadership.transaction_version.value_version();
-        let is_idle = |transaction: &TransactionStateMachine| {
+        // A request that is pinned later has arrived after all the loaded records, so none of them can outdate it.
+        let pinned_ids = self.pinned_ids.current();
+        let is_idle = |DecodedId { id, transaction, .. }: &DecodedId| {
             // Only an id without an unfinished transaction may become Dead.
             let is_finished = is_valid_transition(transaction.state(), Dead);
-            if transaction.pending_state().is_some() || !is_finished {
+            if transaction.pending_state().is_some() || !is_finished || pinned_ids.contains(id) {
                 return false;
             }
             let updated_ms = transaction.last_update_timestamp_ms();
@@ -706,7 +712,9 @@ impl Shard {
             self.yield_to_requests();
         }
 
-        self.chunks().for_each(|(mut inner, slots)| inner.ids.evict(slots, retries_since_ms, is_idle));
+        for (mut inner, slots) in self.chunks() {
+            inner.ids.evict(slots, stats.log_end_offset, retries_since_ms, is_idle);
+        }
         true
     }
 

@@ -77,6 +77,7 @@ impl Requests {
         verify: impl Fn(&Shard) -> Result<PartitionSet, CoordinatorError>,
     ) -> Result<PartitionSet> {
         let arrival = self.arrival(id, Boundary::Beginning);
+        let arrival = arrival.as_ref();
         // A request that is not outdated after the answer was not outdated before it.
         let attempt = |shard: &Shard| match verify(shard) {
             Ok(_) if shard.is_outdated(id, arrival) => ready(Err(ConcurrentTransactions)),
@@ -86,7 +87,7 @@ impl Requests {
     }
 
     pub(super) fn arrival(&self, id: &[u8], until: Boundary) -> Option<Arrival> {
-        if let Some(arrived) = self.arrived {
+        if let Some(arrived) = self.arrived.clone() {
             return Some(Arrival { until, ..arrived });
         }
         // The child of a `fork` must not take a lock, and its request fails anyway.
@@ -98,6 +99,7 @@ impl Requests {
     async fn change(&self, id: &[u8], change: Change<'_>, until: Boundary) -> Result<ProducerIdAndEpoch> {
         let context = &self.catalog.context;
         let arrival = self.arrival(id, until);
+        let arrival = arrival.as_ref();
         self.retry_since(id, arrival, |shard| {
             let (reply, pending) = PendingAnswer::new();
             let started = Instant::now();
@@ -130,7 +132,7 @@ impl Requests {
     async fn retry_since<T, F>(
         &self,
         id: &[u8],
-        arrival: Option<Arrival>,
+        arrival: Option<&Arrival>,
         attempt: impl Fn(&Shard) -> F,
     ) -> Result<T>
     where
