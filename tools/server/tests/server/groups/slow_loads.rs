@@ -13,8 +13,11 @@ use crate::harness::eventually;
 
 /// The calls with which a load reads an open file.
 const READS: [&str; 5] = ["size", "read_at", "map", "modified_ms", "region"];
+/// The threads that load `__consumer_offsets`. A leader uses the first. The second loads it for a follower, which a
+/// restarted server is until its election.
+const LOADING_THREADS: [&str; 2] = ["redrive-offsets", "redrive-merge"];
 
-/// The file system, on which the thread that loads `__consumer_offsets` can be made to wait.
+/// The file system, on which the threads that load `__consumer_offsets` can be made to wait.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SlowLoads {
     is_blocked: Arc<AtomicBool>,
@@ -48,9 +51,9 @@ impl SlowLoads {
         Blocked(self)
     }
 
-    /// Only the loading thread waits, so the server still starts and answers.
+    /// Only the loading threads wait, so the server still starts and answers.
     fn wait(&self) {
-        if thread::current().name() == Some("redrive-offsets") {
+        if thread::current().name().is_some_and(|name| LOADING_THREADS.contains(&name)) {
             eventually("the end of the load", || !self.is_blocked.load(SeqCst));
         }
     }
