@@ -81,8 +81,8 @@ impl Chosen<'_> {
     /// Stores where a successful pass has ended. Fails if the pass has made no progress.
     fn advance_checkpoint(&self, report: &CleaningReport) -> Result<(), Error> {
         let Self { root, log, truncations, range, .. } = *self;
-        // A pass for expired tombstones may have no dirty records.
-        let has_dirty = range.first_dirty_offset < range.first_uncleanable_offset;
+        // A pass for expired tombstones may have no dirty records. Nor has one whose records were deleted during it.
+        let has_dirty = range.first_dirty_offset.max(log.log_start_offset()) < range.first_uncleanable_offset;
         if has_dirty && report.end_offset <= range.first_dirty_offset {
             // Without progress, the log would be selected forever.
             let reason = format!(
