@@ -142,7 +142,7 @@ impl Survival {
 }
 
 /// The SplitMix64 random number generator.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Random {
     state: u64,
 }

@@ -82,6 +82,7 @@ fn copy_of(storage: &CrashStorage) -> CrashStorage {
 
     let mut state = copy.state.lock();
     state.last_birth = original.last_birth;
+    state.random = original.random.clone();
     for change in &original.pending {
         let updates = change.updates.iter().map(|update| EntryUpdate {
             dir: copies.directory(&update.dir),
