@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::{fmt, io};
 
 use nix::errno::Errno;
 use redrive::io::{
@@ -28,6 +28,24 @@ pub(crate) struct Disk {
     pub(crate) storage: CrashStorage,
     file_system: FileSystem,
     state: Mutex<State>,
+    watcher: OnceLock<Watcher>,
+}
+
+/// Runs on the calling thread, before and after each storage call.
+struct Watcher(Box<dyn Fn(Call, Phase) + Send + Sync>);
+
+impl fmt::Debug for Watcher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Watcher")
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// The call has had no effect yet, and meets a fault that is armed now.
+    Before,
+    /// The disk has seen the call, but the caller has not yet seen its result.
+    After,
 }
 
 #[derive(Debug, Default)]
@@ -76,7 +94,24 @@ impl Disk {
         if file_system == FileSystem::Local {
             storage.keep_birth_times();
         }
-        Arc::new(Self { storage, file_system, state: Mutex::default() })
+        Self::with_content(storage, file_system)
+    }
+
+    /// The disk of a process that starts on `storage`.
+    pub(crate) fn with_content(storage: CrashStorage, file_system: FileSystem) -> Arc<Self> {
+        let disk = Self { storage, file_system, state: Mutex::default(), watcher: OnceLock::new() };
+        disk.note_lower_layer(&mut lock(&disk.state));
+        Arc::new(disk)
+    }
+
+    pub(crate) fn watch(&self, watcher: impl Fn(Call, Phase) + Send + Sync + 'static) {
+        self.watcher.set(Watcher(Box::new(watcher))).expect("the only watcher");
+    }
+
+    fn call_watcher(&self, call: Call, phase: Phase) {
+        if let Some(Watcher(watcher)) = self.watcher.get() {
+            watcher(call, phase);
+        }
     }
 
     /// Returns the storage of the running process.
@@ -144,6 +179,10 @@ impl Disk {
         state.armed = None;
         state.struck = Some(kind);
         state.open_files.clear();
+        self.note_lower_layer(&mut state);
+    }
+
+    fn note_lower_layer(&self, state: &mut State) {
         if self.file_system == FileSystem::Overlay {
             let directories =
                 self.walk(Path::new("/")).into_iter().filter(|(_, kind)| *kind == EntryKind::Directory);
@@ -248,7 +287,8 @@ impl Mount {
         run: impl FnOnce(&CrashStorage) -> io::Result<T>,
     ) -> io::Result<T> {
         preempt(); // Seeds depend on this call's line and column: see `preemption::visit`.
-        // No other thread runs from here on.
+        self.disk.call_watcher(call, Phase::Before);
+        // No other thread runs until the call has had its effect.
         let mut state = lock(&self.disk.state);
         if state.process != self.process {
             // Not an error that the store retries.
@@ -279,6 +319,7 @@ impl Mount {
                 format!("    [{}] {call:?} {}{error}{fault}", thread.name().unwrap_or("main"), path.display())
             });
         }
+        self.disk.call_watcher(call, Phase::After);
         result
     }
 
@@ -415,7 +456,7 @@ impl<F> File<F> {
 
 impl<F> StorageFile for File<F>
 where
-    F: std::ops::Deref<Target: StorageFile> + std::fmt::Debug + Send + Sync,
+    F: std::ops::Deref<Target: StorageFile> + fmt::Debug + Send + Sync,
 {
     fn size(&self) -> io::Result<u64> {
         self.file.size()

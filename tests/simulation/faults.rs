@@ -14,6 +14,13 @@ pub(crate) struct Fault {
     pub(crate) seed: u64,
 }
 
+impl Fault {
+    /// A fault that strikes the next call of this kind, and only that one.
+    pub(crate) fn next(kind: FaultKind, call: Call) -> Self {
+        Self { kind, call: Some(call), skip: 0, repeats: 0, seed: 0 }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FaultKind {
     /// One call fails with EIO.

@@ -16,6 +16,7 @@
 //! | `lost_segments` | remove or shorten its sealed segments, which must be detected |
 //! | `scheduler`, `preemption`, `disk` | replace the kernel |
 //! | `cluster/` | three stores that replicate each other, with spread leaders |
+//! | `pairs/` | each operation inside each storage call of each other one, also on bare logs |
 //! | `races/` | a denser workload that checks every concurrent read, also on the real kernel |
 //! | `serializable/` | transactions that read, and a checker that searches for their serial order |
 //! | `history_search`, `planted`, `public_api` | the tests |
@@ -46,6 +47,7 @@ mod observe;
 mod offline;
 mod operations;
 mod overdue;
+mod pairs;
 mod planted;
 mod preemption;
 mod process;

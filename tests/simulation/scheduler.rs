@@ -24,10 +24,11 @@ use redrive_tests::isolation::is_child;
 use redrive_tests::logs::Rng;
 
 use crate::interpose::{self, Kernel, Timeout};
+use crate::rules::{Invariant, Violation};
 use crate::{is_tracing, preemption};
 
 /// The wall clock at the start of a run.
-const START: Duration = Duration::from_secs(1_900_000_000);
+pub(crate) const START: Duration = Duration::from_secs(1_900_000_000);
 /// The time that each reading of the monotonic clock takes. `parking_lot` hands a lock over fairly unless it did so in
 /// the last millisecond for a lock with a similar address. With this step it always does, so addresses do not matter.
 const CLOCK_STEP: Duration = Duration::from_millis(1);
@@ -54,6 +55,7 @@ thread_local! {
     static CURRENT: RefCell<Option<Arc<SimulatedThread>>> = const { RefCell::new(None) };
     /// The yields of this thread since its last wait.
     static YIELDS: Cell<u32> = const { Cell::new(0) };
+    static GIVES_WAY: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Why a run did not return.
@@ -62,6 +64,17 @@ pub(crate) enum Failure {
     /// The threads that were left. They stay blocked until the process ends.
     Hang(Vec<String>),
     Panic(String),
+}
+
+impl From<Failure> for Violation {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Hang(threads) => {
+                Invariant::Progress.violated(format!("these threads do not end: {threads:?}"))
+            }
+            Failure::Panic(message) => Invariant::NoPanic.violated(message),
+        }
+    }
 }
 
 pub(crate) struct Scheduler {
@@ -215,6 +228,11 @@ pub(crate) fn hold_back_as(rank: Rank) {
     }
 }
 
+/// From now on, the calling thread is held back whenever it wakes another, as when it releases a lock that is waited for.
+pub(crate) fn give_way() {
+    GIVES_WAY.set(true);
+}
+
 /// Returns `None`, without calling `call`, on a thread outside the simulation.
 fn with_current(call: impl FnOnce(&SimulatedThread)) -> Option<()> {
     interpose::with_kernel(|_| {
@@ -310,6 +328,10 @@ impl Scheduler {
     /// The time so far in which no thread could run. Unlike the clock, it leaves out the [`CLOCK_STEP`]s.
     pub(crate) fn waited(&self) -> Duration {
         self.with_state(|state| state.waited)
+    }
+
+    pub(crate) fn threads_started(&self) -> usize {
+        self.with_state(|state| state.threads_started)
     }
 
     /// Sets the wall clock forward.
@@ -512,6 +534,9 @@ impl Kernel for SimulatedThread {
 
     fn wake(&self, address: usize, count: usize) -> usize {
         let woken = self.state().wake(Event::Futex(address), count);
+        if woken > 0 && GIVES_WAY.get() {
+            self.hold_with(Rank::Latecomer as u64);
+        }
         self.preempt();
         woken
     }

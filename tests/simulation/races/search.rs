@@ -12,7 +12,7 @@ use super::plan::WEIGHTS;
 use super::race::{self, Platform, Successes};
 use crate::disk::Disk;
 use crate::history::FileSystem;
-use crate::rules::{Checked, Invariant};
+use crate::rules::Checked;
 use crate::scheduler::{Failure, reset_engine, simulate};
 use crate::{IS_TRACING, events};
 
@@ -28,13 +28,7 @@ fn run_simulated(seed: u64) -> (Checked<Successes>, u64) {
     let (result, fingerprint) = simulate(seed, move |scheduler| {
         race::run(seed, Platform::Simulated(scheduler, &Disk::new(seed, FileSystem::Local)))
     });
-    let result = result.unwrap_or_else(|failure| match failure {
-        Failure::Hang(threads) => {
-            Err(Invariant::Progress.violated(format!("no thread wakes these: {threads:?}")))
-        }
-        Failure::Panic(message) => Err(Invariant::NoPanic.violated(message)),
-    });
-    (result, fingerprint)
+    (result.unwrap_or_else(|failure| Err(failure.into())), fingerprint)
 }
 
 fn run_real(seed: u64) -> Checked<Successes> {

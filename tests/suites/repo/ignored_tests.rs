@@ -105,7 +105,7 @@ fn each_filter_of_the_long_simulation_matches_one_test() {
     let tests = source.split("#[test]\nfn ").skip(1).filter_map(|rest| rest.split('(').next());
     let names = Vec::from_iter(tests);
 
-    for filter in ["no_history", "no_race", "real_threads"] {
+    for filter in ["no_history", "no_race", "no_pair", "real_threads"] {
         assert!(script.contains(filter), ".ci/deep no longer uses {filter}");
         assert_eq!(names.iter().filter(|name| name.contains(filter)).count(), 1, "{filter}");
     }

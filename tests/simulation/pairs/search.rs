@@ -1,0 +1,292 @@
+//! Lists the schedules, and runs all of them or a sample.
+
+use std::collections::BTreeMap;
+use std::env;
+use std::sync::atomic::Ordering;
+
+use redrive_tests::isolation::ran_in_child;
+use redrive_tests::logs::Rng;
+use redrive_tests::scale::{self, seeds};
+
+use super::crashes::CheckedStates;
+use super::operations::Operation;
+use super::schedule::{Base, Point, Schedule};
+use super::session::Moments;
+use super::settings::{Feature, Owner, SETTINGS, Setting};
+use crate::disk::Phase;
+use crate::faults::{Call, FaultKind};
+use crate::{IS_TRACING, events};
+
+/// The random schedules of each setting in a default run.
+const SAMPLE: u64 = 6;
+/// The moments of a schedule at which a crash state is checked, unless `REDRIVE_MOMENTS` is set.
+const MOMENTS: u64 = 2;
+
+/// Patterns whose schedules have shown a fault. Every run has them, with a crash at each moment.
+const REGRESSIONS: &[(&str, &str)] = &[
+    (
+        "a sync skips the segment that retention is deleting",
+        "manager-page-cache/expire/append-sync/Rename/ok",
+    ),
+    ("an old handle writes its buffer into the reopened log", "manager-group/reset/roll/Create/DiskFull"),
+    (
+        "a truncation hides the file cache's failed sync",
+        "manager-small-cache/truncate-other/truncate-in-batch/Sync/FailedSync",
+    ),
+    ("the log starts in the gap of a truncation", "manager-on-flush/truncate-in-batch/read/end/ok"),
+    ("a deleted log's flush writes into its successor", "manager-overlay/replace/roll/Rename/ok"),
+    ("a deleted log syncs a directory that is gone", "manager-overlay/replace/append-sync/SyncDirectory/ok"),
+    (
+        "a deleted segment stays in the manifest",
+        "manager-preallocate/expire/reset-inside/SyncDirectory/TooManyFiles",
+    ),
+    (
+        "a segment whose rename has failed stays on disk",
+        "manager-group/expire/reset-inside/Rename/TooManyFiles",
+    ),
+    (
+        "a roll takes its sync for a success after a failed one",
+        "manager-on-flush/append-sync/roll/Sync/FailedSync",
+    ),
+    ("a roll inside a flush leaves its seal unsynced", "manager-preallocate/flush/roll/Sync/ok"),
+    ("a roll inside a sync leaves its trim unsynced", "manager-preallocate/append-sync/roll/Sync/ok"),
+    ("a flush inside a roll skips the abort count", "manager-preallocate/roll/flush/Create/ok"),
+    (
+        "a checkpoint brings a deleted log's offsets back",
+        "manager-page-cache/checkpoint/replace-other/Sync/ok",
+    ),
+    ("a callback waits for the lock of a deletion", "manager-group/replace/roll/end/ok"),
+    ("a pass writes to a closed log", "manager-each-append/compact/close-log/Create/ok"),
+    ("a pass over deleted records counts as failed", "logs-page-cache/compact/delete-prefix/Create/ok"),
+];
+
+/// The search in one setting.
+struct Search {
+    setting: &'static Setting,
+    base: Base,
+    /// By the name of the first operation.
+    points: BTreeMap<&'static str, Vec<Point>>,
+    checked: CheckedStates,
+    schedules: u64,
+    /// The number of failed schedules, by their operations and the start of their message.
+    failures: BTreeMap<String, usize>,
+}
+
+/// How many crash states of a schedule are checked.
+#[derive(Clone, Copy)]
+enum Crashes {
+    /// One new state at up to so many moments. Most moments recur in other schedules, which then check their other states.
+    AtMoments(u64),
+    /// All states of all moments, with a trace.
+    Traced,
+}
+
+/// The errors that a call can give.
+fn errors_of(call: Call) -> Vec<FaultKind> {
+    // Linux does not fail a rename for lack of descriptors, but another storage may.
+    let is_possible = |kind: &FaultKind| {
+        kind.calls().contains(&call) || (*kind, call) == (FaultKind::TooManyFiles, Call::Rename)
+    };
+    FaultKind::ALL.into_iter().filter(|kind| !kind.is_crash()).filter(is_possible).collect()
+}
+
+impl Search {
+    fn new(setting: &'static Setting) -> Self {
+        events::listen();
+        Self {
+            setting,
+            base: Base::new(setting),
+            points: BTreeMap::new(),
+            checked: CheckedStates::default(),
+            schedules: 0,
+            failures: BTreeMap::new(),
+        }
+    }
+
+    /// The points of an operation. They are the same whichever operation interrupts it.
+    fn points_of(&mut self, first: &'static Operation) -> &[Point] {
+        self.points.entry(first.name).or_insert_with(|| {
+            let alone = Schedule {
+                setting: self.setting,
+                first,
+                second: &Operation::NOTHING,
+                point: None,
+                error: None,
+            };
+            let outcome = alone.run(&self.base, Moments::new(0, 0));
+            let outcome = outcome.unwrap_or_else(|violation| panic!("{alone}: {violation:?}"));
+
+            // A manager has no other threads.
+            let wants_threads = self.setting.has(Feature::Threads) && self.setting.owner == Owner::Manager;
+            let lacks_threads = wants_threads && first.name == "compact" && outcome.threads < 2;
+            assert!(!lacks_threads, "the pass has one thread; choose another seed for the thresholds");
+            outcome.points
+        })
+    }
+
+    /// All schedules of a pair that `pattern` matches. Unless it names an error, each call fails with one of its errors, and
+    /// the pairs take turns with those.
+    fn schedules_of(
+        &mut self,
+        first: &'static Operation,
+        second: &'static Operation,
+        pattern: &Pattern<'_>,
+    ) -> Vec<Schedule> {
+        let in_sequence = Schedule { setting: self.setting, first, second, point: None, error: None };
+        let turn = [self.setting.name, second.name].concat().bytes().map(usize::from).sum::<usize>();
+
+        let mut schedules = Vec::from_iter(pattern.matches(Part::Point, "end").then_some(in_sequence));
+        for (number, point) in self.points_of(first).iter().enumerate() {
+            let names = [number.to_string(), format!("{:?}", point.call)];
+            if !names.iter().any(|name| pattern.matches(Part::Point, name)) {
+                continue;
+            }
+            let paused = Schedule { point: Some(number), ..in_sequence };
+            schedules.extend(pattern.matches(Part::Error, "ok").then_some(paused));
+
+            let mut errors = errors_of(point.call);
+            errors.retain(|error| {
+                point.phase == Phase::Before && pattern.matches(Part::Error, &format!("{error:?}"))
+            });
+            if !errors.is_empty() {
+                schedules.push(Schedule { error: Some(errors[(turn + number) % errors.len()]), ..paused });
+            }
+        }
+        schedules
+    }
+
+    /// Runs a schedule, and prints its violation unless the same pair has had one like it.
+    fn run(&mut self, schedule: Schedule, crashes: Crashes) {
+        self.schedules += 1;
+        let mut random = Rng::new(self.schedules);
+        let (moments_max, states_max) = match crashes {
+            Crashes::AtMoments(count) => (count as usize, 1),
+            Crashes::Traced => (usize::MAX, usize::MAX),
+        };
+        let checked =
+            schedule.run(&self.base, Moments::new(moments_max, random.draw())).and_then(|outcome| {
+                let check = |moment| self.checked.check(self.setting, moment, states_max, &mut random);
+                outcome.moments.iter().try_for_each(check)
+            });
+
+        let Err(violation) = checked else { return };
+        let kind = violation.detail.split(':').next().unwrap_or_default();
+        let count = self.failures.entry(format!("{}/{}: {kind}", schedule.first.name, schedule.second.name));
+        let count = count.or_default();
+        *count += 1;
+        if *count == 1 {
+            println!("{:?}: {}", violation.invariant, violation.detail);
+            println!("  REDRIVE_PAIRS={schedule} cargo test -p redrive-simulation -- --nocapture no_pair");
+        }
+    }
+
+    fn run_matching(&mut self, pattern: &Pattern<'_>, crashes: Crashes) {
+        let operations = Operation::all_in(self.setting);
+        for first in operations.iter().filter(|first| pattern.matches(Part::First, first.name)) {
+            for second in operations.iter().filter(|second| pattern.matches(Part::Second, second.name)) {
+                for schedule in self.schedules_of(first, second, pattern) {
+                    IS_TRACING.store(matches!(crashes, Crashes::Traced), Ordering::Relaxed);
+                    self.run(schedule, crashes);
+                    IS_TRACING.store(false, Ordering::Relaxed);
+                }
+            }
+        }
+    }
+
+    /// Prints the counts, and returns that of the failed schedules.
+    fn finish(self) -> usize {
+        let Self { setting, schedules, checked, failures, .. } = self;
+        let failed = failures.values().sum();
+        println!(
+            "{}: {schedules} schedules, {} crash states, {failed} failed",
+            setting.name,
+            checked.count()
+        );
+        failed
+    }
+}
+
+/// The first parts of a schedule's name. A part that ends in `*` matches each name with that start, and the point can
+/// also be a kind of call.
+struct Pattern<'a>(Vec<&'a str>);
+
+#[derive(Clone, Copy)]
+enum Part {
+    Setting,
+    First,
+    Second,
+    Point,
+    Error,
+}
+
+impl<'a> Pattern<'a> {
+    const ALL: Self = Self(Vec::new());
+
+    fn parse(text: &'a str) -> Self {
+        Self(text.split('/').collect())
+    }
+
+    fn matches(&self, part: Part, name: &str) -> bool {
+        self.0.get(part as usize).is_none_or(|wanted| match wanted.strip_suffix('*') {
+            Some(start) => name.starts_with(start),
+            None => name == *wanted,
+        })
+    }
+
+    fn is_whole_name(&self) -> bool {
+        let [.., point, _] = self.0[..] else { return false };
+        let is_one_point = point == "end" || point.parse::<usize>().is_ok();
+        self.0.len() == 5 && is_one_point && !self.0.iter().any(|part| part.ends_with('*'))
+    }
+}
+
+/// Runs the schedules that match a pattern, and returns the number of those that have failed.
+fn run_pattern(pattern: &Pattern<'_>, crashes: Crashes) -> usize {
+    let mut schedules = 0;
+    let mut failed = 0;
+    for setting in SETTINGS.iter().filter(|setting| pattern.matches(Part::Setting, setting.name)) {
+        let mut search = Search::new(setting);
+        search.run_matching(pattern, crashes);
+        schedules += search.schedules;
+        failed += search.finish();
+    }
+    assert!(schedules > 0, "no schedule matches {:?}", pattern.0);
+    failed
+}
+
+#[test]
+fn no_pair_of_operations_violates_an_invariant() {
+    if ran_in_child() {
+        return;
+    }
+    let sampled = Crashes::AtMoments(scale::setting("REDRIVE_MOMENTS").unwrap_or(MOMENTS));
+    if let Ok(text) = env::var("REDRIVE_PAIRS") {
+        let pattern = Pattern::parse(&text);
+        let crashes = if pattern.is_whole_name() { Crashes::Traced } else { sampled };
+        return assert_eq!(run_pattern(&pattern, crashes), 0, "schedules have failed");
+    }
+
+    let mut failed = 0;
+    for (setting, number) in SETTINGS.iter().zip(0..) {
+        let operations = Operation::all_in(setting);
+        let mut search = Search::new(setting);
+        for seed in seeds(0, SAMPLE) {
+            let mut random = Rng::new(seed * SETTINGS.len() as u64 + number);
+            let [first, second] = [(); 2].map(|()| *random.pick(&operations));
+            let schedules = search.schedules_of(first, second, &Pattern::ALL);
+            search.run(*random.pick(&schedules), sampled);
+        }
+        failed += search.finish();
+    }
+    assert_eq!(failed, 0, "schedules have failed");
+}
+
+#[test]
+fn the_schedules_of_earlier_faults_violate_no_invariant() {
+    if ran_in_child() {
+        return;
+    }
+    let fails = |pattern| run_pattern(&Pattern::parse(pattern), Crashes::AtMoments(u64::MAX)) > 0;
+    let failed = Vec::from_iter(REGRESSIONS.iter().filter(|(_, pattern)| fails(pattern)));
+    assert!(failed.is_empty(), "{failed:#?}");
+}
