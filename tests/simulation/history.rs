@@ -92,7 +92,7 @@ pub(crate) enum TableChecks {
 pub(crate) enum Syncs {
     Group,
     DelayedGroup,
-    /// Such a store promises nothing after a power loss, so its histories have only kills.
+    /// Such a store may lose acknowledged writes in a power loss, so only [copies](crate::power_losses) of its disk meet one.
     PageCache,
 }
 

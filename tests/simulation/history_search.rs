@@ -123,6 +123,8 @@ fn check_floors(coverage: &Coverage, histories: u64) {
         "moved keys",
         "offsets beyond the end",
         "offsets checkpoints",
+        "other crash states",
+        "power losses in PageCache mode",
         "recovered directories",
         "recovery checkpoints",
         "refused commits among others",

@@ -13,6 +13,7 @@
 //! | `model`, `rules`, `observe`, `tables`, `lookups`, `producers` | check what the store shows |
 //! | `overdue`, `jobs`, `events` | check and count its background work |
 //! | `damage`, `routes` | damage copies of its directory, and compare an open of one with `recover` and a salvage |
+//! | `power_losses` | open other crash states of its disk, also in `PageCache` mode |
 //! | `lost_segments` | remove or shorten its sealed segments, which must be detected |
 //! | `scheduler`, `preemption`, `disk` | replace the kernel |
 //! | `cluster/` | three stores that replicate each other, with spread leaders |
@@ -49,6 +50,7 @@ mod operations;
 mod overdue;
 mod pairs;
 mod planted;
+mod power_losses;
 mod preemption;
 mod process;
 mod producers;

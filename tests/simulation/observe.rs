@@ -66,6 +66,8 @@ pub(crate) enum Access {
     Writable,
     /// The store has no coordinators, so only its logs can be read.
     ReadOnly,
+    /// Neither the positions nor the transactional ids are read.
+    RecordsOnly,
 }
 
 pub(crate) struct Observer<'a> {
@@ -96,7 +98,7 @@ impl Observer<'_> {
                 {
                     seen.partitions.insert(place, records);
                 }
-                for reader in READERS {
+                for reader in READERS.into_iter().filter(|_| self.access != Access::RecordsOnly) {
                     if let Some(position) = self.position(reader, &topic, partition)? {
                         seen.positions.push((reader, place, position.map(|serial| serial as usize)));
                     }

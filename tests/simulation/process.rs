@@ -8,7 +8,6 @@ use std::task::{Context, Waker};
 
 use redrive::{Producer, Store, StoreError, Table, TopicConfig};
 
-use crate::history::Mode;
 use crate::operations::{KeptSnapshot, Prepared, Replicator, Waiter, catch_up};
 use crate::planted::Bug;
 use crate::rules::Checked;
@@ -44,11 +43,7 @@ impl Process {
         world.model().opens += 1;
         let replicator = world.is_replicated().then(Arc::<Replicator>::default);
 
-        let mut options = match world.settings.mode {
-            Mode::Default => world.options(),
-            Mode::KeepsOpenTransactions => world.options().keep_open_transactions(),
-            Mode::Replicated => world.options().replicated(),
-        };
+        let mut options = world.options_in_mode();
         if let Some(replicator) = replicator.clone() {
             options = options.on_append(move |_| replicator.wake());
         } else if world.has_bug(Bug::CallbackPanics) {

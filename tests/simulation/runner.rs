@@ -20,10 +20,11 @@ use crate::offline::{self, Backup, BackupTarget};
 use crate::operations::{Action, Unfetched, Waiter};
 use crate::overdue::overdue;
 use crate::planted::Bug;
+use crate::power_losses::{self, Promise, Remains};
 use crate::process::Process;
 use crate::producers::check_producers;
 use crate::rules::{Checked, Invariant, Moment};
-use crate::scheduler::{Failure, lock, simulate};
+use crate::scheduler::{lock, simulate};
 use crate::tables::{check_tables, keep_tables};
 use crate::trace;
 use crate::world::{Coverage, DIRECTORY, World};
@@ -55,7 +56,14 @@ pub(crate) fn run(history: &History, bug: Option<Bug>) -> Outcome {
         jobs::take_runs();
         let world = World::new(scheduler, &history, bug);
 
-        let mut runner = Runner { world: &world, process: None, backups: Vec::new(), images: Vec::new() };
+        let mut runner = Runner {
+            world: &world,
+            process: None,
+            backups: Vec::new(),
+            images: Vec::new(),
+            promises: Vec::new(),
+            remains: Vec::new(),
+        };
         let result = runner.run(&history);
 
         // After a violation, this only stops the threads.
@@ -71,14 +79,12 @@ pub(crate) fn run(history: &History, bug: Option<Bug>) -> Outcome {
         Outcome { result, coverage, fingerprint: world.disk.fingerprint() }
     });
 
-    let violation = match result {
-        Ok(outcome) => return Outcome { fingerprint: outcome.fingerprint ^ schedule, ..outcome },
-        Err(Failure::Hang(threads)) => {
-            Invariant::Progress.violated(format!("these threads do not end: {threads:?}"))
+    match result {
+        Ok(outcome) => Outcome { fingerprint: outcome.fingerprint ^ schedule, ..outcome },
+        Err(failure) => {
+            Outcome { result: Err(failure.into()), coverage: Coverage::default(), fingerprint: schedule }
         }
-        Err(Failure::Panic(message)) => Invariant::NoPanic.violated(message),
-    };
-    Outcome { result: Err(violation), coverage: Coverage::default(), fingerprint: schedule }
+    }
 }
 
 struct Runner<'a> {
@@ -87,6 +93,9 @@ struct Runner<'a> {
     backups: Vec<Backup>,
     /// The directory after each process.
     images: Vec<Image>,
+    /// Those of the last process, until the next one has opened the store.
+    promises: Vec<Promise>,
+    remains: Vec<Remains>,
 }
 
 impl Runner<'_> {
@@ -106,6 +115,10 @@ impl Runner<'_> {
         for backup in self.backups.drain(..) {
             self.world.scheduler.reseed(random.draw());
             offline::check_backup(self.world, backup, &mut random)?;
+        }
+
+        if !self.remains.is_empty() {
+            random.pick(&self.remains).check(self.world, &mut random)?;
         }
 
         damage::check_copies(self.world, &self.images, &mut random)?;
@@ -341,6 +354,8 @@ impl Runner<'_> {
             self.process.take_if(|process| process.is_dead(world));
         }
         world.count_success(Operation::Open);
+        let promises = std::mem::take(&mut self.promises);
+        power_losses::check_durable_offsets(&self.process().store, &promises)?;
 
         // In the default mode, an open ends every transaction that it finds.
         let is_settled = world.settings.mode == Mode::Default && !self.process().has_faulted;
@@ -380,9 +395,11 @@ impl Runner<'_> {
         let world = self.world;
         let Some(process) = self.process.take() else { return Ok(()) };
         let is_healthy = !process.has_faulted && !process.is_dead(world);
+        self.promises = power_losses::promises_of(world, &process.store);
         let closed = process.end()?;
         trace(|| format!("  close: {:?}", closed.as_ref().map_err(ToString::to_string)));
         world.model().may_have_open = true;
+        self.remains.extend(Remains::take(world, self.promises.clone()));
 
         if is_healthy {
             closed.map_err(|error| Invariant::Availability.violated(format!("close failed: {error}")))?;

@@ -131,6 +131,14 @@ impl<'a> World<'a> {
         options
     }
 
+    pub(crate) fn options_in_mode(&self) -> StoreOptions {
+        match self.settings.mode {
+            Mode::Default => self.options(),
+            Mode::KeepsOpenTransactions => self.options().keep_open_transactions(),
+            Mode::Replicated => self.options().replicated(),
+        }
+    }
+
     /// Kills the process, or cuts the power if the store is meant to survive that.
     pub(crate) fn crash(&self, seed: u64) {
         let may_lose_power = self.settings.syncs != Syncs::PageCache && !seed.is_multiple_of(3);
