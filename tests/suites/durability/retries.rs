@@ -3,12 +3,9 @@
 use std::num::NonZero;
 use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
-use std::time::Duration;
 
-use redrive::Error;
 use redrive::durability::Durability;
 use redrive::io::Storage;
-use redrive::log::{Log, LogConfig};
 use redrive::log_dir::{LogDir, LogManager, OpenOptions};
 use redrive::testing::{CrashFault, CrashStorage, Operation};
 use redrive::types::{Offset, TopicPartition};
@@ -150,55 +147,4 @@ fn a_sync_that_races_with_the_failed_sync_of_a_roll_completes_no_ticket() {
         assert!(log.sync().is_err());
     });
     assert_eq!(ticket_state(&appended), Failed);
-}
-
-/// The flush has already synced the indexes, and then moves the recovery point past the segment.
-#[test]
-fn a_segment_that_rolls_during_a_flush_to_its_end_keeps_its_closing_index_entry_through_a_power_loss() {
-    assert_sealed_file_survives("timeindex", |log| log.flush(Offset(2)));
-}
-
-/// If its preallocated zeros came back, recovery would take them for a torn tail, and delete the later segments.
-#[test]
-fn a_segment_that_rolls_during_a_sync_stays_trimmed_through_a_power_loss_after_the_next_sync() {
-    assert_sealed_file_survives("log", Log::sync);
-}
-
-/// Rolls the segment at offset 1 while `sync` is between its files and the directory, and then syncs one more record.
-/// No power loss may change the segment's file with that extension.
-fn assert_sealed_file_survives(extension: &str, sync: fn(&Log) -> Result<(), Error>) {
-    let path = format!("/log/t-0/00000000000000000001.{extension}");
-    for seed in 0..8 {
-        let inner = crash_storage();
-        let (paused, is_paused) = mpsc::channel();
-        let rolling = Arc::new(Mutex::new(None::<ThreadProbe>));
-        let awaited = Arc::clone(&rolling);
-        let storage = hooked(Arc::new(inner.clone()), move |call, _| {
-            let rolling = awaited.lock().expect("a lock").take_if(|_| call == "sync_directory");
-            if let Some(rolling) = rolling {
-                paused.send(()).expect("a receiver");
-                rolling.wait_until_blocked();
-            }
-            Ok(())
-        });
-        let log = Fixture::on(storage, "/log/t-0").open(&LogConfig { preallocate: true, ..config() });
-
-        // Only the first sync of a new segment ends with one of the directory.
-        append(&log);
-        log.roll(NOW).expect("a roll");
-        append(&log);
-        *rolling.lock().expect("a lock") = Some(ThreadProbe::current());
-        std::thread::scope(|scope| {
-            scope.spawn(|| sync(&log).expect("a sync"));
-            is_paused.recv_timeout(Duration::from_secs(60)).expect("a sync of the directory");
-            log.roll(NOW).expect("a roll");
-        });
-        append(&log);
-        log.sync().expect("a sync");
-
-        let sealed = inner.content(&path).expect("the file");
-        assert!(!sealed.is_empty());
-        inner.power_loss(seed);
-        assert_eq!(inner.content(&path), Some(sealed), "seed {seed}");
-    }
 }

@@ -247,6 +247,28 @@ fn the_callback_of_a_ticket_that_a_deletion_fails_may_use_the_handle() -> Outcom
 }
 
 #[test]
+fn a_partition_whose_deletion_in_place_has_failed_is_no_loss_once_its_remains_are_removed() -> Outcome {
+    let disk = disk_with("/logs", 0);
+    let directory = Path::new("/logs/stock-0");
+    let overlay = hooked(Arc::new(disk.clone()), move |call, path| match call {
+        "rename" if path == directory => Err(io::ErrorKind::CrossesDevices.into()),
+        "remove_dir" => Err(io::Error::other("a bad sector")),
+        _ => Ok(()),
+    });
+    let logs = Logs::open("/logs", LogsOptions::new(compacted()).storage(overlay))?;
+    let log = logs.log("stock", 0)?;
+    put(&log, "apples", b"12")?;
+    log.flush(log.log_end_offset())?;
+
+    assert!(logs.delete("stock", 0).is_err());
+    let _ = logs.close();
+    disk.remove_dir(directory)?;
+
+    assert!(open_on(&disk)?.all().is_empty());
+    Ok(())
+}
+
+#[test]
 fn a_corrupt_record_fails_a_replay_unless_the_options_skip_refused_logs() -> Outcome {
     let dir = tempfile::tempdir()?;
     let logs = Logs::open(&dir, compacted())?;

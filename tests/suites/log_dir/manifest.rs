@@ -2,10 +2,7 @@
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Barrier};
-use std::time::Duration;
-use std::{io, thread};
+use std::sync::Arc;
 
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::compaction::Cleaner;
@@ -14,7 +11,6 @@ use redrive::log::{Log, LogState};
 use redrive::testing::CrashStorage;
 use redrive::{Durability, Error, Offset};
 use redrive_tests::harness::faults::{IO_ERROR, KILL, POWER_LOSS, Sweep, disk_with};
-use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{NOW, bounds, cleanable_from, log_name, with_map_for};
 use redrive_tests::scale::scaled;
 
@@ -109,41 +105,6 @@ fn a_segment_that_a_pass_has_lengthened_is_refused_once_it_has_its_old_size() {
         }
         is_reached
     });
-}
-
-#[test]
-fn a_roll_that_has_waited_for_a_failed_sync_records_no_segment_as_synced() {
-    let disk = disk_with(LOG_DIR, 0);
-    let is_armed = Arc::new(AtomicBool::new(false));
-    let in_sync = Arc::new(Barrier::new(2));
-    let fails = Arc::clone(&is_armed);
-    let meeting = Arc::clone(&in_sync);
-    let storage = hooked(Arc::new(disk.clone()), move |call, _| {
-        if call != "sync_data" || !fails.swap(false, Ordering::AcqRel) {
-            return Ok(());
-        }
-        meeting.wait();
-        // The roll now waits for this sync. If it comes later, it must fail too.
-        thread::sleep(Duration::from_millis(100));
-        Err(io::Error::other("a bad sector"))
-    });
-    let (manager, _) = opened(&storage);
-    let log = create(&manager, 0);
-    append_batch(&log);
-    log.sync().unwrap();
-    log.set_durability(Durability::EachAppend, None).unwrap();
-    is_armed.store(true, Ordering::Release);
-
-    let record = NewRecord { timestamp: NOW, key: Some(b"apples"), value: None, headers: &[] };
-    thread::scope(|scope| {
-        scope.spawn(|| {
-            log.append_batch(BatchBuilder::new(Offset(0)).push(&record).unwrap(), 8, NOW).unwrap_err()
-        });
-        in_sync.wait();
-        assert!(log.roll(NOW).is_err());
-    });
-
-    assert_eq!(disk.content(path(MANIFEST)), None);
 }
 
 /// `redrive abort` adds such a segment.

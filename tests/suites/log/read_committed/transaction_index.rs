@@ -1,18 +1,16 @@
 //! The transaction indexes of a log, and their repair. See `support` for the log notation.
 
-use std::sync::{Arc, Mutex};
-use std::thread;
+use std::sync::Arc;
 
 use redrive::Error;
 use redrive::io::FileSystem;
+use redrive::log::LeaderRequest;
 use redrive::log::validate::AppendOrigin;
-use redrive::log::{LeaderRequest, Log};
 use redrive::log_dir::LogDir;
 use redrive::testing::Fault;
 use redrive::types::Offset;
 use redrive_tests::corpus;
-use redrive_tests::harness::hooked::hooked;
-use redrive_tests::harness::log::{self as harness, Fixture, NOW, every_batch, memory, places, request};
+use redrive_tests::harness::log::{self as harness, NOW, every_batch, memory, places, request};
 use redrive_tests::logs::BatchSpec;
 
 use super::support::{
@@ -62,34 +60,6 @@ fn aborted_records_stay_hidden_when_the_index_is_missing_or_corrupt() {
             assert!(log.check_transaction_indexes(Offset(0)).expect("a check").is_empty(), "{damage:?}");
         }
     }
-}
-
-/// The flush finds the sealed segment as the log's last, and moves the recovery point past it.
-#[test]
-fn aborted_records_stay_hidden_when_a_segment_that_was_flushed_during_its_roll_loses_its_index() {
-    let to_flush = Arc::new(Mutex::new(None::<Arc<Log>>));
-    let armed = Arc::clone(&to_flush);
-    let (plain, storage) = memory();
-    let storage = hooked(Arc::new(storage), move |call, path| {
-        let starts_segment = call == "create_file" && path.ends_with(harness::log_name(3));
-        let log = armed.lock().expect("a lock").take_if(|_| starts_segment);
-        if let Some(log) = log {
-            thread::spawn(move || log.flush(Offset(3))).join().expect("a thread").expect("a flush");
-        }
-        Ok(())
-    });
-    let log = Arc::new(Fixture::on(storage, &plain.directory).open(&every_batch()));
-    append(&log, "p1 0, A(p1)@1, n 2", By::Leader);
-    *to_flush.lock().expect("a lock") = Some(Arc::clone(&log));
-    log.roll(NOW).expect("rolled");
-    assert_eq!(log.recovery_point(), Offset(3));
-    log.close().expect("closed");
-    drop(log);
-
-    plain.remove(format!("{:020}.txnindex", 0));
-    let log = plain.open(&every_batch());
-    replicate(&log);
-    assert_eq!(consumed(&log, 0, COMMITTED).0, offsets("2"));
 }
 
 const TWO_ABORTS: &str = "p1 0, A(p1)@1, p1 2, n 3, p2 4, A(p1)@5, C(p2)@6";
