@@ -11,7 +11,7 @@ use parking_lot::ReentrantMutexGuard;
 
 use crate::batch::BatchFrame;
 use crate::error::Error;
-use crate::machine::sync::{AtomicBool, Mutex, ReentrantMutex};
+use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex, ReentrantMutex};
 use crate::types::Offset;
 
 /// The batches whose tombstones a pass must keep, even after their delete horizon.
@@ -42,6 +42,8 @@ pub(crate) struct CompactionGate {
     running: ReentrantMutex<()>,
     /// Whether passes are cancelled and refused.
     is_closed: AtomicBool,
+    /// The calls of [`without_passes`](Self::without_passes) in progress, during which the gate counts as closed.
+    pauses: AtomicUsize,
     /// Whether throttles are lifted.
     is_hurried: AtomicBool,
     /// The tombstones that the next pass must keep. A store finds them by searching the topic's other partitions, and
@@ -66,7 +68,7 @@ impl CompactionGate {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.is_closed.load(Ordering::Relaxed)
+        self.is_closed.load(Ordering::Relaxed) || self.pauses.load(Ordering::Relaxed) > 0
     }
 
     /// Runs `work` with the throttles of the log's passes and checkpoints lifted. It is for work that delays a startup
@@ -90,12 +92,10 @@ impl CompactionGate {
 
     /// Like [`close`](Self::close), but only for the time of `work`.
     pub(crate) fn without_passes<T>(&self, work: impl FnOnce() -> T) -> T {
-        let was_closed = self.is_closed();
-        self.close();
+        self.pauses.fetch_add(1, Ordering::Relaxed);
+        drop(self.running.lock());
         let result = work();
-        if !was_closed {
-            self.reopen();
-        }
+        self.pauses.fetch_sub(1, Ordering::Relaxed);
         result
     }
 

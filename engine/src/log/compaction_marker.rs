@@ -49,6 +49,7 @@ impl Log {
         self.check_process()?;
         // This guard keeps the directory from being renamed.
         let _running = self.compaction.enter()?;
+        self.check_writable(&self.lock())?;
         raise_marker(&*self.core.storage, &self.directory(), end)
     }
 
