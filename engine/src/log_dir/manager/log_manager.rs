@@ -359,7 +359,10 @@ impl LogManager {
         config: LogConfig,
         now_ms: i64,
     ) -> Result<Arc<Log>, Error> {
-        self.reopen(partition, now_ms)?;
+        // A mere lookup must not wait for the lock below, which another partition's recovery may hold.
+        if let Some(log) = self.reopen(partition, now_ms)?.filter(|_| topic_id.is_none()) {
+            return Ok(log);
+        }
 
         let name = partition.to_string();
         let path = self.path.join(&name);
