@@ -486,7 +486,8 @@ impl Log {
         let view = self.core.view.load();
         let mut above_recovery_point = view.segments_from(self.recovery_point()).iter();
         let unflushed = above_recovery_point.find(|old| {
-            let stays = segments.iter().rev().any(|new| Arc::ptr_eq(new, old));
+            let same_base = segments.binary_search_by_key(&old.base_offset(), |new| new.base_offset());
+            let stays = same_base.is_ok_and(|number| Arc::ptr_eq(&segments[number], old));
             !stays && old.appended_size() > 0 && !old.is_flushed()
         });
         unflushed.map(|segment| segment.base_offset())

@@ -78,7 +78,7 @@ impl Log {
     ///
     /// The files are durably renamed to `.deleted`, and [`remove_deleted`](Self::remove_deleted) removes them later.
     /// Readers are unaffected. Cost: one directory sync per segment and one write of any manifest, concurrent with
-    /// appends.
+    /// appends. A segment above the recovery point is flushed first, which delays the log's other syncs.
     ///
     /// # Errors
     /// [`Error::Io`], which keeps earlier deletions and leaves no gap; [`Error::Closed`]; [`Error::Poisoned`].
