@@ -491,10 +491,12 @@ impl Log {
     pub(crate) fn sync_each_append(&self, ticket: &Ticket) -> Result<(), AppendError> {
         if self.core.syncs_each_append() {
             // After an error the caller treats the append as failed, so no later sync may make the append durable.
-            let synced = self
-                .core
-                .sync_to(ticket.offset())
-                .inspect_err(|error| self.core.poison_and_stop_syncs(error));
+            // A deletion has seen to that already, and is no failure.
+            let synced = self.core.sync_to(ticket.offset()).inspect_err(|error| {
+                if !matches!(error, Error::Closed { .. }) {
+                    self.core.poison_and_stop_syncs(error);
+                }
+            });
             self.core.notify();
             synced?;
             // A concurrent truncation may have removed the append, and the log may have grown again. The sync then

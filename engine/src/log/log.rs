@@ -119,7 +119,7 @@ impl Log {
     ///
     /// # Errors
     /// [`Error::Io`], which poisons the log if a sync failed; [`Error::Poisoned`]; [`Error::Closed`] if the partition was
-    /// deleted.
+    /// deleted with unsynced batches.
     pub fn sync(&self) -> Result<(), Error> {
         self.check_process()?;
         let synced = self.core.sync_to(self.log_end_offset()).and_then(|()| self.sync_page_cache());

@@ -502,7 +502,11 @@ impl Partition {
     /// Converts the result of a write, and stops the store if the write has poisoned the log.
     pub(crate) fn check_write<T>(&self, result: Result<T, impl Into<StoreError>>) -> Result<T> {
         self.0.context.stop_if_poisoned(self.log());
-        result.map_err(|error| StoreError::from_log(self.log(), error))
+        result.or_else(|error| {
+            // The log of a deleted topic is closed, which is no failure of the storage.
+            self.check_exists(self.role())?;
+            Err(StoreError::from_log(self.log(), error))
+        })
     }
 
     /// Calls `on_append` if the log has grown.
