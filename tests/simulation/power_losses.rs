@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use redrive::internals::{Crash, content_hash, crashed_copy};
 use redrive::testing::CrashStorage;
-use redrive::{Offset, Partition, Store, TopicPartition, Uuid};
+use redrive::{Error, Offset, Partition, Store, StoreError, TopicPartition, Uuid};
 use redrive_tests::logs::Rng;
 
 use crate::disk::Disk;
@@ -56,7 +56,13 @@ pub(crate) fn promises_of(world: &World, store: &Store) -> Vec<Promise> {
     store.broker().partitions().iter().filter_map(promise).collect()
 }
 
-/// Each log that still exists must reach the offset that `promised` chooses.
+/// Whether an open has refused a directory for records that it lacks, which `accept_data_loss` overrides.
+pub(crate) fn is_refusal_of_loss(error: &StoreError) -> bool {
+    let StoreError::Storage(error) = error else { return false };
+    matches!(**error, Error::Inconsistent { .. } | Error::MissingRecords(_))
+}
+
+/// Each log that still exists must reach the offset that `promised` chooses. The model knows which topics must exist.
 fn check_ends(store: &Store, promises: &[Promise], promised: fn(&Promise) -> Offset) -> Checked {
     for promise in promises {
         let topic = store.get_topic(&promise.name.topic).filter(|topic| topic.id() == promise.topic_id);
@@ -119,7 +125,9 @@ impl Remains {
         let options = || world.options_in_mode().storage(disk.mount());
         let opened = match options().open(DIRECTORY) {
             // Such a store may be refused after a power loss.
-            Err(_) if has_unsynced_journal => options().accept_data_loss().open(DIRECTORY),
+            Err(error) if has_unsynced_journal && is_refusal_of_loss(&error) => {
+                options().accept_data_loss().open(DIRECTORY)
+            }
             opened => opened,
         };
         let store =

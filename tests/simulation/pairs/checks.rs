@@ -178,12 +178,9 @@ fn may_be_removed(serial: usize, reading: &Reading, ledger: &Ledger, present: &B
     };
     let is_superseded = write.content.visible_key().is_some()
         && ledger.writes.iter().enumerate().skip(serial + 1).any(supersedes);
+    let is_compacted = ledger.may_be_compacted && (is_superseded || write.content.is_aborted());
 
-    write.removal != Removal::None
-        || is_deleted
-        || is_being_removed
-        || is_superseded
-        || write.content.is_aborted()
+    write.removal != Removal::None || is_deleted || is_being_removed || is_compacted
 }
 
 /// Checks the time indexes, the leader epochs and the producer state against the batches.

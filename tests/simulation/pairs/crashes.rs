@@ -14,6 +14,7 @@ use super::operations::Step::{Checkpoint, Flush, On, Open};
 use super::session::{Moment, Session};
 use super::settings::Setting;
 use super::subject::{DIRECTORY, Subject, name_of, store_options};
+use crate::power_losses::is_refusal_of_loss;
 use crate::rules::{Checked, Invariant, Violation};
 use crate::scheduler::simulate;
 use crate::trace;
@@ -74,7 +75,7 @@ impl CheckedStates {
         crash: Survives,
         context: &dyn Fn() -> String,
     ) -> Checked {
-        let key = content_hash(&storage) ^ ledger.demands(crash);
+        let key = content_hash(&storage) ^ ledger.demands(crash) ^ u64::from(is_flushed_again(ledger, crash));
         if self.0.contains(&key) {
             return Ok(());
         }
@@ -114,6 +115,12 @@ fn without_transaction_indexes(storage: &CrashStorage) -> CrashStorage {
     copy
 }
 
+/// Whether the next process must make durable all that it finds. No program can do so after a kill between a failed sync
+/// and its record of that failure.
+fn is_flushed_again(ledger: &Ledger, crash: Survives) -> bool {
+    crash == Survives::Kill && !ledger.has_failed_sync
+}
+
 /// Opens a directory after a crash of this kind, and checks it.
 ///
 /// After a kill, the new process may have read records that are only in the page cache. So it flushes them, and this
@@ -126,8 +133,8 @@ fn open_and_check(session: &Arc<Session>, crash: Survives) -> Checked<Option<(Cr
     let may_lose_commits = setting.has_unsynced_journal() && crash == Survives::PowerLoss;
     match session.run(&[Open]) {
         Ok(()) => {}
-        Err(_) if session.may_be_half_deleted() => return Ok(None),
-        Err(_) if may_lose_commits => {
+        Err(error) if session.refuses_half_deleted(&error) => return Ok(None),
+        Err(error) if may_lose_commits && is_refusal_of_loss(&error) => {
             let store = store_options(setting, session.disk.mount()).accept_data_loss().open(DIRECTORY);
             session.replace_subject(Some(Subject::Store(store.map_err(refused)?)));
         }
@@ -135,8 +142,7 @@ fn open_and_check(session: &Arc<Session>, crash: Survives) -> Checked<Option<(Cr
     }
     let present = session.check(&|write| write.survives >= crash, !may_lose_commits)?;
 
-    // No program can survive a kill between a failed sync and its record of that failure.
-    if crash == Survives::PowerLoss || ledger.has_failed_sync {
+    if !is_flushed_again(&ledger, crash) {
         return Ok(None);
     }
     for partition in (0..PARTITIONS).filter(|partition| session.handle(*partition).is_ok()) {

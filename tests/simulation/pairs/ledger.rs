@@ -23,6 +23,8 @@ pub(super) struct Ledger {
     pub(super) prepared: Option<usize>,
     /// By partition, the highest log start offset that was asked for.
     pub(super) start_max: [i64; PARTITIONS],
+    /// Whether a compaction pass may have started.
+    pub(super) may_be_compacted: bool,
     /// The partition and the first offset of each removal in progress.
     removals: Vec<(usize, i64)>,
     /// The leader epoch of new batches.
@@ -212,6 +214,7 @@ impl Ledger {
             }
         }
         (self.start_max, self.has_stale_epoch, self.unfinished_deletions, self.was_full).hash(&mut hasher);
+        self.may_be_compacted.hash(&mut hasher);
         hasher.finish()
     }
 }

@@ -266,7 +266,7 @@ fn finish(session: &Arc<Session>) -> Checked {
         Ok(()) => {}
         // After a close that has failed, a manager's logs keep the directory locked until they are dropped.
         Err(StoreError::Locked(_)) if has_fault && session.setting.owner == Owner::Manager => return Ok(()),
-        Err(_) if session.may_be_half_deleted() && session.with_subject(|_| Ok(())).is_err() => return Ok(()),
+        Err(error) if session.refuses_half_deleted(&error) => return Ok(()),
         Err(error) => {
             return Err(Invariant::Availability.violated(format!("the logs do not recover: {error}")));
         }

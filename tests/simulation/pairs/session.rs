@@ -15,8 +15,8 @@ use redrive_tests::logs::Rng;
 use super::checks::check_logs;
 use super::ledger::{Ledger, PARTITIONS, Removal, Survives, Write};
 use super::operations::{ALL_OFFSETS, Step};
-use super::settings::{Feature, Setting};
-use super::subject::{Handle, Subject};
+use super::settings::{Feature, Owner, Setting};
+use super::subject::{Handle, Subject, name_of};
 use crate::disk::Disk;
 use crate::faults::FaultKind;
 use crate::rules::{Checked, Invariant, Violation};
@@ -103,6 +103,8 @@ fn is_refusal(error: &StoreError) -> bool {
 impl Session {
     /// A session whose directory is not open yet.
     pub(super) fn new(setting: &'static Setting, storage: CrashStorage, mut ledger: Ledger) -> Arc<Self> {
+        // Only a manager has no jobs.
+        ledger.may_be_compacted |= setting.owner != Owner::Manager;
         // This session numbers its handles from 0 again.
         ledger.writes.iter_mut().for_each(|write| write.handle += HANDLES_MAX);
         Arc::new(Self {
@@ -167,9 +169,13 @@ impl Session {
     }
 
     /// A deletion in place is not atomic. If that of a bare log is interrupted, the next open may refuse its remains.
-    pub(super) fn may_be_half_deleted(&self) -> bool {
+    pub(super) fn refuses_half_deleted(&self, error: &StoreError) -> bool {
         let deletes_in_place = self.setting.has(Feature::Overlay) && !self.setting.is_store();
-        deletes_in_place && self.ledger().unfinished_deletions != [0; PARTITIONS]
+        let is_refused = |partition| {
+            let refusal = format!("{} is incomplete", name_of(partition));
+            self.ledger().unfinished_deletions[partition] > 0 && error.to_string().contains(&refusal)
+        };
+        deletes_in_place && (0..PARTITIONS).any(is_refused)
     }
 
     /// Kills the process, which stops the subject's threads.

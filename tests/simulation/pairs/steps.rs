@@ -180,7 +180,10 @@ impl Session {
                 Ok(log.delete_old_segments(NOW_MS).map(drop)?)
             }
             Step::RemoveDeleted => self.with_subject(|subject| subject.remove_deleted(&handle)),
-            Step::Compact => self.with_subject(|subject| subject.compact(self.setting, &handle)),
+            Step::Compact => {
+                self.ledger().may_be_compacted = true;
+                self.with_subject(|subject| subject.compact(self.setting, &handle))
+            }
             Step::CheckpointRecovery => Ok(log.checkpoint_recovery(0).map(drop)?),
             Step::SwitchDurability => {
                 let was_skipping = self.may_skip_syncs.swap(true, Relaxed);
