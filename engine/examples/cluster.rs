@@ -200,6 +200,11 @@ impl MarkerSender for Cluster {
         leaders.get(name).map_or(PartitionLeader::Unknown, |(node, _)| PartitionLeader::Broker(*node))
     }
 
+    // Over a network, that needs version 2 of WriteTxnMarkers.
+    fn delivers_transaction_version(&self) -> bool {
+        true
+    }
+
     fn send(&self, node: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
         let Ok(broker) = self.broker(node) else { return };
         if !self.loses_markers.load(SeqCst) {

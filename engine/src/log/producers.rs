@@ -101,11 +101,12 @@ impl Log {
         Ok(has_marker)
     }
 
-    /// Whether a producer has an open transaction, or a guard with which it could open one.
-    pub(crate) fn has_begun_transaction(&self, producer_id: ProducerId) -> bool {
+    /// Whether a producer has an open transaction, or a guard that a marker with this producer epoch would invalidate.
+    pub(crate) fn has_begun_transaction(&self, producer_id: ProducerId, marker_epoch: i16) -> bool {
         let producers = &self.lock().producers;
         let is_open = producers.transaction_start(producer_id).is_some();
-        is_open || producers.pending_verification(producer_id).is_some()
+        let verification = producers.pending_verification(producer_id);
+        is_open || verification.is_some_and(|entry| !entry.outlives_marker(marker_epoch))
     }
 
     /// Invalidates every guard that [`start_verification`](Self::start_verification) has returned.

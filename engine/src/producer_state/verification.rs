@@ -25,6 +25,14 @@ pub struct VerificationStateEntry {
     pub supports_epoch_bump: bool,
 }
 
+impl VerificationStateEntry {
+    /// Whether a marker with this producer epoch leaves the entry in place. Under transaction version 2, a marker with the
+    /// entry's epoch ends the previous transaction, while the entry belongs to the next one.
+    pub(crate) fn outlives_marker(&self, marker_epoch: i16) -> bool {
+        self.supports_epoch_bump && self.epoch == marker_epoch
+    }
+}
+
 /// The pending verifications. A producer has at most one entry of 48 bytes, which is kept until the producer appends a
 /// transactional batch or the entry expires.
 #[derive(Clone, Debug, Default)]
@@ -73,8 +81,8 @@ impl Verifications {
         entry.guard
     }
 
-    /// Clears the entry after a transactional batch is appended. The exception is a marker with the entry's epoch under
-    /// transaction version 2. That marker ends the previous transaction, while the entry belongs to the next one.
+    /// Clears the entry after a transactional batch is appended, unless that is a marker which the entry
+    /// [outlives](VerificationStateEntry::outlives_marker).
     #[inline]
     pub(super) fn on_transactional_batch(&mut self, producer_id: ProducerId, epoch: i16, is_marker: bool) {
         if !self.entries.is_empty() {
@@ -84,9 +92,8 @@ impl Verifications {
 
     #[inline(never)]
     fn remove_unless_for_next_transaction(&mut self, producer_id: ProducerId, epoch: i16, is_marker: bool) {
-        let is_for_next_transaction = self
-            .get(producer_id)
-            .is_some_and(|entry| is_marker && entry.supports_epoch_bump && entry.epoch == epoch);
+        let is_for_next_transaction =
+            self.get(producer_id).is_some_and(|entry| is_marker && entry.outlives_marker(epoch));
         if !is_for_next_transaction {
             self.entries.remove(&producer_id);
         }

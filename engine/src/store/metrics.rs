@@ -77,7 +77,7 @@ pub struct Metrics {
     /// `txnlog_pinned_bytes`: the disk space of deleted or replaced segments that are still in use. A value, a record
     /// or a snapshot keeps its whole segment, so copy what you keep for long. It is 0 for a storage without real files.
     pub pinned_bytes: u64,
-    /// `txnlog_marker_append_seconds`: from writing a group of markers until it is acknowledged.
+    /// `txnlog_marker_append_seconds`: from writing a group of markers until it is acknowledged, across all its retries.
     pub marker_append: Durations,
     /// `txnlog_state_append_seconds`: from a request until its state record is acknowledged.
     pub state_append: Durations,

@@ -29,6 +29,9 @@ const NOT_LEADER_OR_FOLLOWER: i16 = 6;
 const OFFSET_NOT_AVAILABLE: i16 = 78;
 const READ_UNCOMMITTED: i8 = 0;
 const READ_COMMITTED: i8 = 1;
+/// The most copies of a marker that one leader may append. A lost response, a repeated request, a late Produce and a new
+/// coordinator each add one.
+const MARKER_COPIES_MAX: usize = 10;
 
 /// The serial number of each committed record, by offset.
 type Committed = BTreeMap<i64, usize>;
@@ -196,6 +199,24 @@ impl Cluster {
                         )
                     })?;
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts the markers that follow each other without a batch of their producer, among the batches that
+    /// [`check_replicas`](Self::check_replicas) has seen.
+    pub(super) fn check_marker_copies(&self) -> Checked {
+        for (name, batches) in &lock(&self.ledger).replicated {
+            let mut copies = BTreeMap::new();
+            // Compaction may have removed the batches between two markers.
+            for batch in batches.values().filter(|_| name.topic == ORDERS) {
+                let count =
+                    copies.entry((batch.producer_id, batch.producer_epoch, batch.leader_epoch)).or_insert(0);
+                *count = if batch.is_marker { *count + 1 } else { 0 };
+                Invariant::Protocol.require(*count <= MARKER_COPIES_MAX, || {
+                    format!("{name} has {count} copies of {batch:?}")
+                })?;
             }
         }
         Ok(())
@@ -397,6 +418,8 @@ fn replicated_batches(node: &Node, name: &TopicPartition) -> Result<Vec<(i64, Ba
                 base_offset: frame.base_offset(),
                 leader_epoch: frame.partition_leader_epoch(),
                 producer_id: frame.producer_id(),
+                producer_epoch: frame.producer_epoch(),
+                is_marker: frame.is_control(),
                 crc: (!is_compacted).then(|| frame.computed_crc()),
             };
             next = frame.last_offset().next();

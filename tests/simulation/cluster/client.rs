@@ -146,11 +146,23 @@ impl Client {
         while self.cluster.has_faults.load(Relaxed) {
             let endings = [(Commit, 5), (Abort, 1), (AbortDuringProduce, 1), (Abandon, 1)];
             let ending = lock(&self.cluster.random).pick_weighted(&endings);
+            if lock(&self.cluster.random).once_in(4) {
+                self.change_protocol();
+                // Java's client starts a new epoch for version 2, so that no batch can join the previous transaction.
+                self.producer = self.producer.filter(|_| !self.is_v2());
+            }
             // Faults excuse a failure. The final checks use the ledger.
             let _ = self.transact(ending);
         }
         self.finish_abandoned();
         self
+    }
+
+    /// Uses the other protocol from the next transaction on, and keeps the producer epoch. A change to version 2 then
+    /// needs the previous transaction's markers to be appended, because no request to the coordinator waits for them.
+    pub(super) fn change_protocol(&mut self) {
+        self.cluster.count("changes of protocol");
+        self.version = if self.is_v2() { TransactionVersion::V0 } else { TransactionVersion::V2 };
     }
 
     /// Runs one transaction. Succeeds if that has ended in a way that lets the producer continue.

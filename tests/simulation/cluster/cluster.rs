@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use redrive::coordinator::ProducerIds;
 use redrive::{ProducerId, TopicPartition};
@@ -53,6 +53,8 @@ pub(super) struct Cluster {
     pub(super) ledger: Mutex<Ledger>,
     pub(super) random: Mutex<Rng>,
     pub(super) has_faults: AtomicBool,
+    /// The time that a request between two nodes and its response take together, without faults.
+    pub(super) round_trip: Mutex<Duration>,
     pub(super) obstacle: Mutex<Option<Obstacle>>,
     /// The requests to a [silent](Obstacle::Silent) node. Calling one delivers it, and dropping one fails it.
     pub(super) unanswered: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
@@ -77,6 +79,7 @@ impl Cluster {
         trace(|| format!("{plan:?}\n{metadata:?}"));
 
         Arc::new(Self {
+            round_trip: Mutex::new(plan.round_trip),
             plan,
             bug,
             disks: [(); NODES].map(|()| Disk::new(random.draw(), FileSystem::Local)),
@@ -113,6 +116,10 @@ impl Cluster {
 
     pub(super) fn count(&self, event: &'static str) {
         *lock(&self.counts).entry(event).or_default() += 1;
+    }
+
+    pub(super) fn count_of(&self, event: &str) -> u64 {
+        lock(&self.counts).get(event).copied().unwrap_or(0)
     }
 
     /// Keeps the first violation of any thread.

@@ -5,24 +5,27 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use redrive::log::MarkerRequest;
 use redrive::transaction_log::TransactionState::{self, CompleteCommit};
-use redrive::{TopicConfig, TopicPartition, TransactionVersion, Uuid};
+use redrive::{EndedTransaction, ProducerId, TopicConfig, TopicPartition, TransactionVersion, Uuid};
 
 use super::client::{ADD_PARTITIONS_VERSION, Client, Ending, GiveUp, coordinator_of, name_of};
 use super::cluster::{Assignment, Cluster, Obstacle};
 use super::fetcher::RETRY_BACKOFF;
-use super::ledger::CLIENTS;
-use super::network::with_timeout;
+use super::ledger::{CLIENTS, RECORDS_PER_BATCH};
+use super::network::{STALLED_REQUESTS, STALLED_REQUESTS_MAX, with_timeout};
 use super::node::Node;
-use super::plan::{DRAFTS, Drill, NODES, ORDERS, STATE};
+use super::plan::{DRAFTS, Drill, NODES, ORDERS, STATE, VersionField};
 use crate::rules::{Checked, Invariant};
 use crate::scheduler::{Scheduler, lock};
 use crate::trace;
 
 /// The time within which a transaction ends once its own partitions are healthy, without the delays of the network.
 const PROMPT: Duration = Duration::from_millis(200);
+/// The longest time between two requests for a marker that is not replicated.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Ends a wait during which the nodes are never idle.
 const POLLS_MAX: u32 = 1000;
@@ -45,12 +48,29 @@ fn succeeds<T>(result: Result<T, GiveUp>) -> Checked<T> {
     result.map_err(|GiveUp| Invariant::Fencing.violated("a client is refused during a drill".to_owned()))
 }
 
+/// Repeats a marker for a stalled partition at once, as Kafka's coordinator does. The leader must slow that down.
+fn repeat_without_backoff(leader: &Node, stalled: TopicPartition) -> Checked {
+    let committed = false;
+    let MarkerRequest { marker, transaction_version } = MarkerRequest::new(ProducerId(1 << 40), 0, committed);
+    let ended = [EndedTransaction { marker, transaction_version, partitions: vec![stalled] }];
+    let started = Instant::now();
+    for _ in 0..=STALLED_REQUESTS_MAX {
+        with_timeout(leader.broker.write_markers(&ended));
+    }
+    let elapsed = started.elapsed();
+    Invariant::Protocol.require(elapsed > Duration::from_secs(1), || {
+        format!("more than {STALLED_REQUESTS_MAX} requests for a stalled marker are answered in {elapsed:?}")
+    })
+}
+
 impl Drills<'_> {
     pub(super) fn run(&self, drill: Drill) -> Checked {
         trace(|| format!("{drill:?}"));
         self.scheduler.stop_pauses();
         match drill {
             Drill::StalledPartition => self.stall_partition(),
+            Drill::StalledCommits => self.stall_commits(),
+            Drill::SlowNetwork => self.slow_network(),
             Drill::LostLeader => self.lose_leader(),
             Drill::DeletedTopic => self.delete_topic(),
             Drill::RepeatedRequests => self.repeat_requests(),
@@ -95,6 +115,77 @@ impl Drills<'_> {
         Invariant::Protocol.require(markers == 1, || format!("a stalled partition has got {markers} markers"))
     }
 
+    /// Commits of one coordinator pile up on a stalled partition. The transport checks that they share their requests.
+    fn stall_commits(&self) -> Checked {
+        const STALL: Duration = Duration::from_secs(2);
+        let cluster = self.cluster;
+        let numbers = (0..).filter(|number| coordinator_of(STATE, *number) == coordinator_of(STATE, 0));
+        let mut running = Vec::new();
+        for number in numbers.take(cluster.pick(&[1, 4])) {
+            let mut client = Client::new(cluster, number);
+            running.push((succeeds(client.begin(&[orders(0)]))?, client));
+        }
+
+        let leader = self.node(cluster.assignment(&orders(0)).leader);
+        let log_end = || leader.partition(&orders(0)).offsets().log_end_offset.0;
+        // One more marker comes from the caller without a backoff.
+        let end_with_markers = log_end() + running.len() as i64 + 1;
+        self.set_obstacle(Some(Obstacle::Stall(orders(0))));
+        for (transaction, mut client) in running {
+            succeeds(client.finish(transaction, Ending::Commit))?;
+        }
+
+        let requests_before = cluster.count_of(STALLED_REQUESTS);
+        let started = self.scheduler.waited();
+        thread::sleep(STALL);
+        let waited = self.scheduler.waited() - started;
+        let requests = cluster.count_of(STALLED_REQUESTS) - requests_before;
+        // A request at each end of the stall may be missing from the count.
+        Invariant::Progress.require(RETRY_INTERVAL * (requests as u32 + 2) >= waited, || {
+            format!("stalled markers are retried only {requests} times in {waited:?}")
+        })?;
+        repeat_without_backoff(&leader, orders(0))?;
+
+        self.set_obstacle(None);
+        cluster.count("piles of stalled commits");
+        self.require_promptly("the metric of a stalled marker", || {
+            leader.store.metrics().marker_append.max() >= Some(STALL - PROMPT)
+        })?;
+        let extra = log_end() - end_with_markers;
+        Invariant::Protocol.require(extra == 0, || format!("stalled markers have {extra} extra copies"))
+    }
+
+    /// Replication takes longer than a leader waits for it. A client commits without a pause, and may change its protocol.
+    fn slow_network(&self) -> Checked {
+        const COMMITS: i64 = 3;
+        const OFFSETS_PER_COMMIT: i64 = RECORDS_PER_BATCH + 1;
+        let cluster = self.cluster;
+        let partition = self.node(cluster.assignment(&orders(0)).leader).partition(&orders(0));
+        let end_before = partition.offsets().log_end_offset.0;
+        let appended = || partition.offsets().log_end_offset.0 - end_before;
+        *lock(&cluster.round_trip) = Duration::from_millis(cluster.pick(&[100, 200, 500]));
+
+        let mut client = Client::new(cluster, 0);
+        let committed = (0..COMMITS).try_for_each(|commits| {
+            if lock(&cluster.random).once_in(2) {
+                // The change needs the previous marker to be appended, but not to be replicated.
+                let lacks_marker = |_: &u32| appended() < commits * OFFSETS_PER_COMMIT;
+                (0..POLLS_MAX).take_while(lacks_marker).for_each(|_| thread::sleep(POLL_INTERVAL));
+                client.change_protocol();
+            }
+            let transaction = client.begin(&[orders(0)])?;
+            client.finish(transaction, Ending::Commit)
+        });
+        *lock(&cluster.round_trip) = Duration::ZERO;
+
+        // The last marker may still be in flight, so there can be fewer.
+        Invariant::Protocol.require(appended() <= COMMITS * OFFSETS_PER_COMMIT, || {
+            format!("copies of markers have added {} offsets for {COMMITS} commits", appended())
+        })?;
+        cluster.count("slow networks");
+        succeeds(committed)
+    }
+
     /// A partition has no leader that answers, until an election.
     fn lose_leader(&self) -> Checked {
         let cluster = self.cluster;
@@ -124,8 +215,8 @@ impl Drills<'_> {
         self.elect(&name, successor);
         if is_silent {
             self.require_marker(successor, &name)?;
-            // Before version 2, the commit waits for the request that may still arrive.
-            if client.is_v2() {
+            // Otherwise the commit waits for the request that may still arrive.
+            if client.is_v2() && cluster.plan.version_field == VersionField::Declared {
                 self.require_commit("after an election", 0)?;
             }
         }
@@ -192,7 +283,7 @@ impl Drills<'_> {
         let Assignment { leader, mut in_sync, .. } = cluster.assignment(&name);
         in_sync.remove(&leader);
         let successor = cluster.pick(&Vec::from_iter(in_sync));
-        let mut client = self.client_before_version_2();
+        let mut client = Client::new(cluster, 0);
         let first = succeeds(client.begin(&[orders(0)]))?;
 
         self.set_obstacle(Some(Obstacle::Silent(leader)));
@@ -203,7 +294,7 @@ impl Drills<'_> {
 
         self.elect(&name, successor);
         self.require_marker(successor, &name)?;
-        thread::sleep(PROMPT);
+        self.pause(&[(200, 1), (2000, 1)]);
         self.elect(&name, leader);
 
         // The client goes on as soon as it may. The final checks notice if the late marker commits what it aborts.

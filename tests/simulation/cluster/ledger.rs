@@ -32,6 +32,8 @@ pub(super) struct BatchIdentity {
     pub(super) base_offset: Offset,
     pub(super) leader_epoch: i32,
     pub(super) producer_id: ProducerId,
+    pub(super) producer_epoch: i16,
+    pub(super) is_marker: bool,
     /// `None` in a compacted topic.
     pub(super) crc: Option<u32>,
 }

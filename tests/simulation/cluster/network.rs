@@ -1,6 +1,7 @@
 //! A request is a function call on the receiving node. It and its response can be delayed, dropped and repeated.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -16,12 +17,17 @@ use redrive::{
 
 use super::cluster::{Cluster, Metadata, Obstacle};
 use super::node::Node;
-use super::plan::DRAFTS;
+use super::plan::{Bug, DRAFTS, VersionField};
+use crate::rules::Invariant;
 use crate::scheduler::lock;
 use crate::trace;
 
 /// The time after which a sender gives up. Each reading of the simulated clock takes 1 ms, so calls are slow.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// The most requests that a coordinator may send to one broker in a second, if all their markers time out.
+pub(super) const STALLED_REQUESTS_MAX: usize = 14;
+/// The event that counts those requests.
+pub(super) const STALLED_REQUESTS: &str = "stalled marker requests";
 
 thread_local! {
     /// The verifications that the requests on this thread have sent.
@@ -99,7 +105,12 @@ impl Cluster {
         handle: impl FnOnce(&Node) -> Option<T>,
     ) -> Option<T> {
         let node = self.node(to)?;
+        let is_between_nodes = from.is_some_and(|from| from.id != to);
         let arrives = || {
+            let one_way = *lock(&self.round_trip) / 2;
+            if is_between_nodes && !one_way.is_zero() {
+                thread::sleep(one_way);
+            }
             self.deliver() != Delivery::Dropped
                 && node.link.is_alive()
                 && from.is_none_or(|from| from.reaches(&node.link))
@@ -145,6 +156,8 @@ pub(super) struct Link {
     pub(super) reaches_nodes: AtomicBool,
     /// Whether the process is shutting down cleanly.
     pub(super) is_closing: AtomicBool,
+    /// When the process has sent its recent requests whose markers have all timed out, by broker.
+    stalled_requests: Mutex<BTreeMap<i32, Vec<SystemTime>>>,
 }
 
 impl Link {
@@ -157,6 +170,7 @@ impl Link {
             reaches_controller: AtomicBool::new(true),
             reaches_nodes: AtomicBool::new(true),
             is_closing: AtomicBool::new(false),
+            stalled_requests: Mutex::default(),
         })
     }
 
@@ -173,6 +187,18 @@ impl Link {
     pub(super) fn reaches(&self, other: &Self) -> bool {
         let is_connected = self.reaches_nodes.load(Relaxed) && other.reaches_nodes.load(Relaxed);
         self.is_alive() && (is_connected || self.id == other.id)
+    }
+
+    /// Counts a request whose markers have all timed out, and checks the rate of such requests.
+    fn count_stalled_request(&self, broker: i32, sent: SystemTime) {
+        self.cluster.count(STALLED_REQUESTS);
+        let mut by_broker = lock(&self.stalled_requests);
+        let recent = by_broker.entry(broker).or_default();
+        recent.retain(|earlier| *earlier + Duration::from_secs(1) > sent);
+        recent.push(sent);
+        self.cluster.report(Invariant::Protocol.require(recent.len() <= STALLED_REQUESTS_MAX, || {
+            format!("node {broker} gets {} requests for stalled markers in a second", recent.len())
+        }));
     }
 }
 
@@ -191,6 +217,11 @@ impl MarkerSender for Transport {
         }
     }
 
+    fn delivers_transaction_version(&self) -> bool {
+        let cluster = &self.0.cluster;
+        cluster.plan.version_field == VersionField::Declared || cluster.has_bug(Bug::DeclaresDroppedVersion)
+    }
+
     fn send(&self, broker: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
         let sent = SystemTime::now();
         let obstacle = self.0.cluster.obstacle();
@@ -203,9 +234,13 @@ impl MarkerSender for Transport {
             _ => {}
         }
 
-        // Before transaction version 2, a marker that comes after its retry would end the next transaction, as in Kafka.
+        let mut transactions = transactions.to_vec();
+        if self.0.cluster.plan.version_field == VersionField::Dropped {
+            transactions.iter_mut().for_each(|ended| ended.transaction_version = 0);
+        }
+
+        // Without transaction version 2, a marker that comes after its retry would end the next transaction, as in Kafka.
         let may_be_late = transactions.iter().all(|ended| ended.transaction_version == 2);
-        let transactions = transactions.to_vec();
         let write = move |node: &Node| {
             let mut clock = Some(lock(&node.link.cluster.clock));
             if !may_be_late && !node.link.cluster.may_deliver(sent) {
@@ -227,9 +262,11 @@ impl MarkerSender for Transport {
                 true => link.cluster.call(Some(&link), broker as usize, write),
                 false => link.cluster.call_once(Some(&link), broker as usize, write),
             };
-            if let Some(codes) = codes {
-                response.answer(codes);
+            let Some(codes) = codes else { return };
+            if codes.iter().flatten().all(|code| *code == error_code("REQUEST_TIMED_OUT")) {
+                link.count_stalled_request(broker, sent);
             }
+            response.answer(codes);
         };
         if obstacle == Some(Obstacle::Silent(broker as usize)) {
             lock(&self.0.cluster.unanswered).push(Box::new(deliver));

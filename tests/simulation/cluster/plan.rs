@@ -49,6 +49,8 @@ pub(super) enum Bug {
     ResetsToStartOfBatch,
     /// A segment is named after its first batch, so a gap from the leader's compaction is between two segments.
     RollsAfterGap,
+    /// A transport says that it delivers the transaction version, and drops it.
+    DeclaresDroppedVersion,
 }
 
 /// What happens to the cluster, or to a random node, while the clients work.
@@ -77,6 +79,8 @@ pub(super) enum Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Drill {
     StalledPartition,
+    StalledCommits,
+    SlowNetwork,
     LostLeader,
     DeletedTopic,
     RepeatedRequests,
@@ -91,6 +95,17 @@ pub(super) enum Wakeup {
     OnAppend,
 }
 
+/// What the marker transport does with a marker's transaction version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum VersionField {
+    /// The transport delivers it, and says so.
+    Declared,
+    /// The transport delivers it, and does not say so.
+    Undeclared,
+    /// The leader gets 0, as with version 1 of WriteTxnMarkers.
+    Dropped,
+}
+
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) durability: Durability,
@@ -98,6 +113,9 @@ pub(super) struct Plan {
     pub(super) fetch_bytes: u32,
     /// One in so many messages meets a fault.
     pub(super) message_fault_rate: u64,
+    /// The round-trip time between nodes while the faults last.
+    pub(super) round_trip: Duration,
+    pub(super) version_field: VersionField,
     /// Chooses the engine's thresholds. With 0 they have their defaults.
     pub(super) threshold_seed: u64,
     pub(super) events: Vec<Event>,
@@ -114,6 +132,7 @@ impl Plan {
     pub(super) fn generate(random: &mut Rng) -> Self {
         use Drill::*;
         use Event::*;
+        use VersionField::*;
         let delayed = GroupCommit { appends: 3, bytes: 1 << 20, interval: Duration::from_millis(20) };
         let durabilities = [
             Durability::Group(GroupCommit::default()),
@@ -146,10 +165,19 @@ impl Plan {
             wakeup: *random.pick(&[Wakeup::LongPoll, Wakeup::LongPoll, Wakeup::OnAppend]),
             fetch_bytes: *random.pick(&[300, 1 << 20, 1 << 20]),
             message_fault_rate: *random.pick(&[8, 24, 100]),
+            round_trip: Duration::from_millis(*random.pick(&[0, 0, 0, 20, 100, 500])),
+            version_field: random.pick_weighted(&[(Declared, 2), (Undeclared, 1), (Dropped, 2)]),
             threshold_seed: if random.once_in(3) { 0 } else { random.draw() },
             events,
             drills: [
-                *random.pick(&[StalledPartition, LostLeader, DeletedTopic, RepeatedRequests]),
+                *random.pick(&[
+                    StalledPartition,
+                    StalledCommits,
+                    SlowNetwork,
+                    LostLeader,
+                    DeletedTopic,
+                    RepeatedRequests,
+                ]),
                 // These come last, so that no later transaction hides their result from the final checks.
                 *random.pick(&[LateMarker, LateRequests]),
             ],

@@ -107,6 +107,7 @@ impl Runner<'_> {
         trace(|| "the faults end".to_owned());
         self.reseed();
         cluster.has_faults.store(false, Relaxed);
+        *lock(&cluster.round_trip) = Duration::ZERO;
         self.heal()?;
         let mut clients = Vec::from_iter(clients.into_iter().map(|client| client.join().expect("no panic")));
         reader.join().expect("no panic");
@@ -129,6 +130,7 @@ impl Runner<'_> {
         }
         cluster.check_table()?;
         cluster.check_replicas()?;
+        cluster.check_marker_copies()?;
         cluster.check_transactions()?;
 
         for node in cluster.live_nodes() {

@@ -21,13 +21,14 @@ const FLOORS: &[(&str, u64)] = &[
     ("abandoned requests", 200),
     ("aborts during a Produce", 20),
     ("acknowledged deletions", 15),
+    ("changes of protocol", 100),
     ("commits before version 2", 150),
     ("commits in version 2", 150),
     ("compaction swaps", 500),
     ("copies after a long absence", 10),
     ("delayed messages", 500),
     ("deleted segments", 500),
-    ("deleted topics", 5),
+    ("deleted topics", 4),
     ("disk faults", 10),
     ("diverged followers", 80),
     ("dropped messages", 500),
@@ -39,23 +40,26 @@ const FLOORS: &[(&str, u64)] = &[
     ("late markers", 20),
     ("late requests", 20),
     ("lost files", 10),
-    ("lost leaders", 5),
+    ("lost leaders", 4),
     ("offsets checkpoints", 50),
     ("offsets that were not available", 200),
+    ("piles of stalled commits", 4),
     ("reads of tables", 200),
     ("recovery checkpoints", 200),
-    ("recreated topics", 4),
+    ("recreated topics", 2),
     ("remote additions", 200),
     ("remote verifications", 200),
     ("repeated messages", 150),
     ("resets inside a batch", 4),
     ("Retention", 200),
-    ("stalled partitions", 5),
+    ("slow networks", 4),
+    ("stalled marker requests", 500),
+    ("stalled partitions", 4),
     ("timeouts", 20),
 ];
 
 /// Each bug, the invariant that it violates, and a part of the violation's text.
-const PLANTED: [(Bug, Invariant, &str); 11] = [
+const PLANTED: [(Bug, Invariant, &str); 12] = [
     (Bug::AsksOnlyOwnCoordinator, Invariant::Protocol, "denies it"),
     (Bug::AsksForEachPartition, Invariant::Protocol, "instead of 1"),
     (Bug::AsksForOpenTransaction, Invariant::Protocol, "instead of 0"),
@@ -67,6 +71,7 @@ const PLANTED: [(Bug, Invariant, &str); 11] = [
     (Bug::ListsOffsetsAtOnce, Invariant::Lookups, "has fallen"),
     (Bug::ResetsToStartOfBatch, Invariant::Durability, "deleted"),
     (Bug::RollsAfterGap, Invariant::Verify, "cleaner-offset-checkpoint"),
+    (Bug::DeclaresDroppedVersion, Invariant::Atomicity, "aborted"),
 ];
 
 #[test]

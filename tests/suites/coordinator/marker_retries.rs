@@ -256,6 +256,19 @@ fn failed_markers_back_off_for_up_to_100_ms_without_delaying_other_brokers() {
 }
 
 #[test]
+fn the_time_that_a_leader_waits_counts_towards_the_backoff() {
+    let (broker, _) = decided(&[1]);
+    let mut request = broker.cluster.request();
+    for expected_ms in [0, 20, 20] {
+        broker.poll_after(80);
+        request.answer(|_| REQUEST_TIMED_OUT);
+        let pause_ms;
+        (pause_ms, request) = next_retry(&broker);
+        assert_eq!(pause_ms, expected_ms);
+    }
+}
+
+#[test]
 fn a_partition_without_a_leader_is_not_treated_as_deleted() {
     let broker = Broker::new(1);
     broker.cluster.set_leader(1, PartitionLeader::Unknown);
@@ -318,13 +331,22 @@ fn an_unanswered_request_times_out_and_is_retried_with_backoff() {
 
 #[test]
 fn a_marker_follows_its_leader_without_waiting_for_a_silent_broker() {
-    // Before version 2, the first request could still end the producer's next transaction.
-    for (version, state_while_silent) in [(V2, CompleteCommit), (V0, PrepareCommit)] {
+    for (version, delivers_version, state_while_silent) in [
+        // The former leader would refuse the first request.
+        (V2, true, CompleteCommit),
+        // It would take the first request for one of version 0, which can end the producer's next transaction.
+        (V2, false, PrepareCommit),
+        // No transport makes version 0 safe.
+        (V0, true, PrepareCommit),
+    ] {
         let broker = Broker::new(1);
+        broker.cluster.delivers_version.store(delivers_version, Ordering::Relaxed);
         let producer = broker.begin("a", &[1], version);
         drop(broker.end("a", producer, COMMIT, version));
         broker.poll();
         let silent = broker.cluster.request();
+        // Only the transport's word at the time of that request counts.
+        broker.cluster.delivers_version.store(true, Ordering::Relaxed);
 
         broker.cluster.set_leader(1, PartitionLeader::Broker(2));
         broker.poll_after(100);

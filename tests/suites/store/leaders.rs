@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
+use std::task::Poll;
 
 use redrive::TransactionVersion::{V0, V2};
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
@@ -45,16 +46,20 @@ fn replicate(partition: &Partition) -> Outcome {
     Ok(partition.set_high_watermark(LOG_END)?)
 }
 
-/// Sends a commit marker before transaction version 2 to partitions of `orders`, and returns their codes.
-fn write_commit(broker: &Broker, producer: ProducerIdAndEpoch, partitions: &[i32]) -> Vec<i16> {
+/// A commit marker without a transaction version, for partitions of `orders`.
+fn commit_marker(producer: ProducerIdAndEpoch, partitions: &[i32]) -> EndedTransaction {
     let ProducerIdAndEpoch { producer_id, producer_epoch } = producer;
     let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
-    let ended = EndedTransaction {
+    EndedTransaction {
         marker: TransactionMarker { producer_id, producer_epoch, end },
         transaction_version: 0,
         partitions: partitions.iter().map(|number| TopicPartition::new("orders", *number)).collect(),
-    };
-    block_on(broker.write_markers(&[ended])).remove(0)
+    }
+}
+
+/// Sends a [`commit_marker`], and returns the codes of its partitions.
+fn write_commit(broker: &Broker, producer: ProducerIdAndEpoch, partitions: &[i32]) -> Vec<i16> {
+    block_on(broker.write_markers(&[commit_marker(producer, partitions)])).remove(0)
 }
 
 #[test]
@@ -73,6 +78,56 @@ fn a_marker_that_is_not_replicated_times_out_and_its_repetition_is_not_appended(
     replicate(&stalled)?;
     assert_eq!(write_commit(&broker, PRODUCER, &[0]), [NO_ERROR]);
     assert_eq!(stalled.offsets().last_stable_offset, Offset(3));
+    Ok(())
+}
+
+#[test]
+fn a_repetition_is_appended_only_if_it_invalidates_a_guard() -> Outcome {
+    // A guard of version 2 with the marker's epoch belongs to the next transaction, and outlives every copy.
+    for (is_guard_v2, copies) in [(true, 1), (false, 2)] {
+        let (store, _, [partition, _]) = leader(in_memory())?;
+        assert_eq!(write_commit(&store.broker(), PRODUCER, &[0]), [REQUEST_TIMED_OUT]);
+        partition.log().start_verification(
+            PRODUCER.producer_id,
+            0,
+            PRODUCER.producer_epoch,
+            is_guard_v2,
+            0,
+        )?;
+        for _ in 0..2 {
+            assert_eq!(write_commit(&store.broker(), PRODUCER, &[0]), [REQUEST_TIMED_OUT]);
+        }
+        assert_eq!(partition.offsets().log_end_offset, Offset(copies));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_request_waits_for_its_repetitions_only_if_it_has_no_new_marker() -> Outcome {
+    let clock = clock();
+    let (store, _, [stalled, healthy]) = leader(in_memory().clock(clock.clone()))?;
+    let broker = store.broker();
+    let only_stalled = [commit_marker(PRODUCER, &[0])];
+    for _first_copy_and_repetition in 0..2 {
+        let mut request = pin!(broker.write_markers(&only_stalled));
+        assert!(poll_once(request.as_mut()).is_pending());
+        clock.advance(80);
+        assert_eq!(block_on(request), [[REQUEST_TIMED_OUT]]);
+    }
+    assert_eq!(store.metrics().marker_append.count(), 0, "no marker is acknowledged");
+
+    // The clock stands still, so only the new marker's acknowledgement can end the wait.
+    let both = [commit_marker(PRODUCER, &[0, 1])];
+    let mut request = pin!(broker.write_markers(&both));
+    assert!(poll_once(request.as_mut()).is_pending());
+    replicate(&healthy)?;
+    assert_eq!(poll_once(request), Poll::Ready(vec![vec![REQUEST_TIMED_OUT, NO_ERROR]]));
+
+    let mut request = pin!(broker.write_markers(&only_stalled));
+    assert!(poll_once(request.as_mut()).is_pending());
+    replicate(&stalled)?;
+    assert_eq!(poll_once(request), Poll::Ready(vec![vec![NO_ERROR]]));
+    assert_eq!(store.metrics().marker_append.count(), 2);
     Ok(())
 }
 

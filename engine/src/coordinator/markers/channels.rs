@@ -36,7 +36,8 @@ pub struct MarkerConfig {
     pub markers_max: NonZero<usize>,
     /// `request.timeout.ms`: the time after which a broker counts as unreachable. Default 30 seconds.
     pub request_timeout_ms: i64,
-    /// Initial retry backoff in ms, doubled after each failure up to 100 ms. Default 50.
+    /// Initial retry backoff in ms, doubled after each failure up to 100 ms. It counts from the sending of the failed
+    /// request. Default 50.
     pub retry_backoff_ms: i64,
     /// Maximum retry backoff in ms. It applies after an error that is not retriable, unless the partition gets another
     /// leader. Default 5,000.
@@ -174,9 +175,12 @@ impl Channel {
 /// A request in flight, which times out at `until_ms`.
 struct SentRequest {
     number: u64,
+    sent_ms: i64,
     until_ms: i64,
     /// When the leaders of its partitions are next looked up.
     check_ms: i64,
+    /// Whether the broker learns the transaction versions, by which it refuses a late marker of version 2.
+    has_versions: bool,
     markers: Vec<Markers>,
     /// The partitions that have got another leader since. Their markers were routed again, so their codes are ignored.
     moved: BTreeSet<TopicPartition>,
@@ -207,8 +211,8 @@ struct MarkedTransaction {
     overtaken: Mutex<Overtaken>,
 }
 
-/// Keeps a transaction from completing while a former leader may still get its marker. Before transaction version 2,
-/// that marker could end the producer's next transaction, if the broker were elected again.
+/// Keeps a transaction from completing while a former leader may still get its marker. If the broker were elected
+/// again, that marker could end the producer's next transaction, unless it arrives with transaction version 2.
 #[derive(Default)]
 struct Overtaken {
     /// The number of such requests in flight.
@@ -322,7 +326,9 @@ impl MarkerChannels {
             if partitions.is_empty() {
                 continue;
             }
-            if !transaction.decided.transaction_version.raises_epoch() {
+            let is_refused_if_late =
+                sent.has_versions && transaction.decided.transaction_version.raises_epoch();
+            if !is_refused_if_late {
                 transaction.overtaken.lock().requests += 1;
                 sent.holds_back.push(Arc::clone(transaction));
             }
@@ -468,14 +474,15 @@ impl MarkerChannels {
         self.delay(state, Markers { transaction, partitions: unroutable, failures, rejection }, now_ms);
     }
 
-    /// Counts a failure and schedules a retry, unless `markers` has no partitions.
-    fn delay(&self, state: &mut Deliveries, mut markers: Markers, now_ms: i64) {
+    /// Counts a failure and schedules a retry, unless `markers` has no partitions. The backoff counts from `tried_ms`,
+    /// the start of the failed attempt, because a leader that has timed a marker out has already spent most of it.
+    fn delay(&self, state: &mut Deliveries, mut markers: Markers, tried_ms: i64) {
         if markers.partitions.is_empty() {
             return;
         }
         markers.failures = markers.failures.saturating_add(1);
-        let mut due_ms = now_ms.saturating_add(self.config.backoff_ms(markers.failures));
-        if let Some(rejection) = markers.rejection.filter(|rejection| rejection.until_ms > now_ms) {
+        let mut due_ms = tried_ms.saturating_add(self.config.backoff_ms(markers.failures));
+        if let Some(rejection) = markers.rejection.filter(|rejection| rejection.until_ms > tried_ms) {
             due_ms = due_ms.min(rejection.until_ms);
         }
         state.last_number += 1;
@@ -515,13 +522,14 @@ impl MarkerChannels {
         let channel = state.channels.entry(broker).or_default();
         // Ignore a response to a request that has timed out.
         let Some(index) = channel.sent.iter().position(|sent| sent.number == number) else { return };
-        let SentRequest { markers, moved, holds_back, .. } = channel.sent.remove(index);
+        let mut sent = channel.sent.remove(index);
+        let markers = std::mem::take(&mut sent.markers);
         if let Some(codes) = codes {
             channel.failures = 0;
             let mut codes_by_transaction = codes.into_iter();
             for markers in markers {
                 let partition_codes = codes_by_transaction.next().unwrap_or_default();
-                self.apply_codes(state, broker, markers, partition_codes, &moved, now_ms);
+                self.apply_codes(state, broker, markers, partition_codes, &sent, now_ms);
             }
         } else {
             channel.failures = channel.failures.saturating_add(1);
@@ -539,13 +547,13 @@ impl MarkerChannels {
             let queued = std::mem::take(&mut channel.waiting);
             state.stats.unanswered += 1;
             for mut markers in markers {
-                markers.partitions.retain(|name| !moved.contains(name));
-                self.delay(state, markers, now_ms);
+                markers.partitions.retain(|name| !sent.moved.contains(name));
+                self.delay(state, markers, sent.sent_ms);
             }
             queued.into_iter().for_each(|markers| self.delay(state, markers, now_ms));
         }
 
-        for transaction in holds_back {
+        for transaction in sent.holds_back {
             let mut overtaken = transaction.overtaken.lock();
             overtaken.requests -= 1;
             let written = std::mem::take(&mut overtaken.written);
@@ -561,7 +569,7 @@ impl MarkerChannels {
         broker: i32,
         markers: Markers,
         codes: Vec<i16>,
-        moved: &BTreeSet<TopicPartition>,
+        sent: &SentRequest,
         now_ms: i64,
     ) {
         let Markers { transaction, partitions, failures, .. } = markers;
@@ -572,7 +580,7 @@ impl MarkerChannels {
         let mut is_fenced = false;
         for partition in partitions {
             let code = codes.next();
-            if moved.contains(&partition) {
+            if sent.moved.contains(&partition) {
                 continue;
             }
             let is_deleted =
@@ -609,7 +617,7 @@ impl MarkerChannels {
             Rejection { broker, until_ms: now_ms.saturating_add(self.config.retry_backoff_max_ms) };
         for (partitions, rejection) in [(retriable, None), (rejected, Some(rejection))] {
             let transaction = Arc::clone(&transaction);
-            self.delay(state, Markers { transaction, partitions, failures, rejection }, now_ms);
+            self.delay(state, Markers { transaction, partitions, failures, rejection }, sent.sent_ms);
         }
     }
 
@@ -646,10 +654,15 @@ impl MarkerChannels {
             let number = *last_number;
             stats.requests += 1;
             requests.push((MarkerRequestId { broker: *broker, number }, transactions.collect()));
+            let has_versions = catch_panic("MarkerSender::delivers_transaction_version", || {
+                self.sender.delivers_transaction_version()
+            });
             channel.sent.push(SentRequest {
                 number,
+                sent_ms: now_ms,
                 until_ms: now_ms.saturating_add(self.config.request_timeout_ms),
                 check_ms: now_ms.saturating_add(LEADER_CHECK_MS),
+                has_versions: has_versions == Some(true),
                 markers,
                 moved: BTreeSet::new(),
                 holds_back: Vec::new(),

@@ -41,6 +41,10 @@ impl<L: Fn(&TopicPartition) -> Result<LedLog, MarkerError> + Send + Sync> Marker
         }
     }
 
+    fn delivers_transaction_version(&self) -> bool {
+        true
+    }
+
     /// Responds once the markers meet their logs' durability modes.
     fn send(&self, _: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
         let results = end_transactions(transactions, self.clock.now_ms(), &self.lead, |_, _| {});

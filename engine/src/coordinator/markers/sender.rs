@@ -46,6 +46,16 @@ pub trait MarkerSender: Send + Sync {
         Ownership::Confirmed
     }
 
+    /// Whether the next request delivers each [`transaction_version`](EndedTransaction::transaction_version) to its
+    /// leader. WriteTxnMarkers has that field from version 2 (KIP-1228), which Kafka 4.1 lacks. The default is false.
+    ///
+    /// When a partition moves while its marker is in flight, the new leader gets the marker at once. If this is true, a
+    /// transaction of version 2 then completes without the former leader's response. Otherwise it waits until that
+    /// response is answered or dropped. **A wrong `true` lets a late marker end the producer's next transaction.**
+    fn delivers_transaction_version(&self) -> bool {
+        false
+    }
+
     /// Sends a WriteTxnMarkers request. Each broker has at most one in flight. `response` may be answered immediately
     /// or from any thread; dropping it reports the broker as unreachable.
     fn send(&self, broker: i32, transactions: &[EndedTransaction], response: MarkerResponse);

@@ -203,9 +203,10 @@ impl Broker {
     /// Handles WriteTxnMarkers. Once the high watermarks have passed the markers, it returns Kafka's error code for
     /// each partition of each transaction.
     ///
-    /// A replicated store waits at most 80 ms, and not at all for a partition whose earlier marker is still overdue. A
-    /// marker that is not replicated by then gets REQUEST_TIMED_OUT (7), and stays in the log. Repeat it after a backoff,
-    /// as a coordinator does: the repetition is not appended, and succeeds once the first copy is replicated.
+    /// A replicated store waits at most 80 ms. A marker that is not replicated by then gets REQUEST_TIMED_OUT (7), and stays
+    /// in the log. Repeat it, as a coordinator does: the repetition is not appended, and succeeds once the first copy is
+    /// replicated. A request waits for its repetitions only if it has no new marker.
+    ///
     /// **Do not repeat an admin's abort,** because its producer may have begun another transaction. Wait for the high
     /// watermark instead.
     #[must_use = "a rejected marker leaves its transaction open; check each error code"]

@@ -5,7 +5,7 @@
 //! the marker. The partition's [pending markers](crate::store::topic::pending_markers) let that repetition find the first copy.
 
 use std::collections::BTreeMap;
-use std::future::pending;
+use std::future::{pending, ready};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -53,8 +53,8 @@ fn markers_by_partition(transactions: &[EndedTransaction]) -> BTreeMap<&TopicPar
     by_partition
 }
 
-/// Appends markers now, with one write per partition. Once they are acknowledged or overdue, the future returns an error
-/// code for each partition of each transaction.
+/// Appends markers now, with one write per partition. After a [wait](wait_for_acknowledgements), the future returns an
+/// error code for each partition of each transaction.
 pub(crate) fn write_markers(
     catalog: &Catalog,
     transactions: &[EndedTransaction],
@@ -76,7 +76,7 @@ pub(crate) fn write_markers(
     for (partition, PartitionMarkers { markers, code_positions }) in
         partitions.into_iter().zip(by_partition.into_values())
     {
-        let appended = partition.and_then(|partition| append_markers(partition, markers));
+        let appended = partition.and_then(|partition| append_markers(partition, markers, started));
         appends.push((code_positions, appended));
     }
     sync_together(&context, appends.iter_mut().map(|(_, appended)| appended).collect());
@@ -93,16 +93,32 @@ pub(crate) fn write_markers(
     // Without replicas, only a sync is awaited. It ends soon, or stops the store.
     let waits_since_ms = context.options.is_replicated.then(|| context.now_ms());
     async move {
+        let appended = Vec::from_iter(appends.iter().filter_map(|(_, appended)| appended.as_ref().ok()));
+        let limit = async {
+            match waits_since_ms {
+                Some(since_ms) => context.sleep_on_clock(since_ms, REPLICATION_WAIT_MS).await,
+                None => pending().await,
+            }
+        };
+        unless(wait_for_acknowledgements(appended), limit).await;
+
+        // The metric times the oldest marker that this response acknowledges, from the request with its first copy.
+        let mut oldest = None;
         for (code_positions, appended) in appends {
             for (index, CodePosition { transaction, partition }) in code_positions.into_iter().enumerate() {
-                codes[transaction][partition] = match &appended {
-                    Ok(appended) => appended.code(index, waits_since_ms).await,
+                let code = match &appended {
+                    Ok(appended) => appended.present_code(index).await,
                     Err(error) => error.error_code(),
                 };
+                if let (Ok(appended), kafka::NONE) = (&appended, code) {
+                    let arrived = appended.remove_pending(index).unwrap_or(started);
+                    oldest = Some(arrived.min(oldest.unwrap_or(started)));
+                }
+                codes[transaction][partition] = code;
             }
         }
-        if !context.process.is_forked() {
-            context.marker_appends.lock().record(started.elapsed());
+        if let Some(oldest) = oldest {
+            context.marker_appends.lock().record(oldest.elapsed());
         }
         codes
     }
@@ -141,10 +157,8 @@ struct AppendedMarkers {
     role: Role,
     markers: Vec<MarkerRequest>,
     results: Vec<Result<Offset, ProducerRejection>>,
-    /// `None` if nothing was appended.
+    /// `None` if nothing was appended, because each marker was a repeat or was rejected.
     ticket: Option<Ticket>,
-    /// Whether an earlier marker is overdue, so that these are not worth a wait.
-    is_stalled: bool,
 }
 
 impl AppendedMarkers {
@@ -153,10 +167,8 @@ impl AppendedMarkers {
         Some(LastMarker { partition: self.partition.clone(), role: self.role, offset })
     }
 
-    /// Waits until the marker with this index is acknowledged, and returns its error code. With `waits_since_ms`, the
-    /// time at which the request began to wait, the wait is limited.
-    async fn code(&self, index: usize, waits_since_ms: Option<i64>) -> i16 {
-        let Self { partition, role, .. } = self;
+    /// The error code of the marker with this index, as it stands now.
+    async fn present_code(&self, index: usize) -> i16 {
         let offset = match &self.results[index] {
             Ok(offset) => *offset,
             Err(rejection) => return rejection.error_code(),
@@ -164,31 +176,40 @@ impl AppendedMarkers {
 
         let mut code = kafka::REQUEST_TIMED_OUT;
         let acknowledgement = async {
-            let acknowledged = partition.acknowledged(*role, offset).await;
+            let acknowledged = self.partition.acknowledged(self.role, offset).await;
             code = acknowledged.err().map_or(kafka::NONE, |error| error.error_code());
         };
-        let limit = async {
-            match waits_since_ms {
-                None => pending().await,
-                Some(_) if self.is_stalled => {}
-                Some(since_ms) => {
-                    partition.0.context.sleep_on_clock(since_ms, REPLICATION_WAIT_MS).await;
-                    partition.0.pending_markers.lock().set_overdue(offset);
-                }
-            }
-        };
-        // The acknowledgement is polled first, so it counts even after the limit.
-        unless(acknowledgement, limit).await;
-
-        if code == kafka::NONE && waits_since_ms.is_some() {
-            partition.0.pending_markers.lock().remove(self.markers[index].marker.producer_id, offset);
-        }
+        // This polls the acknowledgement once.
+        unless(acknowledgement, ready(())).await;
         code
+    }
+
+    /// Forgets the pending marker with this index, and returns when the request with its first copy arrived.
+    fn remove_pending(&self, index: usize) -> Option<Instant> {
+        let offset = *self.results[index].as_ref().ok()?;
+        self.partition.0.pending_markers.lock().remove(self.markers[index].marker.producer_id, offset)
+    }
+}
+
+/// Waits until a request's new markers are acknowledged or have failed. A request without new markers waits for its
+/// repeats, so that no coordinator can spin on a stalled partition. Otherwise the repeats delay nothing.
+async fn wait_for_acknowledgements(appends: Vec<&AppendedMarkers>) {
+    let has_new = appends.iter().any(|appended| appended.ticket.is_some());
+    for appended in appends {
+        let is_awaited = appended.ticket.is_some() || !has_new;
+        if is_awaited && let Some(LastMarker { partition, role, offset }) = appended.last() {
+            // An error lasts, so `present_code` finds it again.
+            let _ = partition.acknowledged(role, offset).await;
+        }
     }
 }
 
 /// Appends one partition's markers, and leaves their sync to [`sync_together`] or group commit. The caller holds `roles`.
-fn append_markers(partition: Partition, markers: Vec<MarkerRequest>) -> Result<AppendedMarkers> {
+fn append_markers(
+    partition: Partition,
+    markers: Vec<MarkerRequest>,
+    arrived: Instant,
+) -> Result<AppendedMarkers> {
     let context = &partition.0.context;
     let role = partition.role();
     let epoch = partition.check_writable()?;
@@ -198,18 +219,17 @@ fn append_markers(partition: Partition, markers: Vec<MarkerRequest>) -> Result<A
         partition.check_write(log.write_markers_unguarded(markers, epoch, now_ms))
     };
 
-    let (MarkersAppended { results, ticket }, is_stalled) = if context.options.is_replicated {
-        let mut pending = partition.0.pending_markers.lock();
-        (pending.append_new(log, &markers, write)?, pending.is_stalled(log))
+    let MarkersAppended { results, ticket } = if context.options.is_replicated {
+        partition.0.pending_markers.lock().append_new(log, &markers, arrived, write)?
     } else {
-        (write(&markers)?, false)
+        write(&markers)?
     };
     if let Some(ticket) = &ticket {
         // Call the user's `on_append` now, and raise the high watermark once the markers are durable.
         partition.call_on_append();
         partition.advance_after(ticket.clone());
     }
-    Ok(AppendedMarkers { partition, role, markers, results, ticket, is_stalled })
+    Ok(AppendedMarkers { partition, role, markers, results, ticket })
 }
 
 /// Syncs the markers, or flushes their journal, in the modes that leave that to the appending thread. The writes of all logs

@@ -175,6 +175,10 @@ impl MarkerSender for LocalServices {
         }
     }
 
+    fn delivers_transaction_version(&self) -> bool {
+        true
+    }
+
     fn send(&self, _broker: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
         let written = write_markers(&self.catalog, transactions);
         self.catalog.context.executor.spawn(async move { response.answer(written.await) });

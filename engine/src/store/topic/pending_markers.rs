@@ -3,7 +3,8 @@
 //! The coordinator repeats such a marker about ten times a second. If each repetition were appended, a stalled log would
 //! keep growing, and with slow replication the newest copy would never be acknowledged in time.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::time::Instant;
 
 use crate::batch::TransactionMarker;
 use crate::log::{Log, MarkerRequest, MarkersAppended};
@@ -13,10 +14,15 @@ use crate::types::{Offset, ProducerId};
 /// Belongs to one leadership of one partition. Its lock is taken after `roles`, and before the log's.
 #[derive(Default)]
 pub(crate) struct PendingMarkers {
-    /// Each producer's last marker, and its offset.
-    by_producer: BTreeMap<ProducerId, (TransactionMarker, Offset)>,
-    /// The last marker for which a request has waited in vain.
-    overdue: Option<Offset>,
+    /// Each producer's last marker.
+    by_producer: BTreeMap<ProducerId, FirstCopy>,
+}
+
+struct FirstCopy {
+    marker: TransactionMarker,
+    offset: Offset,
+    /// When the request arrived that has appended it.
+    arrived: Instant,
 }
 
 impl PendingMarkers {
@@ -25,6 +31,7 @@ impl PendingMarkers {
         &mut self,
         log: &Log,
         markers: &[MarkerRequest],
+        arrived: Instant,
         write: impl FnOnce(&[MarkerRequest]) -> Result<MarkersAppended>,
     ) -> Result<MarkersAppended> {
         let copies = Vec::from_iter(markers.iter().map(|request| self.find(log, request)));
@@ -32,8 +39,8 @@ impl PendingMarkers {
         let new = Vec::from_iter(new.map(|(request, _)| *request));
         let MarkersAppended { results, ticket } = write(&new)?;
         for (MarkerRequest { marker, .. }, result) in new.into_iter().zip(&results) {
-            if let Ok(offset) = result {
-                self.by_producer.insert(marker.producer_id, (marker, *offset));
+            if let Ok(offset) = *result {
+                self.by_producer.insert(marker.producer_id, FirstCopy { marker, offset, arrived });
             }
         }
 
@@ -44,27 +51,19 @@ impl PendingMarkers {
 
     /// The offset of a pending marker that has had all the effects of this one.
     fn find(&self, log: &Log, request: &MarkerRequest) -> Option<Offset> {
-        let producer_id = request.marker.producer_id;
-        let (marker, offset) = self.by_producer.get(&producer_id)?;
+        let TransactionMarker { producer_id, producer_epoch, .. } = request.marker;
+        let first = self.by_producer.get(&producer_id)?;
         // Before transaction version 2, the marker of the producer's next transaction can be the same.
         let is_of_same_transaction =
-            || request.transaction_version >= 2 || !log.has_begun_transaction(producer_id);
-        (*marker == request.marker && is_of_same_transaction()).then_some(*offset)
+            || request.transaction_version >= 2 || !log.has_begun_transaction(producer_id, producer_epoch);
+        (first.marker == request.marker && is_of_same_transaction()).then_some(first.offset)
     }
 
-    /// Forgets a marker that is acknowledged, unless its producer has a later one.
-    pub(crate) fn remove(&mut self, producer_id: ProducerId, offset: Offset) {
-        if self.by_producer.get(&producer_id).is_some_and(|(_, last)| *last == offset) {
-            self.by_producer.remove(&producer_id);
+    /// Forgets a marker that is acknowledged, unless its producer has a later one. Returns when its request arrived.
+    pub(crate) fn remove(&mut self, producer_id: ProducerId, offset: Offset) -> Option<Instant> {
+        match self.by_producer.entry(producer_id) {
+            Entry::Occupied(last) if last.get().offset == offset => Some(last.remove().arrived),
+            _ => None,
         }
-    }
-
-    pub(crate) fn set_overdue(&mut self, offset: Offset) {
-        self.overdue = Some(offset);
-    }
-
-    /// Whether the high watermark has still not passed an overdue marker.
-    pub(crate) fn is_stalled(&self, log: &Log) -> bool {
-        self.overdue.is_some_and(|offset| log.high_watermark() <= offset)
     }
 }

@@ -59,6 +59,8 @@ pub(crate) struct Cluster {
     requests: Mutex<Vec<Request>>,
     /// Whether marker requests succeed at once instead of being queued.
     pub(crate) writes_markers_at_once: AtomicBool,
+    /// Whether the transport says that it delivers the transaction version.
+    pub(crate) delivers_version: AtomicBool,
     /// Whether sending a marker request panics.
     pub(crate) panics: AtomicBool,
     /// Whether replication is stalled, so that the high watermark does not advance.
@@ -111,6 +113,10 @@ impl MarkerSender for Cluster {
 
     fn ownership(&self, _: i32, _: i32) -> Ownership {
         self.ownership.lock().expect("no panic").unwrap_or(Ownership::Confirmed)
+    }
+
+    fn delivers_transaction_version(&self) -> bool {
+        self.delivers_version.load(Ordering::Relaxed)
     }
 
     fn send(&self, broker: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
