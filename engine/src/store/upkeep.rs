@@ -31,6 +31,8 @@ use crate::upkeep;
 /// Heavy work that can wait does not start until this long after the store has opened, so that the coordinator's loads
 /// get the cores.
 pub(crate) const STARTUP_DELAY: Duration = Duration::from_secs(1);
+/// A new leader epoch is written this much later, so that its syncs do not compete with the election's marker re-drive.
+const EPOCHS_DELAY_MS: i64 = 2000;
 #[cfg(feature = "metrics")]
 const METRICS_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -362,7 +364,8 @@ impl Upkeep {
             context.scheduler.schedule(&Job::CheckpointLongestLogs, context.after_opening(FLUSH_INTERVAL_MS));
         }
         if needs.has_deferred_epochs {
-            partition.schedule(Work::WriteEpochs, context.after_opening(FLUSH_INTERVAL_MS));
+            let due_ms = context.now_ms().saturating_add(EPOCHS_DELAY_MS);
+            partition.schedule(Work::WriteEpochs, Due::WallClock(due_ms));
         }
         if let Some(due) = upkeep::removal_due(log, needs.next_removal_ms) {
             partition.schedule(Work::RemoveSegments, due);

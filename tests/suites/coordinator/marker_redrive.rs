@@ -2,10 +2,11 @@
 //!
 //! `marker_redrive_corpus` does the same on logs from real brokers, and `standby` after a promotion.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::thread;
 
-use redrive::coordinator::{Ownership, ProducerIdAndEpoch, Shard};
+use redrive::coordinator::{Ownership, PartitionLeader, ProducerIdAndEpoch, Shard};
 use redrive::io::Storage;
 use redrive::producer_state::Isolation;
 use redrive::transaction_log::TransactionMetadata;
@@ -283,6 +284,82 @@ fn a_partition_is_refused_if_its_prepared_transactions_cannot_be_read() {
     });
     assert_eq!(events.try_recv().as_deref(), Ok("0 refused"));
     assert_eq!(broker.coordinator.states().refused().len(), 1);
+}
+
+#[test]
+fn markers_wait_until_the_last_take_over_has_ended() {
+    let (broker, events, release) = with_blocking_observer(2);
+    for partition in [0, 1] {
+        broker.write(partition, PrepareCommit, &[1]);
+        assert!(broker.coordinator.become_leader(broker.election(partition, 0)).expect("a partition"));
+    }
+
+    // The take-over of partition 1 fails, so that the observer blocks the thread after that of partition 0.
+    thread::scope(|scope| {
+        let release = release;
+        scope.spawn(|| [(); 2].map(|()| broker.coordinator.load_next()));
+        assert_eq!(events.recv().expect("a load"), "0 served");
+        release.send(()).expect("an observer");
+        assert_eq!(events.recv().expect("a load"), "1 served");
+        let segment = broker.memory.open_writable(Path::new(&SEGMENT.replace("state-0", "state-1")));
+        segment.expect("a segment").set_len(0).expect("a truncation");
+        release.send(()).expect("an observer");
+        assert_eq!(events.recv().expect("a take-over"), "1 refused");
+
+        broker.poll();
+        assert!(broker.shard(&broker.id(0)).has_decided() && broker.cluster.requests().is_empty());
+    });
+    broker.poll();
+    assert_eq!(broker.cluster.request().partitions(), [[1]]);
+}
+
+#[test]
+fn a_backlog_that_exceeds_a_request_is_divided_between_partitions() {
+    type PartitionsOf = fn(i32) -> Vec<i32>;
+    // Each row has the transactions, their partitions, and the markers and distinct partitions of each request.
+    let rows: [(i32, PartitionsOf, &[_]); 4] = [
+        // The backlog just fits.
+        (20, |_| (0..500).collect(), &[(10_000, 500)]),
+        // Every transaction is in both requests, and no partition is.
+        (30, |_| (0..500).collect(), &[(9990, 333), (5010, 167)]),
+        // The transactions are more than one poll collects.
+        (10_200, |number| vec![number % 3], &[(6800, 2), (3400, 1)]),
+        // One partition alone exceeds a request.
+        (10_200, |_| vec![0], &[(10_000, 1), (200, 1)]),
+    ];
+    for (transactions, partitions_of, expected) in rows {
+        let broker = Broker::unelected(1);
+        let ids = Vec::from_iter((0..transactions).map(|number| format!("id-{number}")));
+        for (id, number) in ids.iter().zip(0..) {
+            broker.write_value(0, id, &value(PrepareCommit, &partitions_of(number)), 0);
+        }
+        broker.elect(0, 0);
+
+        let mut sizes = Vec::new();
+        for _ in 0..5 {
+            broker.poll();
+            for request in broker.cluster.requests() {
+                let partitions = request.partitions().concat();
+                sizes.push((partitions.len(), BTreeSet::from_iter(partitions).len()));
+                request.written();
+            }
+        }
+        assert_eq!(sizes, expected);
+        assert!(ids.iter().all(|id| broker.state(id) == Some(CompleteCommit)));
+    }
+}
+
+#[test]
+fn the_rest_of_a_backlog_follows_its_leader_while_the_first_request_is_unanswered() {
+    let partitions = Vec::from_iter(0..10_001);
+    let broker = serving(&[("a", value(PrepareCommit, &partitions))], V2);
+    broker.poll();
+    let _silent = broker.cluster.request();
+
+    broker.cluster.set_leader(10_000, PartitionLeader::Broker(2));
+    broker.poll_after(100);
+    let request = broker.cluster.request();
+    assert_eq!((request.broker, request.partitions()), (2, vec![vec![10_000]]));
 }
 
 #[test]

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use redrive::batch::{BatchBuilder, NewRecord};
-use redrive::coordinator::PartitionSet;
 use redrive::coordinator::TransactionVersion::{V0, V2};
+use redrive::coordinator::{Clock, PartitionSet};
 use redrive::durability::Durability;
 use redrive::log::ReadUpTo;
 use redrive::producer_state::Isolation::ReadCommitted;
@@ -373,7 +373,8 @@ fn an_unsynced_replica_writes_leader_epochs_after_the_append() -> Outcome {
     let crashed = tempfile::tempdir()?;
     let clock = clock();
     let options = eager().replicated().durability(Durability::PageCache).clock(clock.clone());
-    let store = options.clone().open(&dir)?;
+    let store = options.clone().set("log.flush.offset.checkpoint.interval.ms", 10).open(&dir)?;
+    clock.advance(DAY_MS);
     let partition = store.topic("orders", TopicConfig::partitions(1))?.partition(0)?;
     let log = partition.log();
     let copy = crashed.path().join("orders-0");
@@ -384,6 +385,15 @@ fn an_unsynced_replica_writes_leader_epochs_after_the_append() -> Outcome {
     replicate(&partition, 1, &["a"])?;
     log.flush(Offset(1))?;
     replicate(&partition, 3, &["b"])?;
+
+    // The file waits for a marker re-drive to end. Its thread has meanwhile written the high watermark.
+    partition.set_high_watermark(Offset(2))?;
+    let elected_ms = clock.now_ms();
+    eventually(|| {
+        clock.advance(i64::from(clock.now_ms() < elected_ms + 1000));
+        let high_watermarks = std::fs::read_to_string(dir.path().join("replication-offset-checkpoint"));
+        high_watermarks.is_ok_and(|text| text.contains("orders 0 2"))
+    });
     assert_eq!(stored(), "0\n1\n1 0\n");
 
     // After a crash at this point, recovery finds epoch 3 in the log.

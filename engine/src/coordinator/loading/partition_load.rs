@@ -12,7 +12,7 @@ use super::election::{LedPartition, LoadState};
 use super::followed_log::{ANY_LAG, FollowedLog};
 use super::loaded_log::{LoadedLog, has_only_grown};
 use super::state_manager::{LedPartitions, TransactionStateManager};
-use crate::coordinator::shard::{IdleValues, Leadership, Shard};
+use crate::coordinator::shard::{IdleValues, Leadership, Shard, TakeOvers};
 use crate::coordinator::state_machine::CoordinatorError;
 use crate::error::{Error, Reason};
 use crate::log::Log;
@@ -56,8 +56,9 @@ impl TransactionStateManager {
     /// Resumes the unfinished transactions of the served partitions. It stops as soon as a load is due, because loads
     /// have priority. Calls `refused` for each partition that fails.
     pub(crate) fn resume_transactions(&self, now_ms: i64, refused: &mut dyn FnMut(i32, &Error)) {
+        let mut take_overs = TakeOvers::default();
         while let Some(shard) = self.next_to_resume(now_ms) {
-            let Err(error) = shard.take_over() else { continue };
+            let Err(error) = take_overs.run(&shard) else { continue };
             if let Some(led) = self.partitions.lock().served_by(&shard) {
                 // The next load must read the log again, and must first wait for this shard to resign.
                 led.last_load = None;

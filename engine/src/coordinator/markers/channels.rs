@@ -13,6 +13,7 @@ use std::fmt;
 use std::num::NonZero;
 use std::sync::Arc;
 
+use super::backlog::{Backlog, MarkedTransaction, Markers, Rejection};
 use super::sender::{
     Answers, Codes, MarkerRequestId, MarkerResponse, MarkerSender, Ownership, PartitionLeader,
 };
@@ -23,16 +24,19 @@ use crate::coordinator::state_machine::PartitionSet;
 use crate::error::kafka;
 use crate::log_dir::EndedTransaction;
 use crate::machine::sync::{Mutex, SegQueue};
+use crate::threshold::Threshold;
 use crate::types::TopicPartition;
 
 /// The longest time in ms between two lookups of a waiting marker's leader. It also limits the backoff after a retriable
 /// failure, because a broker that has restarted or caught up looks the same as before.
 const LEADER_CHECK_MS: i64 = 100;
+/// The default of [`MarkerConfig::markers_max`].
+const MARKERS_MAX: Threshold<usize> = Threshold::new(10_000, &[3]);
 
 /// Settings for sending transaction markers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MarkerConfig {
-    /// Maximum markers per request. Default 10,000.
+    /// Maximum markers per request. A larger backlog is divided between partitions. Default 10,000.
     pub markers_max: NonZero<usize>,
     /// `request.timeout.ms`: the time after which a broker counts as unreachable. Default 30 seconds.
     pub request_timeout_ms: i64,
@@ -47,7 +51,7 @@ pub struct MarkerConfig {
 impl Default for MarkerConfig {
     fn default() -> Self {
         Self {
-            markers_max: const { NonZero::new(10_000).unwrap() },
+            markers_max: NonZero::new(MARKERS_MAX.get()).expect("no alternative is 0"),
             request_timeout_ms: 30_000,
             retry_backoff_ms: 50,
             retry_backoff_max_ms: 5_000,
@@ -69,13 +73,15 @@ impl MarkerConfig {
 pub(crate) struct MarkerHost {
     /// The requests that one broker may have in flight. An embedder's transport is promised 1.
     pub(crate) requests_max: usize,
+    /// Whether a request must have all of a transaction's markers, so that readers find all of them or none.
+    pub(crate) needs_whole_transactions: bool,
     /// Whether the store has deleted a partition. That counts only if the transport finds no replica either.
     pub(crate) has_deleted: Arc<dyn Fn(&TopicPartition) -> bool + Send + Sync>,
 }
 
 impl Default for MarkerHost {
     fn default() -> Self {
-        Self { requests_max: 1, has_deleted: Arc::new(|_| false) }
+        Self { requests_max: 1, needs_whole_transactions: false, has_deleted: Arc::new(|_| false) }
     }
 }
 
@@ -147,29 +153,12 @@ impl Deliveries {
 /// The queue of one broker.
 #[derive(Default)]
 struct Channel {
-    waiting: Vec<Markers>,
+    waiting: Backlog,
     sent: Vec<SentRequest>,
     /// The number of consecutive requests that got no response.
     failures: u32,
     /// The end of the backoff after those failures.
     not_before_ms: i64,
-}
-
-impl Channel {
-    /// Takes up to `markers_max` markers from the queue. The first transaction is taken even if it has more.
-    fn take_waiting(&mut self, markers_max: usize) -> Vec<Markers> {
-        let mut transaction_count = 0;
-        let mut marker_count = 0;
-        for markers in &self.waiting {
-            let is_first = marker_count == 0;
-            marker_count += markers.partitions.len();
-            if marker_count > markers_max && !is_first {
-                break;
-            }
-            transaction_count += 1;
-        }
-        self.waiting.drain(..transaction_count).collect()
-    }
 }
 
 /// A request in flight, which times out at `until_ms`.
@@ -184,41 +173,9 @@ struct SentRequest {
     markers: Vec<Markers>,
     /// The partitions that have got another leader since. Their markers were routed again, so their codes are ignored.
     moved: BTreeSet<TopicPartition>,
-    /// The transactions that [wait](Overtaken) for the end of this request, once for each time that they were counted.
+    /// The transactions that [wait](super::backlog::Overtaken) for the end of this request, once for each time that they
+    /// were counted.
     holds_back: Vec<Arc<MarkedTransaction>>,
-}
-
-/// The marker of a transaction for some of its partitions.
-struct Markers {
-    transaction: Arc<MarkedTransaction>,
-    partitions: Vec<TopicPartition>,
-    /// The number of failed attempts, which determines the backoff.
-    failures: u32,
-    rejection: Option<Rejection>,
-}
-
-/// A broker has answered with an error that is unlikely to go away soon. It gets the markers again only at `until_ms`.
-#[derive(Clone, Copy)]
-struct Rejection {
-    broker: i32,
-    until_ms: i64,
-}
-
-/// A decided transaction, and the shard to tell when its markers are written.
-struct MarkedTransaction {
-    shard: Arc<Shard>,
-    decided: DecidedTransaction,
-    overtaken: Mutex<Overtaken>,
-}
-
-/// Keeps a transaction from completing while a former leader may still get its marker. If the broker were elected
-/// again, that marker could end the producer's next transaction, unless it arrives with transaction version 2.
-#[derive(Default)]
-struct Overtaken {
-    /// The number of such requests in flight.
-    requests: usize,
-    /// The partitions whose markers were written since, which the shard does not know yet.
-    written: Vec<TopicPartition>,
 }
 
 impl fmt::Debug for MarkerChannels {
@@ -259,7 +216,8 @@ impl MarkerChannels {
         self.route_moved(&mut state, now_ms);
         self.route_delayed(&mut state, now_ms);
         let collect_ms = self.collect_decided(&mut state, shards, now_ms);
-        let requests = self.due_requests(&mut state, now_ms);
+        let is_collecting = collect_ms == Some(now_ms);
+        let requests = self.due_requests(&mut state, is_collecting, now_ms);
         let next_ms = collect_ms.into_iter().chain(state.next_deadline_ms(self.host.requests_max)).min();
         drop(state);
 
@@ -304,7 +262,9 @@ impl MarkerChannels {
             for sent in sent.iter_mut().filter(|sent| is_due(sent.check_ms, LEADER_CHECK_MS, now_ms)) {
                 sent.check_ms = now_ms.saturating_add(LEADER_CHECK_MS);
                 held_up.extend(self.take_moved(*broker, sent));
-                held_up.append(waiting);
+                held_up.extend(
+                    waiting.take_for_routing(|name| self.leader(name) != PartitionLeader::Broker(*broker)),
+                );
             }
         }
         for markers in held_up {
@@ -366,20 +326,21 @@ impl MarkerChannels {
     }
 
     /// Queues the markers of the shards' newly decided transactions. If a shard is left with uncollected transactions,
-    /// returns the Unix time in ms at which to collect again.
+    /// returns the Unix time in ms at which to collect again. That is `now_ms` only for the rest of a large backlog.
     fn collect_decided(&self, state: &mut Deliveries, shards: &[Arc<Shard>], now_ms: i64) -> Option<i64> {
         let mut again_ms = Vec::new();
-        for shard in shards.iter().filter(|shard| shard.has_decided()) {
+        for shard in shards.iter().filter(|shard| shard.has_decided() && !shard.is_taking_over()) {
             let is_confirmed = self.confirm_ownership(state, shard);
             if !is_confirmed {
-                again_ms.push(now_ms.saturating_add(self.config.retry_backoff_ms));
+                again_ms.push(now_ms.saturating_add(self.config.retry_backoff_ms.max(1)));
                 continue;
             }
-            for decided in shard.take_decided(self.config.markers_max.get()) {
-                self.begin(state, shard, decided, now_ms);
-            }
+            let transactions = shard.take_decided(self.config.markers_max.get());
             if shard.has_decided() {
                 again_ms.push(now_ms);
+            }
+            for decided in transactions {
+                self.begin(state, shard, decided, now_ms);
             }
         }
         again_ms.into_iter().min()
@@ -468,7 +429,7 @@ impl MarkerChannels {
         for (broker, partitions) in by_broker {
             let transaction = Arc::clone(&transaction);
             let waiting = &mut state.channels.entry(broker).or_default().waiting;
-            waiting.push(Markers { transaction, partitions, failures, rejection: None });
+            waiting.arrivals.push(Markers { transaction, partitions, failures, rejection: None });
         }
 
         self.delay(state, Markers { transaction, partitions: unroutable, failures, rejection }, now_ms);
@@ -544,13 +505,13 @@ impl MarkerChannels {
             }
 
             // Leaders may change, so reroute the queued markers too.
-            let queued = std::mem::take(&mut channel.waiting);
+            let queued = channel.waiting.take_all();
             state.stats.unanswered += 1;
             for mut markers in markers {
                 markers.partitions.retain(|name| !sent.moved.contains(name));
                 self.delay(state, markers, sent.sent_ms);
             }
-            queued.into_iter().for_each(|markers| self.delay(state, markers, now_ms));
+            queued.for_each(|markers| self.delay(state, markers, now_ms));
         }
 
         for transaction in sent.holds_back {
@@ -622,9 +583,11 @@ impl MarkerChannels {
     }
 
     /// Builds a request for each broker that has queued markers, may get another request, and has no backoff.
+    /// `is_collecting` says that the next call brings more of a large backlog.
     fn due_requests(
         &self,
         state: &mut Deliveries,
+        is_collecting: bool,
         now_ms: i64,
     ) -> Vec<(MarkerRequestId, Vec<EndedTransaction>)> {
         let Deliveries { channels, confirmed, last_number, stats, .. } = state;
@@ -638,7 +601,10 @@ impl MarkerChannels {
                 continue;
             }
 
-            let mut markers = channel.take_waiting(self.config.markers_max.get());
+            let mut markers = match self.host.needs_whole_transactions {
+                true => channel.waiting.take_transactions(self.config.markers_max.get()),
+                false => channel.waiting.take_partitions(self.config.markers_max.get(), is_collecting),
+            };
             markers.retain(|markers| !markers.transaction.shard.has_resigned());
             unconfirmed.extend(markers.extract_if(.., |markers| !is_confirmed(&markers.transaction.shard)));
             if markers.is_empty() {

@@ -1,8 +1,9 @@
 //! Delivery of transaction markers to partition leaders.
 //!
 //! `channels.rs` batches and retries the markers, and `sender.rs` defines the transport that the embedder supplies.
-//! `local.rs` is a transport for logs in this process.
+//! `backlog.rs` divides a broker's markers into requests, and `local.rs` is a transport for logs in this process.
 
+mod backlog;
 mod channels;
 mod local;
 mod sender;

@@ -13,7 +13,33 @@ use super::shard::{ENTRIES_PER_CHUNK, Shard};
 use crate::error::Error;
 use crate::transaction_log::TransactionState::{self, Ongoing};
 
+/// A series of take-overs. Their shards send no markers until it is dropped, so that a partition gets its whole backlog in
+/// one request.
+#[derive(Default)]
+pub(crate) struct TakeOvers(Vec<Arc<Shard>>);
+
+impl TakeOvers {
+    /// Runs the [take-over](Shard::take_over) of one more shard.
+    pub(crate) fn run(&mut self, shard: &Arc<Shard>) -> Result<(), Error> {
+        shard.take_overs.fetch_add(1, Ordering::SeqCst);
+        self.0.push(Arc::clone(shard));
+        shard.take_over()
+    }
+}
+
+impl Drop for TakeOvers {
+    fn drop(&mut self) {
+        self.0.iter().for_each(|shard| _ = shard.take_overs.fetch_sub(1, Ordering::SeqCst));
+        self.0.iter().for_each(|shard| shard.notify());
+    }
+}
+
 impl Shard {
+    /// Whether the markers wait for [`TakeOvers`] to end.
+    pub(crate) fn is_taking_over(&self) -> bool {
+        self.take_overs.load(Ordering::SeqCst) > 0
+    }
+
     /// Makes [`take_over`](Self::take_over) resume only the prepared transactions, and leave the open ones to the first
     /// timeout check. `prepared` has the prepared transactions if a standby has already read them.
     pub(crate) fn shorten_take_over(&self, prepared: Option<Arc<PreparedTransactions>>) {

@@ -36,6 +36,7 @@ pub(crate) use arrival::{Arrival, Boundary, PinnedIds};
 pub use completion::DecidedTransaction;
 pub(super) use listing::Selection;
 pub use listing::{ListedTransaction, TransactionFilter};
+pub(super) use marker_redrive::TakeOvers;
 pub(crate) use ordered::OrderedTransaction;
 pub(super) use prepared::PreparedTransactions;
 pub use replies::{Answer, PendingAnswer, Reply};

@@ -115,6 +115,8 @@ pub struct Shard {
     wake: OnceLock<Notify>,
     /// Whether unfinished transactions still have to be resumed.
     pub(super) needs_take_over: AtomicBool,
+    /// The number of [`TakeOvers`](super::TakeOvers) that hold the markers back.
+    pub(super) take_overs: AtomicUsize,
     /// The prepared transactions to complete, if a standby had found them before the election.
     pub(super) prepared: Mutex<Option<Arc<PreparedTransactions>>>,
     /// Whether open transactions are decoded only at the first timeout check. Nothing else needs them decoded.
@@ -275,6 +277,7 @@ impl Shard {
             scanning: RwLock::default(),
             wake: OnceLock::new(),
             needs_take_over: AtomicBool::new(true),
+            take_overs: AtomicUsize::new(0),
             prepared: Mutex::default(),
             defers_ongoing: AtomicBool::new(false),
             needs_timeout_check: AtomicBool::new(elected_at > Offset(0)),

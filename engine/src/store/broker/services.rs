@@ -119,9 +119,13 @@ pub(crate) fn owner(catalog: Arc<Catalog>) -> Owner {
     let serve = waker(Job::Serve);
     let load = waker(Job::LoadIds);
 
-    let requests_max = if catalog.context.options.markers.is_some() { 1 } else { LOCAL_REQUESTS_MAX };
+    let is_local = catalog.context.options.markers.is_none();
     let topics = Arc::clone(&catalog);
-    let markers = MarkerHost { requests_max, has_deleted: Arc::new(move |name| topics.has_deleted(name)) };
+    let markers = MarkerHost {
+        requests_max: if is_local { LOCAL_REQUESTS_MAX } else { 1 },
+        needs_whole_transactions: is_local,
+        has_deleted: Arc::new(move |name| topics.has_deleted(name)),
+    };
 
     // After the coordinator appends, the high watermark must rise. Leave that to the store's `Partition`, because only
     // it knows whether it has become a follower that is truncating the log.

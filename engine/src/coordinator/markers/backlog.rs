@@ -1,0 +1,150 @@
+//! The markers that wait to be sent to one broker, and their division into requests.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use crate::coordinator::shard::{DecidedTransaction, Shard};
+use crate::machine::sync::Mutex;
+use crate::types::TopicPartition;
+
+/// A backlog is divided one *window* at a time, which has this many times `markers_max` transactions. That bounds the
+/// memory and the time that a division takes.
+const WINDOW_FACTOR: usize = 10;
+
+/// The marker of a transaction for some of its partitions.
+pub(super) struct Markers {
+    pub(super) transaction: Arc<MarkedTransaction>,
+    pub(super) partitions: Vec<TopicPartition>,
+    /// The number of failed attempts, which determines the backoff.
+    pub(super) failures: u32,
+    pub(super) rejection: Option<Rejection>,
+}
+
+/// A broker has answered with an error that is unlikely to go away soon. It gets the markers again only at `until_ms`.
+#[derive(Clone, Copy)]
+pub(super) struct Rejection {
+    pub(super) broker: i32,
+    pub(super) until_ms: i64,
+}
+
+/// A decided transaction, and the shard to tell when its markers are written.
+pub(super) struct MarkedTransaction {
+    pub(super) shard: Arc<Shard>,
+    pub(super) decided: DecidedTransaction,
+    pub(super) overtaken: Mutex<Overtaken>,
+}
+
+/// Keeps a transaction from completing while a former leader may still get its marker. If the broker were elected
+/// again, that marker could end the producer's next transaction, unless it arrives with transaction version 2.
+#[derive(Default)]
+pub(super) struct Overtaken {
+    /// The number of such requests in flight.
+    pub(super) requests: usize,
+    /// The partitions whose markers were written since, which the shard does not know yet.
+    pub(super) written: Vec<TopicPartition>,
+}
+
+#[derive(Default)]
+pub(super) struct Backlog {
+    /// The next requests, if there were too many markers for one.
+    requests: VecDeque<Vec<Markers>>,
+    /// The partitions for which those requests were made.
+    partitions: Vec<TopicPartition>,
+    /// The later markers, in the order of their arrival.
+    pub(super) arrivals: Vec<Markers>,
+}
+
+/// The markers of one partition, while a backlog is divided.
+#[derive(Default)]
+struct PartitionShare {
+    /// The number of markers that are in no request yet.
+    left: usize,
+    /// The request that has space reserved for the next `reserved` of them.
+    request: usize,
+    reserved: usize,
+}
+
+impl Backlog {
+    pub(super) fn is_empty(&self) -> bool {
+        self.requests.is_empty() && self.arrivals.is_empty()
+    }
+
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = Markers> + use<> {
+        let Self { requests, arrivals, .. } = std::mem::take(self);
+        requests.into_iter().flatten().chain(arrivals)
+    }
+
+    /// Takes the markers whose leaders must be looked up again. The requests stay unless one of their partitions
+    /// `has_moved`, because dividing a large backlog again takes longer than the time between two lookups.
+    pub(super) fn take_for_routing(&mut self, has_moved: impl Fn(&TopicPartition) -> bool) -> Vec<Markers> {
+        match self.partitions.iter().any(has_moved) {
+            true => self.take_all().collect(),
+            false => std::mem::take(&mut self.arrivals),
+        }
+    }
+
+    /// Takes whole transactions with up to `markers_max` markers. The first transaction is taken even if it has more.
+    pub(super) fn take_transactions(&mut self, markers_max: usize) -> Vec<Markers> {
+        let mut marker_count = 0;
+        let fits = |markers: &&Markers| {
+            marker_count += markers.partitions.len();
+            marker_count <= markers_max
+        };
+        let transaction_count = self.arrivals.iter().take_while(fits).count();
+        self.arrivals.drain(..transaction_count.max(1).min(self.arrivals.len())).collect()
+    }
+
+    /// Takes up to `markers_max` markers, and keeps those of a partition together, so that its leader syncs it once.
+    /// If the backlog `is_growing`, it takes none before a whole [window](WINDOW_FACTOR) has arrived.
+    pub(super) fn take_partitions(&mut self, markers_max: usize, is_growing: bool) -> Vec<Markers> {
+        let window = markers_max.saturating_mul(WINDOW_FACTOR);
+        if self.requests.is_empty() && (!is_growing || self.arrivals.len() >= window) {
+            if self.arrivals.iter().map(|markers| markers.partitions.len()).sum::<usize>() <= markers_max {
+                return std::mem::take(&mut self.arrivals);
+            }
+            self.divide(window.min(self.arrivals.len()), markers_max);
+        }
+        self.requests.pop_front().unwrap_or_default()
+    }
+
+    /// Moves `count` arrivals into requests. The partition of the oldest marker comes first, so retries starve no other.
+    fn divide(&mut self, count: usize, markers_max: usize) {
+        let mut shares = HashMap::<TopicPartition, PartitionShare>::new();
+        for partition in self.arrivals[..count].iter().flat_map(|markers| &markers.partitions) {
+            shares.entry(partition.clone()).or_default().left += 1;
+        }
+
+        let mut unreserved = 0;
+        for Markers { transaction, partitions, failures, rejection } in self.arrivals.drain(..count) {
+            for partition in partitions {
+                let share = shares.get_mut(&partition).expect("every partition was counted");
+                if share.reserved == 0 {
+                    share.reserved = share.left.min(markers_max);
+                    if share.reserved > unreserved {
+                        self.requests.push_back(Vec::new());
+                        unreserved = markers_max;
+                    }
+                    unreserved -= share.reserved;
+                    share.request = self.requests.len() - 1;
+                }
+                share.reserved -= 1;
+                share.left -= 1;
+
+                let request = &mut self.requests[share.request];
+                match request.last_mut().filter(|last| Arc::ptr_eq(&last.transaction, &transaction)) {
+                    Some(last) => last.partitions.push(partition),
+                    None => {
+                        let transaction = Arc::clone(&transaction);
+                        request.push(Markers {
+                            transaction,
+                            partitions: vec![partition],
+                            failures,
+                            rejection,
+                        });
+                    }
+                }
+            }
+        }
+        self.partitions = shares.into_keys().collect();
+    }
+}
