@@ -22,6 +22,7 @@ use redrive::{
 };
 
 use super::coordinator::counter;
+use super::syncs;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
@@ -30,7 +31,8 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "Three stores with default options replicate every partition. One dies with all transactions decided and no marker \
      sent, and a third of the partitions get a new leader. Each transaction has two partitions.",
     run,
-);
+)
+.child(child);
 
 const STORES: i32 = 3;
 /// The store that first coordinates every id.
@@ -142,52 +144,93 @@ impl Cluster {
     }
 }
 
+/// The figures of one failover.
+struct Failover {
+    times: [(&'static str, Duration); 5],
+    requests: u32,
+    segment_syncs: u64,
+    /// The markers beyond one for each record, on both replicas.
+    extra_markers: i64,
+    /// The committed records on both replicas.
+    records: usize,
+}
+
 fn run(b: &mut Bench) -> Outcome {
     let transactions = b.size(60, 10_000, 10_000);
     let partitions = b.size(6, 1000, 1000);
     for _ in b.rounds_up_to(5) {
-        let dir = b.temp_dir()?;
-        let mut names = Vec::from_iter((0..partitions).map(|number| TopicPartition::new(ORDERS, number)));
-        names.push(TopicPartition::new(STATE, 0));
-        let replicas = || Replicas { leader: AtomicI32::new(DOOMED), followers: Mutex::default() };
-        let cluster = Arc::new(Cluster {
-            brokers: Mutex::default(),
-            partitions: names.iter().map(|name| (name.clone(), replicas())).collect(),
-            delivers_markers: AtomicBool::new(false),
-            first_request: OnceLock::new(),
-            requests: AtomicU32::new(0),
-        });
-
-        let options = Store::options().replicated().markers(cluster.clone()).producer_ids(counter());
-        let mut stores = Vec::new();
-        for node in 0..STORES {
-            let store = options.clone().open(dir.path().join(node.to_string()))?;
-            store.topic(ORDERS, TopicConfig::partitions(partitions).id(Uuid([1; 16])))?;
-            cluster.brokers.lock().expect("no panic").insert(node, store.broker());
-            stores.push(store);
+        let failover = run_round(b.temp_dir()?.path(), transactions, partitions)?;
+        b.same_answer("one marker for each record", failover.extra_markers, 0)?;
+        b.same_answer("committed records on both replicas", failover.records, 4 * transactions as usize)?;
+        for (case, time) in failover.times {
+            b.record(case, Unit::Seconds, time.as_secs_f64());
         }
+        b.record("marker requests", Unit::Count, failover.requests.into());
+        b.record("segment syncs", Unit::Count, failover.segment_syncs as f64);
+        let serial_seconds = sync_serially(b, failover.segment_syncs)?;
+        b.record("as many syncs, one after another", Unit::Seconds, serial_seconds);
+    }
 
-        thread::scope(|scope| {
-            let mut round = || {
-                for node in 0..STORES {
-                    cluster.elect(scope, &stores, node, 0, &first_led_by(node, &names))?;
-                }
-                decide(&cluster, transactions, partitions)?;
-                wait_until_quiet(&stores, dir.path(), &names)?;
-                fail_over(b, &cluster, scope, &stores, &names, transactions)
-            };
-            let measured = round();
-            // This ends the followers' threads, also after a failure.
-            cluster.brokers.lock().expect("no panic").clear();
-            let closed = Vec::from_iter(stores.iter().map(Store::close));
-            measured.and_then(|()| Ok(closed.into_iter().collect::<Result<(), _>>()?))
-        })?;
+    // strace also sees the syncs of checkpoints and directories. It slows each sync, so it gets a round of its own.
+    if syncs::can_trace(b) {
+        let dir = b.temp_dir()?;
+        let mut command = b.child(&[&transactions.to_string(), &partitions.to_string()]);
+        let all = syncs::trace(b, command.arg(dir.path()))?;
+        b.record("all syncs", Unit::Count, all.count as f64);
     }
     b.note(format!(
         "{transactions} transactions over {partitions} partitions. The load ends with the first marker request, the markers \
          with the last append on a leader, and the syncs when every high watermark has passed its markers."
     ));
     Ok(())
+}
+
+/// Runs one round, for strace. Takes the numbers of transactions and of partitions, and a directory.
+fn child(arguments: &[String]) -> Outcome {
+    let [transactions, partitions, dir] = arguments else {
+        return Err("expected two numbers and a directory".into());
+    };
+    run_round(dir.as_ref(), transactions.parse()?, partitions.parse()?).map(drop)
+}
+
+fn run_round(dir: &Path, transactions: i32, partitions: i32) -> Outcome<Failover> {
+    let mut names = Vec::from_iter((0..partitions).map(|number| TopicPartition::new(ORDERS, number)));
+    names.push(TopicPartition::new(STATE, 0));
+    let replicas = || Replicas { leader: AtomicI32::new(DOOMED), followers: Mutex::default() };
+    let cluster = Arc::new(Cluster {
+        brokers: Mutex::default(),
+        partitions: names.iter().map(|name| (name.clone(), replicas())).collect(),
+        delivers_markers: AtomicBool::new(false),
+        first_request: OnceLock::new(),
+        requests: AtomicU32::new(0),
+    });
+
+    let options = Store::options().replicated().markers(cluster.clone()).producer_ids(counter());
+    let mut stores = Vec::new();
+    for node in 0..STORES {
+        let store = options.clone().open(dir.join(node.to_string()))?;
+        store.topic(ORDERS, TopicConfig::partitions(partitions).id(Uuid([1; 16])))?;
+        cluster.brokers.lock().expect("no panic").insert(node, store.broker());
+        stores.push(store);
+    }
+
+    thread::scope(|scope| {
+        let round = || {
+            for node in 0..STORES {
+                cluster.elect(scope, &stores, node, 0, &first_led_by(node, &names))?;
+            }
+            decide(&cluster, transactions, partitions)?;
+            wait_until_quiet(&stores, dir, &names)?;
+            fail_over(&cluster, scope, &stores, &names, transactions)
+        };
+        let measured = round();
+        // This ends the followers' threads, also after a failure.
+        cluster.brokers.lock().expect("no panic").clear();
+        let closed = Vec::from_iter(stores.iter().map(Store::close));
+        let measured = measured?;
+        closed.into_iter().collect::<Result<(), _>>()?;
+        Ok(measured)
+    })
 }
 
 fn first_led_by(node: i32, names: &[TopicPartition]) -> Vec<TopicPartition> {
@@ -260,13 +303,12 @@ fn wait_until_quiet(stores: &[Store], dir: &Path, names: &[TopicPartition]) -> O
 }
 
 fn fail_over<'s>(
-    b: &mut Bench,
     cluster: &'s Cluster,
     scope: &'s Scope<'s, '_>,
     stores: &'s [Store],
     names: &[TopicPartition],
     transactions: i32,
-) -> Outcome {
+) -> Outcome<Failover> {
     cluster.brokers.lock().expect("no panic").remove(&DOOMED);
     stores[DOOMED as usize].close()?;
     for replicas in cluster.partitions.values() {
@@ -283,9 +325,10 @@ fn fail_over<'s>(
     let ends = orders.iter().map(end_of).collect::<Outcome<Vec<_>>>()?;
     let replicas =
         Vec::from_iter(stores[SUCCESSOR as usize..].iter().flat_map(|store| store.broker().partitions()));
-    let syncs = || replicas.iter().map(|replica| replica.log().syncs()).sum::<u64>();
-    let syncs_before = syncs();
+    let count_syncs = || replicas.iter().map(|replica| replica.log().syncs()).sum::<u64>();
+    let syncs_before = count_syncs();
 
+    syncs::mark();
     let elected = Instant::now();
     cluster.elect(scope, stores, SUCCESSOR, 1, &first_led_by(DOOMED, names))?;
     let leaders = orders.iter().map(|name| cluster.led(name)).collect::<Outcome<Vec<_>>>()?;
@@ -297,7 +340,8 @@ fn fail_over<'s>(
         wait_until("the syncs", || leader.offsets().last_stable_offset >= *end)?;
     }
     let visible = Instant::now();
-    let sync_count = syncs() - syncs_before;
+    syncs::mark();
+    let segment_syncs = count_syncs() - syncs_before;
     for number in 0..transactions {
         let describe = || block_on(successor.describe_transaction(format!("billing-{number}").as_bytes()));
         wait_until("the completions", || {
@@ -307,32 +351,26 @@ fn fail_over<'s>(
     let completed = Instant::now();
 
     let mut records = 0;
+    let mut extra_markers = 0;
     for store in &stores[SUCCESSOR as usize..] {
         let topic = store.get_topic(ORDERS).ok_or("no topic")?;
         for (name, end) in orders.iter().zip(&ends) {
             let replica = topic.partition(name.partition)?;
             wait_until("the followers", || replica.offsets().last_stable_offset >= *end)?;
-            b.same_answer("one marker for each record", replica.offsets().log_end_offset, *end)?;
+            extra_markers += replica.offsets().log_end_offset.0 - end.0;
             records += topic.read_committed(name.partition, ..)?.collect::<Result<Vec<_>, _>>()?.len();
         }
     }
-    b.same_answer("committed records on both replicas", records, 4 * transactions as usize)?;
 
     let loaded = *cluster.first_request.get().ok_or("no marker was sent")?;
-    for (case, from, to) in [
-        ("election to last marker", elected, visible),
-        ("load", elected, loaded),
-        ("markers", loaded, appended),
-        ("syncs", appended, visible),
-        ("election to last CompleteCommit", elected, completed),
-    ] {
-        b.record(case, Unit::Seconds, (to - from).as_secs_f64());
-    }
-    b.record("marker requests", Unit::Count, cluster.requests.load(SeqCst).into());
-    b.record("segment syncs", Unit::Count, sync_count as f64);
-    let serial_seconds = sync_serially(b, sync_count)?;
-    b.record("as many syncs, one after another", Unit::Seconds, serial_seconds);
-    Ok(())
+    let times = [
+        ("election to last marker", visible - elected),
+        ("load", loaded - elected),
+        ("markers", appended - loaded),
+        ("syncs", visible - appended),
+        ("election to last CompleteCommit", completed - elected),
+    ];
+    Ok(Failover { times, requests: cluster.requests.load(SeqCst), segment_syncs, extra_markers, records })
 }
 
 /// Returns the seconds that `count` synced appends of a marker's size take.
