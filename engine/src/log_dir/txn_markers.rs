@@ -20,7 +20,7 @@ const SYNC_THREADS: usize = 16;
 pub struct EndedTransaction {
     /// The marker to write.
     pub marker: TransactionMarker,
-    /// The producer's transaction version: 0, 1 or 2.
+    /// The producer's transaction version: 0, 1 or 2. Use 0 if the request has no such field.
     pub transaction_version: i16,
     /// The transaction's partitions.
     pub partitions: Vec<TopicPartition>,

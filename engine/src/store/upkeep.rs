@@ -31,7 +31,8 @@ use crate::upkeep;
 /// Heavy work that can wait does not start until this long after the store has opened, so that the coordinator's loads
 /// get the cores.
 pub(crate) const STARTUP_DELAY: Duration = Duration::from_secs(1);
-/// A new leader epoch is written this much later, so that its syncs do not compete with the election's marker re-drive.
+/// A new leader epoch is written this much later, by when the election's marker re-drive has usually ended. The syncs
+/// would compete with it.
 const EPOCHS_DELAY_MS: i64 = 2000;
 #[cfg(feature = "metrics")]
 const METRICS_INTERVAL: Duration = Duration::from_secs(10);

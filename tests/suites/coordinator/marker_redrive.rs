@@ -350,6 +350,38 @@ fn a_backlog_that_exceeds_a_request_is_divided_between_partitions() {
 }
 
 #[test]
+fn a_new_commit_goes_ahead_of_a_divided_backlog_in_every_second_request() {
+    let broker = serving(&[("a", value(PrepareCommit, &Vec::from_iter(0..40_000)))], V2);
+    broker.poll();
+
+    let mut sizes = Vec::new();
+    for id in ["b", "c", "d", "e"] {
+        let request = broker.cluster.request();
+        sizes.push(request.partitions().concat().len());
+        drop(broker.begin_and_commit(id, &[50_000]));
+        broker.poll();
+        request.written();
+        broker.poll();
+    }
+    assert_eq!(sizes, [10_000, 1, 10_000, 2]);
+}
+
+#[test]
+fn a_backlog_that_is_still_being_collected_holds_up_no_marker_of_another_shard_and_broker() {
+    let broker = Broker::unelected(2);
+    for number in 0..30_000 {
+        broker.write_value(0, &format!("id-{number}"), &value(PrepareCommit, &[1]), 0);
+    }
+    broker.write(1, PrepareCommit, &[2]);
+    broker.cluster.set_leader(2, PartitionLeader::Broker(2));
+    broker.elect(0, 0);
+    broker.elect(1, 0);
+
+    broker.poll();
+    assert_eq!(broker.cluster.request().broker, 2);
+}
+
+#[test]
 fn the_rest_of_a_backlog_follows_its_leader_while_the_first_request_is_unanswered() {
     let partitions = Vec::from_iter(0..10_001);
     let broker = serving(&[("a", value(PrepareCommit, &partitions))], V2);

@@ -7,7 +7,7 @@ use crate::coordinator::shard::{DecidedTransaction, Shard};
 use crate::machine::sync::Mutex;
 use crate::types::TopicPartition;
 
-/// A backlog is divided one *window* at a time, which has this many times `markers_max` transactions. That bounds the
+/// A backlog is divided one *window* at a time, which has this many times `markers_max` markers. That bounds the
 /// memory and the time that a division takes.
 const WINDOW_FACTOR: usize = 10;
 
@@ -52,6 +52,8 @@ pub(super) struct Backlog {
     partitions: Vec<TopicPartition>,
     /// The later markers, in the order of their arrival.
     pub(super) arrivals: Vec<Markers>,
+    /// Whether the last request had new markers that went ahead of older ones.
+    has_let_pass: bool,
 }
 
 /// The markers of one partition, while a backlog is divided.
@@ -85,24 +87,45 @@ impl Backlog {
 
     /// Takes whole transactions with up to `markers_max` markers. The first transaction is taken even if it has more.
     pub(super) fn take_transactions(&mut self, markers_max: usize) -> Vec<Markers> {
+        self.arrivals.drain(..self.arrivals_within(markers_max)).collect()
+    }
+
+    /// The number of the first arrivals that have up to `markers_max` markers together. It is 0 only without arrivals.
+    fn arrivals_within(&self, markers_max: usize) -> usize {
         let mut marker_count = 0;
         let fits = |markers: &&Markers| {
             marker_count += markers.partitions.len();
             marker_count <= markers_max
         };
-        let transaction_count = self.arrivals.iter().take_while(fits).count();
-        self.arrivals.drain(..transaction_count.max(1).min(self.arrivals.len())).collect()
+        self.arrivals.iter().take_while(fits).count().max(1).min(self.arrivals.len())
     }
 
     /// Takes up to `markers_max` markers, and keeps those of a partition together, so that its leader syncs it once.
-    /// If the backlog `is_growing`, it takes none before a whole [window](WINDOW_FACTOR) has arrived.
-    pub(super) fn take_partitions(&mut self, markers_max: usize, is_growing: bool) -> Vec<Markers> {
-        let window = markers_max.saturating_mul(WINDOW_FACTOR);
-        if self.requests.is_empty() && (!is_growing || self.arrivals.len() >= window) {
-            if self.arrivals.iter().map(|markers| markers.partitions.len()).sum::<usize>() <= markers_max {
-                return std::mem::take(&mut self.arrivals);
-            }
-            self.divide(window.min(self.arrivals.len()), markers_max);
+    /// `is_collecting` says that the next poll collects more of some shard's decided transactions.
+    pub(super) fn take_partitions(&mut self, markers_max: usize, is_collecting: bool) -> Vec<Markers> {
+        // If that shard has markers here, they wait for the rest, or until a whole window has arrived.
+        let window_count = self.arrivals_within(markers_max.saturating_mul(WINDOW_FACTOR));
+        let is_growing = is_collecting
+            && window_count == self.arrivals.len()
+            && self.arrivals.iter().any(|markers| markers.transaction.shard.has_decided());
+        if is_growing {
+            return self.requests.pop_front().unwrap_or_default();
+        }
+        if self.requests.is_empty() && fit_in_request(&self.arrivals, markers_max) {
+            return std::mem::take(&mut self.arrivals);
+        }
+
+        // A request for a stalled partition takes the leader's whole wait, and a healthy commit must not wait for several
+        // of those. So new markers go ahead, but only in every second request, which starves no older one.
+        let is_new = |markers: &Markers| markers.failures == 0;
+        let mut new = self.arrivals.iter().filter(|markers| is_new(markers)).peekable();
+        self.has_let_pass = !self.has_let_pass && new.peek().is_some() && fit_in_request(new, markers_max);
+        if self.has_let_pass {
+            return self.arrivals.extract_if(.., |markers| is_new(markers)).collect();
+        }
+
+        if self.requests.is_empty() {
+            self.divide(window_count, markers_max);
         }
         self.requests.pop_front().unwrap_or_default()
     }
@@ -147,4 +170,9 @@ impl Backlog {
         }
         self.partitions = shares.into_keys().collect();
     }
+}
+
+fn fit_in_request<'m>(all: impl IntoIterator<Item = &'m Markers>, markers_max: usize) -> bool {
+    let take = |space: usize, markers: &Markers| space.checked_sub(markers.partitions.len());
+    all.into_iter().try_fold(markers_max, take).is_some()
 }

@@ -36,7 +36,8 @@ const MARKERS_MAX: Threshold<usize> = Threshold::new(10_000, &[3]);
 /// Settings for sending transaction markers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MarkerConfig {
-    /// Maximum markers per request. A larger backlog is divided between partitions. Default 10,000.
+    /// Maximum markers per request. A larger backlog is divided between partitions, or by a store without a transport
+    /// between whole transactions. Default 10,000.
     pub markers_max: NonZero<usize>,
     /// `request.timeout.ms`: the time after which a broker counts as unreachable. Default 30 seconds.
     pub request_timeout_ms: i64,

@@ -11,7 +11,12 @@ use std::sync::atomic::Ordering;
 use super::prepared::PreparedTransactions;
 use super::shard::{ENTRIES_PER_CHUNK, Shard};
 use crate::error::Error;
+use crate::threshold::Threshold;
 use crate::transaction_log::TransactionState::{self, Ongoing};
+
+/// Take-overs find this many decided transactions in about 0.1 s. The new commits of their shards wait no longer for those of
+/// other shards.
+const HELD_TRANSACTIONS_MAX: Threshold<usize> = Threshold::new(100_000, &[1]);
 
 /// A series of take-overs. Their shards send no markers until it is dropped, so that a partition gets its whole backlog in
 /// one request.
@@ -21,6 +26,10 @@ pub(crate) struct TakeOvers(Vec<Arc<Shard>>);
 impl TakeOvers {
     /// Runs the [take-over](Shard::take_over) of one more shard.
     pub(crate) fn run(&mut self, shard: &Arc<Shard>) -> Result<(), Error> {
+        let held: usize = self.0.iter().map(|held| held.inner.lock().decided.len()).sum();
+        if held >= HELD_TRANSACTIONS_MAX.get() {
+            *self = Self::default();
+        }
         shard.take_overs.fetch_add(1, Ordering::SeqCst);
         self.0.push(Arc::clone(shard));
         shard.take_over()
