@@ -22,7 +22,10 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let config = match Config::try_parse_from(args) {
         Ok(config) => config,
         Err(error) => {
-            let _ = error.print();
+            // The message quotes the user's arguments.
+            let text: String =
+                error.render().to_string().lines().map(|line| printable(line) + "\n").collect();
+            let _ = if error.use_stderr() { io::stderr().write_all(text.as_bytes()) } else { error.print() };
             return ExitCode::from(error.exit_code() as u8);
         }
     };
@@ -31,10 +34,16 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     match Runtime::new().and_then(|runtime| runtime.block_on(serve(config))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            let _ = writeln!(io::stderr(), "error: {error}");
+            let _ = writeln!(io::stderr(), "error: {}", printable(&error.to_string()));
             ExitCode::FAILURE
         }
     }
+}
+
+/// Escapes control and formatting characters, so that a path cannot send commands to the terminal or reorder its text.
+fn printable(text: &str) -> String {
+    let escape = |c: char| if c.is_ascii_graphic() { c.to_string() } else { c.escape_debug().to_string() };
+    text.chars().map(escape).collect()
 }
 
 async fn serve(config: Config) -> io::Result<()> {

@@ -301,3 +301,14 @@ fn startup_errors_name_the_remedy() {
         assert!(stderr.contains(message), "{flags}: {stderr}");
     }
 }
+
+#[test]
+fn control_characters_in_an_argument_are_escaped_in_its_error() {
+    for option in ["--log-dir=/dev/null/", "--unknown"] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_redrive-server"));
+        let output =
+            command.args(["--listen=127.0.0.1:0", &format!("{option}\u{202e}\u{7}")]).output().unwrap();
+        let text = String::from_utf8(output.stderr).unwrap();
+        assert!(text.contains(r"\u{202e}") && !text.contains(['\u{202e}', '\u{7}']), "{text}");
+    }
+}
