@@ -477,3 +477,13 @@ fn a_journal_that_the_logs_do_not_match_leaves_a_transaction_undecided() {
     fs::copy(corpus::fixtures().join("journal-v1").join(journal), roots[0].join(journal)).unwrap();
     assert_eq!(found(&find(&roots, &["--format", "ndjson"]).expect(3), "undecided-transaction"), hanging);
 }
+
+#[test]
+fn the_printed_abort_command_runs_for_a_topic_with_a_leading_hyphen() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = corpus::case("data-hanging").copy_to(dir.path()).unwrap().remove(0);
+    fs::rename(root.join("hang-0"), root.join("-orders-0")).unwrap();
+    let run = find(&[root], &["--topic=-orders"]).expect(1);
+    let (_, printed) = run.text().split_once("redrive abort ").unwrap();
+    redrive(["abort"].into_iter().chain(printed.lines().next().unwrap().split(' '))).expect(0);
+}

@@ -235,10 +235,14 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
 fn offline_abort_command(open: &Diagnosis, coordinator_dirs: &[&Path]) -> CommandLine {
     let Diagnosis { partition, transaction, .. } = open;
     let root = partition.path.parent().unwrap_or(&partition.path);
-    let mut abort = CommandLine::new("abort")
-        .path(root)
-        .arg(partition.topic_partition.to_string())
-        .option("--producer-id", transaction.producer_id.to_string());
+    let name = &partition.topic_partition;
+    let mut abort = CommandLine::new("abort").path(root);
+    // A bare word that starts with a hyphen would be taken for an option.
+    abort = match name.topic.starts_with('-') {
+        true => abort.option("--topic", &*name.topic).option("--partition", name.partition.to_string()),
+        false => abort.arg(name.to_string()),
+    };
+    abort = abort.option("--producer-id", transaction.producer_id.to_string());
     if open.committed {
         abort = abort.arg("--even-if-committed");
     }
