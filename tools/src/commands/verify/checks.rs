@@ -18,6 +18,7 @@ use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use serde::Serialize;
 
 use super::configuration::Configuration;
+use super::ownership::unwritable_files;
 use super::space::read_only_mount;
 use crate::commands::facts::{Directories, METADATA_TOPIC, node_id};
 use crate::input::coverage::Evidence;
@@ -79,6 +80,11 @@ impl Scope<'_> {
             Check::optional("share-log", self.has_topic(SHARE_STATE_TOPIC).then_some(share_log_not_decoded)),
             Check::optional("configuration", (!has_configuration).then(|| no_configuration.to_owned())),
             Check::required("disk-space", self.space_doubt.clone()),
+            Check::required("ownership", self.inputs.dirs.iter().find_map(unwritable_files)),
+            Check::optional(
+                "broker-user",
+                Some("whether the broker runs as the owner of its files".to_owned()),
+            ),
             Check::optional("remote-segments", self.remote_segments()),
             Check::optional("writable", read_only_mount(&self.inputs.dirs)),
         ]

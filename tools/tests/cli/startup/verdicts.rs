@@ -1,7 +1,7 @@
 //! The findings, checks and remedies behind a prediction.
 
-use std::fs;
-use std::os::unix::fs::symlink;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::process::Command;
 
 use redrive::producer_state::ProducerSnapshot;
@@ -31,10 +31,40 @@ fn a_healthy_node_gets_a_plain_yes_and_names_what_was_not_given() {
     let node = Node::healthy();
     let report = node.verify();
     assert_eq!(report["startup"], "ok");
-    assert_eq!(unchecked(&report), ["configuration"]);
+    assert_eq!(unchecked(&report), ["configuration", "broker-user"]);
     let run = node.run("verify").expect(0);
     assert!(run.text().contains("\n  a broker will start with all its data\n"), "{}", run.text());
     assert!(run.text().contains("not checked: server.properties"));
+}
+
+#[test]
+fn a_file_that_its_owner_cannot_write_withholds_the_prediction_but_is_no_error() {
+    let segment = "disk2/orders-1/00000000000000000000.log";
+    for (path, mode, startup) in
+        [(segment, 0o444, "unknown"), ("disk2", 0o555, "unknown"), (SNAPSHOT, 0o444, "ok")]
+    {
+        let node = Node::healthy();
+        fs::set_permissions(node.path(path), Permissions::from_mode(mode)).unwrap();
+        let report = node.run("verify --format json").expect(0).json();
+        assert_eq!(report["startup"], startup, "{path}");
+        assert_eq!(report["checks"].to_string().contains(path), startup == "unknown", "{path}");
+        // Without root, only a writable directory can be deleted.
+        fs::set_permissions(node.path(path), Permissions::from_mode(0o755)).unwrap();
+    }
+}
+
+#[test]
+#[ignore = "needs root; run by .ci/run external"]
+fn a_file_of_another_owner_withholds_the_prediction_unless_the_group_can_write_it() {
+    let segment = "disk2/orders-1/00000000000000000000.log";
+    for (path, mode, startup) in
+        [(segment, 0o644, "unknown"), ("disk2", 0o755, "unknown"), ("disk2", 0o775, "ok")]
+    {
+        let node = Node::healthy();
+        chown(node.path(path), Some(1001), None).unwrap();
+        fs::set_permissions(node.path(path), Permissions::from_mode(mode)).unwrap();
+        assert_eq!(node.verify()["startup"], startup, "{path} with mode {mode:o}");
+    }
 }
 
 #[test]
@@ -43,7 +73,10 @@ fn a_prediction_without_the_metadata_log_names_every_check_that_needs_it() {
     fs::remove_dir_all(node.path(METADATA_LOG)).unwrap();
     let report = node.verify();
     assert_eq!(report["startup"], "unknown");
-    assert_eq!(unchecked(&report), ["cluster-metadata", "assignments", "group-log", "configuration"]);
+    assert_eq!(
+        unchecked(&report),
+        ["cluster-metadata", "assignments", "group-log", "configuration", "broker-user"]
+    );
 
     node.write("disk2/orders-1/00000000000000000000.timeindex", [0; 12]);
     let run = node.run("verify").expect(1);
@@ -158,7 +191,7 @@ fn server_properties_must_agree_with_the_disks() {
         let path = node.path("server.properties");
         let report = redrive(["verify", "--format", "json", path.to_str().unwrap()]).json();
         assert_eq!(report["startup"], startup, "{settings}");
-        assert_eq!(unchecked(&report), [""; 0], "{settings}");
+        assert_eq!(unchecked(&report), ["broker-user"], "{settings}");
     }
 }
 
