@@ -8,6 +8,7 @@
 //! | `{"timestamp": TIME, "message": LINE}`, or such columns of a CSV file | Log4j, Docker, CloudWatch, Elasticsearch |
 //! | `{"@timestamp": [TIME], "message": [LINE]}` | the `fields` of Elasticsearch |
 //! | `{"instant": {"epochSecond": TIME}, "message": LINE}` | Log4j's JsonLayout |
+//! | `{"timestampSeconds": TIME, "message": LINE}` | Log4j's GcpLayout |
 //! | `[TIME, LINE]` in an array | Loki, and the SQL of Elasticsearch |
 //! | `[{"field": "@timestamp", "value": TIME}, {"field": "@message", "value": LINE}]` | CloudWatch Logs Insights |
 //!
@@ -25,8 +26,9 @@ use super::time::{FIELD_BYTES_MAX, Time};
 /// The limit on nested objects and arrays, including those of JSON inside a string.
 const DEPTH_MAX: usize = 64;
 /// The names of time fields in any case, most exact first.
-const TIME_KEYS: [&str; 12] = [
+const TIME_KEYS: [&str; 13] = [
     "epochSecond",
+    "timestampSeconds",
     "timeMillis",
     "timeUnixNano",
     "tsNs",
@@ -62,7 +64,7 @@ struct OpenRecord {
     /// The best time so far, with its rank. The rank is the index of the field's name in [`TIME_KEYS`]; lower is
     /// better.
     time: Option<(usize, Time)>,
-    /// Log4j's `nanoOfSecond`.
+    /// Log4j's `nanoOfSecond` or `timestampNanos`.
     nanos: Option<u32>,
     /// In an object like `{"field": "@timestamp", "value": …}`, the index of that name in [`TIME_KEYS`].
     named_rank: Option<usize>,
@@ -167,7 +169,7 @@ impl<'a> Records<'a> {
         let outer_key = outer.last().map_or("", |parent| &parent.key);
         self.pages.add_value(outer_key, &record.key, value);
         match record.key.as_str() {
-            "nanoOfSecond" => record.nanos = value.parse().ok(),
+            "nanoOfSecond" | "timestampNanos" => record.nanos = value.parse().ok(),
             "field" => record.named_rank = time_rank(value),
             _ => {}
         }
