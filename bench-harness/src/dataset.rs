@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
-const SHIPPED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/txn-state-50");
+pub(crate) const SHIPPED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/txn-state-50");
 const TOPIC: &str = "__transaction_state";
 /// Partitions of the shipped directory, numbered from 0.
 const PARTITIONS: usize = 50;

@@ -50,6 +50,7 @@ mod profile;
 pub(crate) mod queries;
 #[cfg(feature = "peers")]
 mod raft_engine_peer;
+mod readme_model;
 mod recovery;
 mod reopen;
 pub(crate) mod replay;
@@ -107,6 +108,7 @@ pub const PUBLISHED: &[&str] = &[
     "failover",
     "server",
     "kafka-model",
+    "readme-model",
     "offsets-model",
 ];
 
@@ -163,6 +165,7 @@ registry! {
     krabka,
     profile,
     kafka_model,
+    readme_model,
     offsets_model,
     noise,
     binaries,

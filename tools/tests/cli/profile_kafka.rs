@@ -314,3 +314,22 @@ fn the_report_fits_narrow_and_wide_browsers() {
         dom.text().split(" title=\"").skip(1).filter_map(|rest| rest.split('"').next()).collect();
     assert_eq!(layouts, ["overflow 0, charts 4, clipped 0, injected 0"; 3]);
 }
+
+#[test]
+fn the_range_of_an_estimate_covers_every_published_error() {
+    let dir = tempfile::tempdir().unwrap();
+    write_log(&dir.path().join("logs"), 0, &[]);
+    let estimate = profile(dir.path(), "logs --format=json").expect(0).json()["kafka"].take();
+    let [low, seconds, high] =
+        ["lowSeconds", "seconds", "highSeconds"].map(|name| estimate[name].as_f64().unwrap());
+
+    // A row ends like "2.3× too high (1 and 3 samples, range 2.27–2.49) |".
+    let page = include_str!("../../../docs/reference/performance.md");
+    assert!(page.contains("| the README's 2 M ids |"));
+    for row in page.lines().filter(|row| row.contains("× too ")) {
+        let (_, end) = row.rsplit_once('–').unwrap();
+        let error: f64 = end.trim_end_matches([')', ' ', '|']).parse().unwrap();
+        let covered = if row.contains("too high") { seconds / low } else { high / seconds };
+        assert!(error <= covered, "{row}");
+    }
+}

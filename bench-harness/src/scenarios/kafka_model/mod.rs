@@ -9,4 +9,4 @@ mod scenario;
 mod shapes;
 
 pub(super) use fit::fit;
-pub(super) use scenario::{BENCHMARK, compare};
+pub(super) use scenario::{BENCHMARK, HEAP_MIB, compare, estimate, observe, total_seconds};

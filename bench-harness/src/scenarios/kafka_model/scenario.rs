@@ -24,7 +24,7 @@ pub(in crate::scenarios) const BENCHMARK: Benchmark = Benchmark::new(
 // Disk space and then memory, each at the default and at the full size.
 .gib([3, 4], [6, 8]);
 
-const HEAP_MIB: u64 = 6144;
+pub(in crate::scenarios) const HEAP_MIB: u64 = 6144;
 /// The validation logs fill almost nine tenths of this heap.
 const SMALL_HEAP_MIB: u64 = 660;
 /// The quantities from which the model computes a load time. Each is a field of `work` in the profile's JSON.
@@ -32,8 +32,8 @@ const TERMS: [&str; 5] = ["records", "bytes", "topicPartitions", "ids", "liveTop
 
 /// An estimated or observed load in `profile.json`.
 #[derive(Deserialize)]
-struct PartitionLoad {
-    partition: usize,
+pub(in crate::scenarios) struct PartitionLoad {
+    pub(in crate::scenarios) partition: usize,
     seconds: f64,
     ids: Option<u64>,
     #[serde(default)]
@@ -74,11 +74,10 @@ fn run(b: &mut Bench) -> Outcome {
 /// ids that the broker must find in each partition.
 fn compare_in_small_heap(b: &mut Bench, kafka: &Kafka, logs: &Path, expected: &[PartitionLoad]) -> Outcome {
     let name = format!("all five in {SMALL_HEAP_MIB} MiB");
-    let total = |loads: Vec<PartitionLoad>| loads.iter().map(|load| load.seconds).sum::<f64>();
-    let estimated = total(estimate(b, logs, SMALL_HEAP_MIB)?);
+    let estimated = total_seconds(&estimate(b, logs, SMALL_HEAP_MIB)?);
     let mut observed = Vec::new();
     for _ in 0..b.kafka_rounds() {
-        observed.push(total(observe(b, kafka, logs, SMALL_HEAP_MIB, expected)?));
+        observed.push(total_seconds(&observe(b, kafka, logs, SMALL_HEAP_MIB, expected)?));
     }
 
     b.record(format!("{name}, estimate"), Unit::Seconds, estimated);
@@ -87,8 +86,12 @@ fn compare_in_small_heap(b: &mut Bench, kafka: &Kafka, logs: &Path, expected: &[
     Ok(())
 }
 
-/// Records Kafka's times, and declares their ratio to the estimate. The longer time is always the numerator, so the
-/// same targets limit an estimate that is too high and one that is too low.
+pub(in crate::scenarios) fn total_seconds(loads: &[PartitionLoad]) -> f64 {
+    loads.iter().map(|load| load.seconds).sum()
+}
+
+/// Records Kafka's times, and declares their ratio to the estimate. The longer time is always the numerator, and the
+/// required ratio is that end of the estimate's range.
 pub(in crate::scenarios) fn compare(b: &mut Bench, name: &str, estimate: f64, times: Vec<f64>) {
     let [estimated, observed] = ["estimate", "Kafka"].map(|side| format!("{name}, {side}"));
     for seconds in &times {
@@ -96,7 +99,7 @@ pub(in crate::scenarios) fn compare(b: &mut Bench, name: &str, estimate: f64, ti
     }
     let is_low = estimate < crate::statistics::median(times);
     let ratio = if is_low { b.cost(observed, estimated) } else { b.cost(estimated, observed) };
-    ratio.required(2.0).goal(1.25);
+    ratio.required(if is_low { 2.0 } else { 3.0 }).goal(1.25);
 }
 
 /// Measures the fitting shapes, and notes the coefficients for this machine.
@@ -147,13 +150,13 @@ fn profile(b: &Bench, args: [&OsStr; 2], pointer: &str) -> Outcome<Vec<Partition
     Ok(Vec::deserialize(loads)?)
 }
 
-fn estimate(b: &Bench, logs: &Path, heap_mib: u64) -> Outcome<Vec<PartitionLoad>> {
+pub(in crate::scenarios) fn estimate(b: &Bench, logs: &Path, heap_mib: u64) -> Outcome<Vec<PartitionLoad>> {
     profile(b, [format!("--broker-heap={heap_mib}M").as_ref(), logs.as_ref()], "/kafka/brokers/0/partitions")
 }
 
 /// Has a new broker load a copy of the logs, and checks that it found the `expected` ids in each partition. Returns the
 /// loads in the order in which they ran.
-fn observe(
+pub(in crate::scenarios) fn observe(
     b: &Bench,
     kafka: &Kafka,
     logs: &Path,

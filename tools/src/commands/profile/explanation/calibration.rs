@@ -26,13 +26,13 @@ use crate::output::text::counted;
 
 /// The largest offset of a time zone from UTC.
 pub(super) const ZONE_MS_MAX: i64 = 14 * 3_600_000;
-/// The range is the estimate divided and multiplied by this.
+/// The range of a calibrated estimate is that estimate divided and multiplied by this.
 const RANGE: f64 = 2.0;
 /// Replaces `RANGE` for the partitions that were loaded recently.
 const CALIBRATED_RANGE: f64 = 1.5;
-/// The real time for each modelled second, without a calibration.
+/// The real time for each modelled second, without a calibration. The range covers the published errors.
 pub(super) const UNCALIBRATED: TimeRange =
-    TimeRange { seconds: 1.0, low_seconds: 1.0 / RANGE, high_seconds: RANGE };
+    TimeRange { seconds: 1.0, low_seconds: 1.0 / 3.0, high_seconds: 2.0 };
 /// If the logged loads cover less than this share of the window, the calibration's note says so.
 const WHOLE_SHARE: f64 = 0.9;
 
