@@ -7,6 +7,7 @@ use std::fmt;
 use std::io;
 
 use redrive::Error;
+use redrive::internals::{is_data_error, is_data_error_message};
 
 /// The result of a command that ran to completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +31,16 @@ impl Status {
             Self::BadUsage => 2,
             Self::Unreadable => 3,
         }
+    }
+
+    /// The status for an error that has refused one partition. A limit or a failed read is no problem in the data.
+    pub(crate) fn of_error(error: &Error) -> Self {
+        if is_data_error(error) { Self::FoundWrong } else { Self::Unreadable }
+    }
+
+    /// Like [`Self::of_error`], for an error that is known only by its message.
+    pub(crate) fn of_message(message: &str) -> Self {
+        if is_data_error_message(message) { Self::FoundWrong } else { Self::Unreadable }
     }
 
     /// Of two statuses, returns that with the higher exit status.

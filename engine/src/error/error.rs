@@ -106,7 +106,9 @@ pub enum Error {
         reason: String,
     },
     /// The partition is too large for the id map's record addresses.
-    #[error("{partition} has {bytes} bytes, above the limit of {most} for a load; compact it first")]
+    #[error(
+        "{partition} has {bytes} bytes, above the limit of {most} for a load; a log cleaner must shrink it first"
+    )]
     LogTooLong {
         /// The partition.
         partition: TopicPartition,

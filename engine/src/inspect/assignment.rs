@@ -14,7 +14,7 @@
 //! Replicas are a compact array: the count plus one as a varint, then one i32 broker id each. Directories are an array
 //! with the `directory.id` of each replica.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, ErrorKind};
 use std::num::NonZero;
 use std::path::Path;
@@ -86,6 +86,23 @@ pub(super) fn has_metadata_log(dir: &LogDir) -> Result<bool, Error> {
         return Err(Error::io("open", dir.root().join(METADATA_LOG))(cause));
     }
     Ok(false)
+}
+
+/// The ids that the cluster metadata and the replicas in `dirs` give each topic name. A name has several if the topic was
+/// created again, and some files are older than that. A file that cannot be read adds no id.
+pub fn topic_ids_in(dirs: &[LogDir]) -> BTreeMap<String, BTreeSet<Uuid>> {
+    let mut ids = BTreeMap::<_, BTreeSet<_>>::new();
+    for dir in dirs {
+        let metadata = Assignments::read(dir).ok().flatten().unwrap_or_default();
+        for (id, topic) in metadata.topics {
+            ids.entry(topic.name).or_default().insert(id);
+        }
+        for partition in dir.partitions() {
+            let Some(id) = Assignments::topic_id(dir, partition) else { continue };
+            ids.entry(partition.topic_partition.topic.clone()).or_default().insert(id);
+        }
+    }
+    ids
 }
 
 /// The replicas of every partition of a cluster, as one node last knew them.

@@ -30,8 +30,9 @@
 // Start with `inspector`, which picks and reads a replica of each partition. `producers` finds the open transactions of the
 // data partitions, `coordinators` and `scan` find what the transaction log says about them, and `hanging` compares the two.
 // `verify` checks the files, and `cross_check` adds that comparison to it.
-mod assignment;
+pub(crate) mod assignment;
 pub(crate) mod batches;
+pub(crate) mod causes;
 mod compat;
 mod contents;
 mod coordinators;

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redrive::inspect::Origin;
+use redrive::internals::is_data_error;
 use redrive::io::{Cache, FileSystem};
 use redrive::log_dir::{JournalStatus, LogDir};
 use redrive::replay::{Cancel, Loaded, Replay};
@@ -129,7 +130,9 @@ fn replay(options: Options, cancel: &Cancel) -> Result<ExitCode, Box<dyn Error>>
     report_problems(&loaded);
     if !loaded.is_complete() {
         report("error", "the summary omits the refused partitions; `redrive verify` names the remedies");
-        return Ok(ExitCode::from(BAD_DATA));
+        // A limit or a failed read is no problem in the data.
+        let is_bad_data = loaded.refused().filter_map(|partition| partition.error()).all(is_data_error);
+        return Ok(ExitCode::from(if is_bad_data { BAD_DATA } else { NO_ANSWER }));
     }
 
     if let Some(ids) = options.grow_to {
@@ -279,7 +282,9 @@ fn report(level: &str, message: &str) {
     let _ = writeln!(io::stderr(), "{level}: {}", printable(message));
 }
 
-/// Replaces control characters, so that an id or a file name cannot send commands to the terminal.
+/// Escapes control and formatting characters, so that an id or a file name cannot send commands to the terminal or
+/// reorder its text.
 fn printable(text: &str) -> String {
-    text.replace(char::is_control, "\u{fffd}")
+    let escape = |c: char| if c.is_ascii_graphic() { c.to_string() } else { c.escape_debug().to_string() };
+    text.chars().map(escape).collect()
 }

@@ -239,3 +239,9 @@ fn an_error_keeps_its_exit_code_if_standard_error_is_closed() {
     let status = Command::new(env!("CARGO_BIN_EXE_redrive-replay")).arg(dir.path()).stderr(writer).status();
     assert_eq!(status.unwrap().code(), Some(code_with_reader));
 }
+
+#[test]
+fn control_and_formatting_characters_in_a_path_are_escaped() {
+    let (_, text) = run(Path::new("absent-é\u{1b}\u{202e}\u{2066}\u{2028}"));
+    assert!(text.contains(r"absent-é\u{1b}\u{202e}\u{2066}\u{2028}"), "{text}");
+}

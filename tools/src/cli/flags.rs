@@ -24,7 +24,8 @@ use crate::input::load::QueryFlags;
 use crate::input::partition::PartitionFlags;
 use crate::input::paths::is_other_file;
 use crate::input::values::{
-    LimitFlags, parse_count, parse_millis, parse_offset, parse_time, partition_numbers, topic_partitions,
+    LimitFlags, parse_count, parse_millis, parse_offset, parse_partition_number, parse_time,
+    partition_numbers, topic_partitions,
 };
 
 /// Options of every command.
@@ -148,6 +149,7 @@ fn spellings(arg: Arg) -> Arg {
     match arg.get_long() {
         Some("now") => arg.value_name("TIME").value_parser(parse_time),
         Some("start-offset") => arg.value_parser(parse_offset),
+        Some("partition") => arg.value_parser(parse_partition_number),
         Some("ids") => arg.value_parser(parse_count::<u64>),
         Some("delete-retention-ms") => arg.value_parser(parse_millis),
         _ if arg.get_action().takes_values() => arg.ignore_case(true),

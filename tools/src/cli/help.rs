@@ -4,9 +4,9 @@
 pub(super) const EXIT_STATUS: &str = "\
 Exit status:
   0    no problem found (a torn tail is reported but tolerated, since a broker truncates it)
-  1    problem found: a refused partition, corruption, a hanging transaction, an unknown id
+  1    problem found: corruption, lost records, a hanging transaction, an unknown id
   2    invalid usage
-  3    the input could not be read or is not enough for an answer, or the output could not be written
+  3    no answer: unreadable or incomplete input, too little --memory, a limit, or unwritable output
   130  interrupted";
 
 pub(super) const CLUSTER_EXIT_STATUS: &str = "\

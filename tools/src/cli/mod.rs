@@ -68,19 +68,21 @@ fn execute(args: Vec<OsString>, memory_scope: MemoryScope) -> ExitCode {
     let mut console = Console::new(color, matches.get_flag("quiet"));
 
     match prepare_process(&matches, memory_scope).and_then(|()| dispatch(&matches, &mut console)) {
-        Ok(status) => ExitCode::from(status.code()),
+        Ok(status) => {
+            memory::closing_advice().into_iter().for_each(|advice| console.say(Style::Warning, advice));
+            ExitCode::from(status.code())
+        }
         Err(failure) => {
-            if memory::is_cause_of(&failure) {
+            let lacks_memory = memory::is_cause_of(&failure);
+            if lacks_memory {
                 restart::try_on_one_thread();
             }
 
             // Keep the output that preceded the failure.
             let _ = console.out.flush();
-            match memory::advice() {
-                Some(advice) if memory::is_cause_of(&failure) => {
-                    console.say(Style::Bad, format!("{failure}; {advice}"))
-                }
-                _ => console.say(Style::Bad, &failure),
+            match memory::advice().filter(|_| lacks_memory) {
+                Some(advice) => console.say(Style::Bad, format!("{failure}; {advice}")),
+                None => console.say(Style::Bad, &failure),
             }
             ExitCode::from(failure.code())
         }

@@ -113,11 +113,13 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
         refused: view.refused_json(),
         coverage: view.coverage().to_vec(),
     };
+    let mut status = view.status();
     for (partition, result) in results {
         match result {
             Ok(written) => report.partitions.push(written),
             Err(error @ redrive::Error::Io { .. }) => return Err(error.into()),
             Err(error) => {
+                status = status.worst(Status::of_error(&error));
                 console.say(Style::Bad, &error);
                 report.refused.push(RefusedJson { partition, error: ErrorJson::from(&error) });
             }
@@ -125,7 +127,7 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
     }
 
     let written = report.write(args, &mut *console.out);
-    console.finish(written, if report.refused.is_empty() { view.status() } else { Status::FoundWrong })
+    console.finish(written, status)
 }
 
 impl CheckpointReport {

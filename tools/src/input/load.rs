@@ -272,9 +272,7 @@ impl Loader<'_> {
     pub(crate) fn run(&self, counts_live_bytes: bool, console: &Console) -> Result<Load, Failure> {
         let replay = self.replay.clone().counts_live_bytes(counts_live_bytes);
         let loaded = replay.run_with(&mut Bar::new(self.topic, console.shows_progress), &self.cancel)?;
-        memory::restart_if_cause_of(
-            loaded.partitions.iter().filter_map(|outcome| outcome.result.as_ref().err()),
-        );
+        memory::restart_if_cause_of(loaded.refused().filter_map(|outcome| outcome.error()));
         Ok(Load { replay, loaded, cancel: self.cancel.clone() })
     }
 
@@ -282,9 +280,7 @@ impl Loader<'_> {
     pub(crate) fn run_offsets(&self, console: &Console) -> Result<LoadedOffsets, Failure> {
         let loaded =
             self.replay.run_offsets_with(&mut Bar::new(self.topic, console.shows_progress), &self.cancel)?;
-        memory::restart_if_cause_of(
-            loaded.partitions.iter().filter_map(|outcome| outcome.result.as_ref().err()),
-        );
+        memory::restart_if_cause_of(loaded.refused().filter_map(|outcome| outcome.error()));
         Ok(loaded)
     }
 
@@ -313,8 +309,9 @@ pub(crate) fn exit_on_sigbus(console: &mut Console) -> Result<(), Failure> {
 }
 
 impl Load {
-    /// [`Status::FoundWrong`] if a partition was refused or a lenient load skipped something, and
-    /// [`Status::Unreadable`] if a log starts before its first segment, or a mirror is likely to lack a tombstone.
+    /// [`Status::FoundWrong`] if a partition is damaged or a lenient load skipped something, and
+    /// [`Status::Unreadable`] if a limit or a failed read refused one, a log starts before its first segment, or a
+    /// mirror is likely to lack a tombstone.
     pub fn status(&self) -> Status {
         LoadView::from(&self.loaded).status()
     }
@@ -430,11 +427,6 @@ pub(crate) fn warn_about_load(load: &LoadView<'_>, console: &mut Console) {
 pub(crate) fn warn_about_partitions(load: &LoadView<'_>, console: &mut Console) {
     warn_about_replicas(load.partitions.iter().flat_map(|outcome| outcome.notices), console);
     Coverage::report_all(load.coverage(), |reason| reason != Reason::Deleted, console);
-    let lacks_memory =
-        load.partitions.iter().any(|outcome| matches!(outcome.result, Err(Error::Memory { .. })));
-    if let Some(advice) = memory::advice().filter(|_| lacks_memory) {
-        console.say(Style::Warning, advice);
-    }
 }
 
 /// Whether a notice reports a replica with wrong data, as opposed to one that only lags.

@@ -29,7 +29,7 @@ use crate::failure::Failure;
 use crate::input::manifest::check_complete;
 use crate::output::console::{Console, Style};
 use crate::output::shell::{CommandLine, shell_word};
-use crate::output::text::counted;
+use crate::output::text::{counted, first_few};
 
 /// The number of levels below an argument that are searched for log directories.
 const DEPTH_MAX: usize = 8;
@@ -251,11 +251,7 @@ pub(crate) fn is_other_file(path: &Path) -> bool {
 
 fn listed(paths: &[PathBuf]) -> String {
     const SHOWN: usize = 10;
-    let shown: Vec<_> = paths.iter().take(SHOWN).map(|path| shell_word(path.as_os_str())).collect();
-    match paths.len().saturating_sub(SHOWN) {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
-    }
+    first_few(paths.iter().map(|path| shell_word(path.as_os_str())), SHOWN)
 }
 
 pub(crate) fn canonical(path: &Path) -> PathBuf {
@@ -288,9 +284,15 @@ pub(crate) fn broker_settings(path: &Path, used: &[&str]) -> Result<HashMap<Stri
     if !path.is_file() || is_partition_file(file_name(path)) || unpack_advice(path).is_some() {
         return Ok(HashMap::new());
     }
-    // A file that cannot be opened is an error. One that cannot be read, or is too large, only has no settings.
     fs::File::open(path).map_err(|error| unreadable(path, &error))?;
-    let bytes = read_small(&FileSystem, path, PROPERTIES_BYTES_MAX).unwrap_or_default();
+    let bytes = match read_small(&FileSystem, path, PROPERTIES_BYTES_MAX) {
+        Err(error) if is_broker_config(file_name(path)) => {
+            let message = format!("cannot read {}: {error}; pass its log.dirs instead", path.display());
+            return Err(Failure::Input(message));
+        }
+        // Any other file that cannot be read, or is too large, only has no settings.
+        read => read.unwrap_or_default(),
+    };
     let settings = java_properties(&bytes);
     if !is_broker_config(file_name(path)) {
         return Ok(settings);

@@ -158,6 +158,12 @@ pub(crate) fn parse_topic_partition(text: &str) -> Result<(String, i32), String>
         .ok_or_else(|| "write it like orders-0".to_owned())
 }
 
+/// Parses one value of `--partition`. A valid list has been expanded by then, so the message is also for lists.
+pub(crate) fn parse_partition_number(text: &str) -> Result<i32, String> {
+    let number = text.parse().ok().filter(|number| *number >= 0);
+    number.ok_or_else(|| format!("write it like 4 or 0-2,7, with at most {PARTITIONS_MAX} partitions"))
+}
+
 /// Expands a list of partition numbers and ranges, such as `0-2,7`.
 pub(crate) fn partition_numbers(text: &str) -> Option<Vec<i32>> {
     let mut numbers = Vec::new();

@@ -12,6 +12,7 @@ use redrive::log_dir::Notice;
 use serde::Serialize;
 use serde_json::ser::{CompactFormatter, Formatter};
 
+use crate::failure::Status;
 use crate::output::text::is_hostile;
 
 /// Writes a value as compact JSON, with control and invisible characters as `\u` escapes.
@@ -113,6 +114,9 @@ pub struct ErrorJson {
     transactional_id_base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     broker: Option<String>,
+    /// The exit status that the error calls for.
+    #[serde(skip)]
+    pub(crate) status: Status,
 }
 
 impl ErrorJson {
@@ -131,6 +135,7 @@ impl ErrorJson {
             transactional_id: None,
             transactional_id_base64: None,
             broker: None,
+            status: Status::Unreadable,
         }
     }
 }
@@ -138,6 +143,7 @@ impl ErrorJson {
 impl From<&Error> for ErrorJson {
     fn from(error: &Error) -> Self {
         let mut json = Self::new(error.kind(), error.to_string());
+        json.status = Status::of_error(error);
 
         match error {
             Error::Corrupt(corruption) => {

@@ -145,6 +145,15 @@ pub(crate) fn numbered(number: u64, one: &str, many: &str) -> String {
     format!("{} {}", count(number), if number == 1 { one } else { many })
 }
 
+/// Joins the first `max` items with commas, and says how many more there are.
+pub(crate) fn first_few(mut items: impl Iterator<Item = String>, max: usize) -> String {
+    let shown = items.by_ref().take(max).collect::<Vec<_>>().join(", ");
+    match items.count() {
+        0 => shown,
+        more => format!("{shown} and {} more", count(more as u64)),
+    }
+}
+
 /// Formats a signed number with thousands separators.
 pub fn signed(n: i64) -> String {
     collected(|text| push_grouped(text, n))

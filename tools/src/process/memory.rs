@@ -15,6 +15,7 @@
 use std::fmt::Display;
 use std::num::NonZero;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{io, panic};
 
 use nix::errno::Errno;
@@ -50,6 +51,8 @@ struct Bound {
 }
 
 static BOUND: OnceLock<Bound> = OnceLock::new();
+/// Whether the command has gone on without some partition that did not fit.
+static HAS_SKIPPED_DATA: AtomicBool = AtomicBool::new(false);
 
 /// Bounds the memory of this process by `option`, the value of `--memory`. If that is not given and `has_default` is
 /// true, the bound is the container's free memory. Outside a container there is then no bound.
@@ -128,11 +131,18 @@ pub(crate) fn is_cause_of(failure: &Failure) -> bool {
         || is_cause_in(&failure.to_string())
 }
 
-/// Tries a [restart](crate::restart) if the bound may have caused one of these errors.
+/// Tries a [restart](crate::restart) if the bound may have caused one of these errors. Without a restart, the command
+/// ends with [`closing_advice`].
 pub(crate) fn restart_if_cause_of(errors: impl IntoIterator<Item: Display>) {
     if errors.into_iter().any(|error| is_cause_in(&error.to_string())) {
         restart::try_on_one_thread();
+        HAS_SKIPPED_DATA.store(true, Ordering::Relaxed);
     }
+}
+
+/// The [`advice`] for a command that has run to its end, if some data did not fit.
+pub(crate) fn closing_advice() -> Option<&'static str> {
+    advice().filter(|_| HAS_SKIPPED_DATA.load(Ordering::Relaxed))
 }
 
 /// Whether a message reports a lack of memory. Many errors carry their cause only as text.

@@ -336,17 +336,11 @@ fn the_decompression_limit_is_configurable() {
     write_log(&sandbox.path("d"), 0, &log);
 
     let describe = format!("describe d {id} --history");
-    for (command, code) in [
-        ("replay d", 1),
-        ("list d", 1),
-        (&describe, 1),
-        ("profile d --runs 0", 1),
-        ("read d __transaction_state-0", 3),
-    ] {
+    for command in ["replay d", "list d", &describe, "profile d --runs 0", "read d __transaction_state-0"] {
         sandbox.run(&format!("{command} --max-decompressed-message-bytes 1m")).expect(0);
         sandbox.assert_says(
             &format!("{command} --max-decompressed-message-bytes 1k"),
-            code,
+            3,
             "max.decompressed.message.bytes",
         );
     }

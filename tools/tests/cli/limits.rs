@@ -1,10 +1,10 @@
-//! Every command reports the decompression limit as a limit, and lets the user raise it.
+//! Every command reports a limit as a limit, and lets the user raise that of decompression.
 
 use std::fs;
 
 use redrive_tests::logs::Codec;
 
-use crate::common::{EMPTY, batches, redrive, value, write_log};
+use crate::common::{EMPTY, assert_contains, batches, redrive, value, write_log};
 
 #[test]
 fn a_batch_over_the_limit_is_not_corruption() {
@@ -18,6 +18,9 @@ fn a_batch_over_the_limit_is_not_corruption() {
         "replay",
         "replay --lenient",
         "list",
+        "profile",
+        "profile --lenient",
+        "list --lenient",
         "describe a --history",
         "read __transaction_state-0",
         "verify",
@@ -39,7 +42,7 @@ fn a_batch_over_the_limit_is_not_corruption() {
                         && text.contains("batches were not checked")
                         && !text.contains("no errors")
                 }
-                _ => run.code != Some(0),
+                _ => run.code == Some(3),
             };
 
             let advises_raising = text.contains("raise max.decompressed.message.bytes");
@@ -68,4 +71,17 @@ fn recovery_keeps_a_batch_over_the_default_limit() {
     let before = fs::read(&segment).unwrap();
     redrive(["recover", root.path().to_str().unwrap(), "--in-place"]).expect(0);
     assert_eq!(fs::read(&segment).unwrap(), before);
+}
+
+#[test]
+fn an_input_over_a_limit_is_refused_with_that_limit() {
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("server.properties");
+    fs::write(&path, format!("log.dirs=data\n{}", "#\n".repeat(1 << 20))).unwrap();
+    let path = path.to_str().unwrap();
+    assert_contains(&redrive(["replay", path]).expect(3).stderr, "more than the limit of 1048576");
+    assert_contains(
+        &redrive(["replay", path, "--partition=0-200000"]).expect(2).stderr,
+        "at most 100000 partitions",
+    );
 }

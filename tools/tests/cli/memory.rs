@@ -11,6 +11,7 @@ use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TRANSACTIONAL, TopicPart
 use crate::common::{
     ONGOING, Run, assert_contains, batches, command, data, redrive, value, write_log, write_topic,
 };
+use crate::offsets_log::OffsetsLog;
 
 const MEMORY: &str = "--memory=6M";
 /// The limit, and an allowance of 32 MiB for the process itself.
@@ -151,22 +152,46 @@ fn latest_values_are_read_within_the_bound_or_refused() {
 }
 
 #[test]
+fn a_map_that_does_not_fit_exits_with_3_and_names_the_option() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("logs");
+    write_log(&root, 0, &batches(&[(b"a", Some(value(ONGOING)))]));
+    OffsetsLog::at(0).commit("billing", 1, 7).write(&root, 0);
+    for line in [
+        "replay logs",
+        "list logs",
+        "describe logs a",
+        "profile logs",
+        "offsets logs",
+        "checkpoint logs --out=c",
+    ] {
+        let run = unchecked(dir.path(), &format!("{line} --memory=1 --io=pread"));
+        assert!(
+            run.code == Some(3) && run.stderr.contains("--memory is 1 B"),
+            "{line}: {:?} {}",
+            run.code,
+            run.stderr
+        );
+    }
+}
+
+#[test]
 fn a_profile_that_lacks_memory_does_not_blame_the_log() {
     let dir = tempfile::tempdir().unwrap();
     write_log(&dir.path().join("logs"), 0, &batches(&[(b"a", Some(value(ONGOING)))]));
-    let profile = || {
+    let profile = |code| {
         let line = "profile logs --memory=1 --io=pread --metrics-file=out.prom --format=json";
-        let verdict = unchecked(dir.path(), line).expect(1).json()["verdict"].to_string();
+        let verdict = unchecked(dir.path(), line).expect(code).json()["verdict"].to_string();
         (verdict, fs::read_to_string(dir.path().join("out.prom")).unwrap())
     };
 
-    let (verdict, metrics) = profile();
+    let (verdict, metrics) = profile(3);
     assert!(verdict.contains("needs more --memory") && !verdict.contains("verify"), "{verdict}");
     assert!(metrics.lines().all(|line| line.starts_with('#')), "{metrics}");
 
     // An unreadable segment in another partition still counts.
     fs::create_dir_all(dir.path().join("logs/__transaction_state-1/00000000000000000000.log")).unwrap();
-    let (verdict, metrics) = profile();
+    let (verdict, metrics) = profile(1);
     assert!(verdict.contains("could not be read"), "{verdict}");
 
     let is_invalid = |line: &str| line.starts_with("redrive_profile_estimate_valid") && line.ends_with(" 0");

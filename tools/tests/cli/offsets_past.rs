@@ -93,7 +93,7 @@ fn the_history_has_resets_and_deletions_but_no_progress() {
 
     let run = offsets(&log, "--group=billing --history").expect(0);
     assert!(run.text().ends_with("use --as-of 1970-01-01T00:00:29.999Z\n"), "{}", run.text());
-    assert_eq!(run.stderr, "");
+    assert!(run.stderr.lines().all(|line| line.contains("without a topic id")), "{}", run.stderr);
     assert!(offsets(&log, "--group=absent --history").expect(1).stderr.contains("no offset of group absent"));
 
     for options in ["--history", "--group=a --history --as-of=1", "--group=a --history --format=csv"] {

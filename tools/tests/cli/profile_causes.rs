@@ -123,7 +123,7 @@ fn a_setting_in_the_metadata_log_that_holds_back_the_cleaner_is_the_first_cause(
 }
 
 #[test]
-fn a_cleaner_fault_in_the_broker_log_is_the_cause_until_that_cleaner_starts_again() {
+fn a_cleaner_fault_in_the_broker_log_is_the_cause_until_that_broker_restarts() {
     let dir = scratch_dir().unwrap();
     write_streams_log(dir.path());
     let given_up = |partition| {
@@ -138,7 +138,7 @@ fn a_cleaner_fault_in_the_broker_log_is_the_cause_until_that_cleaner_starts_agai
     let cases: [(&[(u32, &str)], &str); 4] = [
         (&[(1, STARTED), (2, DIED)], "The log cleaner has died"),
         (&[(1, &own)], "The log cleaner has given up on some partitions"),
-        (&[(1, DIED), (2, &own), (3, STARTED)], "Groups commit very often"),
+        (&[(1, DIED), (2, &own), (3, "INFO Loading logs from log dirs /data")], "Groups commit very often"),
         (&[(1, &other)], "Groups commit very often"),
     ];
     for (entries, title) in cases {

@@ -412,7 +412,7 @@ fn an_out_of_memory_error_during_a_load_leads_the_screen_until_the_broker_loads_
         );
     let before_the_load = line(-60_000, "java.lang.OutOfMemoryError: Java heap space") + &log;
     let only_an_option = log.clone() + &line(6000, "-XX:+ExitOnOutOfMemoryError");
-    for (log, is_mentioned) in [(restarted, true), (before_the_load, false), (only_an_option, false)] {
+    for (log, is_mentioned) in [(restarted, true), (before_the_load, true), (only_an_option, false)] {
         let text = unwrapped(&profile(dir.path(), &log, 22_000, "").expect(0));
         assert!(text.starts_with(LOADING) && text.contains("Wait."), "{text}");
         assert_eq!(text.contains("OutOfMemoryError"), is_mentioned, "{text}");

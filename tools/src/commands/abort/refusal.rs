@@ -6,6 +6,7 @@ use redrive::producer_state::OngoingTransaction;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
 use crate::failure::Status;
+use crate::output::text::first_few;
 
 /// Maximum number of transactions named in a message.
 const NAMED_MAX: usize = 5;
@@ -112,10 +113,5 @@ fn list_open(open: &[OngoingTransaction]) -> String {
         return "no transaction is open".to_owned();
     }
     let name = |one: &OngoingTransaction| format!("{} since offset {}", one.producer_id, one.first_offset);
-    let named: Vec<_> = open.iter().take(NAMED_MAX).map(name).collect();
-    let more = match open.len().saturating_sub(NAMED_MAX) {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
-    format!("open transactions: producer {}{more}", named.join(", "))
+    format!("open transactions: producer {}", first_few(open.iter().map(name), NAMED_MAX))
 }

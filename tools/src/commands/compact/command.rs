@@ -43,7 +43,7 @@ Exit status:
   0    the partitions were compacted, or can be
   1    a partition is damaged or has records without a key; no copy was made
   2    bad usage
-  3    an I/O error, or the broker is running
+  3    an I/O error, too little --memory, a limit, or the broker is running
   130  interrupted; no copy was made";
 
 /// Options of `redrive compact`.
@@ -141,7 +141,8 @@ pub(crate) fn run_with(
         None => run.dry_run(console)?,
     };
 
-    let status = if report.refused() == 0 { Status::Fine } else { Status::FoundWrong };
+    let errors = report.partitions.iter().filter_map(|partition| partition.outcome().err());
+    let status = errors.map(Status::of_error).fold(Status::Fine, Status::worst);
     let wrap = console.wrap();
     let written = match args.format {
         Format::Text => text::write(&mut *console.out, &report, console.paint_out, wrap),
@@ -389,9 +390,7 @@ impl CompactionRun<'_> {
             .memory_budget_by_threads(|threads| memory::map_budget(None, threads));
         let mut bar = Bar::new(TRANSACTION_STATE_TOPIC, self.phases.shows_progress);
         let loaded = replay.run_with(&mut bar, &self.phases.cancel)?;
-        memory::restart_if_cause_of(
-            loaded.partitions.iter().filter_map(|outcome| outcome.result.as_ref().err()),
-        );
+        memory::restart_if_cause_of(loaded.refused().filter_map(|outcome| outcome.error()));
         Ok(Some(loaded))
     }
 }

@@ -124,7 +124,7 @@ pub(crate) fn run_with(
     // A temporary mirror has only the transaction log, so it has no data partitions in which to look for markers.
     let is_live = mirror.is_some();
     let markers = Markers::find(&load, |entry| !is_live && ids.iter().any(|id| *id == entry.id()), console)?;
-    let has_unreadable_markers = markers.tell_unreadable(console);
+    let marker_status = markers.report_unreadable(console);
 
     // For a missing id, the partition count tells where to look for its tombstone.
     let lacks_id = ids.iter().any(|id| !locate::contains(&load.loaded, id));
@@ -159,8 +159,9 @@ pub(crate) fn run_with(
     load.check_interrupt()?;
 
     let Describe { missing, expired, history_errors, .. } = describe;
-    let mut status = view.status();
-    if !missing.is_empty() || !history_errors.is_empty() || has_unreadable_markers {
+    let history_statuses = history_errors.iter().map(|error| Status::of_message(error));
+    let mut status = history_statuses.fold(view.status().worst(marker_status), Status::worst);
+    if !missing.is_empty() {
         status = status.worst(Status::FoundWrong);
     }
 

@@ -190,10 +190,10 @@ impl HangingReport {
         self.refused.len() + self.coverage.iter().filter(|coverage| !coverage.is_complete()).count()
     }
 
-    /// The exit status. A damaged log is a problem in the data, whereas a leader that does not answer only leaves the
-    /// result unknown.
+    /// The exit status. A damaged log is a problem in the data, whereas a limit or a leader that does not answer only
+    /// leaves the result unknown.
     pub(super) fn status(&self) -> Status {
-        let has_refused_log = self.cluster_id.is_none() && !self.refused.is_empty();
+        let has_refused_log = self.refused.iter().any(|refused| refused.error.status == Status::FoundWrong);
         let has_damage =
             has_refused_log || self.coverage.iter().any(|coverage| coverage.status() == Status::FoundWrong);
         if self.count(FindingKind::Hanging) + self.count(FindingKind::Late) > 0 || has_damage {

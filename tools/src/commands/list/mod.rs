@@ -97,8 +97,7 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
         )?,
         false => Markers::default(),
     };
-    let has_unreadable_markers = markers.tell_unreadable(console);
-    let status = if has_unreadable_markers { Status::FoundWrong } else { view.status() };
+    let status = view.status().worst(markers.report_unreadable(console));
 
     let pool = load.pool()?;
     let write_rows = |out: &mut dyn Write| {

@@ -10,7 +10,7 @@ use redrive::internals::ColdCollect;
 use redrive::replay::TransactionEntry;
 use redrive::transaction_log::TransactionState;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Status};
 use crate::input::load::{Load, exit_on_sigbus};
 use crate::output::console::{Console, Style};
 use crate::output::markers::{Marker, PartitionMarkers, count_by_partition};
@@ -115,6 +115,11 @@ impl Markers {
 
     /// Prints an error for each unreadable partition, and returns whether there was one.
     pub fn tell_unreadable(&self, console: &mut Console) -> bool {
+        self.report_unreadable(console) != Status::Fine
+    }
+
+    /// Like [`Self::tell_unreadable`], and returns the exit status.
+    pub(crate) fn report_unreadable(&self, console: &mut Console) -> Status {
         let unreadable = self.all().filter_map(|marker| match &marker.found {
             MarkerState::Unreadable(reason) => Some((&marker.partition, reason)),
             _ => None,
@@ -123,6 +128,6 @@ impl Markers {
         for (partition, reason) in &unreadable {
             console.say(Style::Bad, format!("cannot check the markers in {partition}: {reason}"));
         }
-        !unreadable.is_empty()
+        unreadable.iter().map(|(_, reason)| Status::of_message(reason)).fold(Status::Fine, Status::worst)
     }
 }

@@ -20,7 +20,7 @@ use super::as_of::{self, parse_past_time};
 use super::ranges::Ranges;
 use super::rows::{self, AsOf, Format, PrintedCommits, Selected, Source};
 use super::selection::{NAME_CHARS_MAX, Selection};
-use super::{history, missing};
+use super::{history, missing, topic_ids};
 use crate::cluster::ClusterFlags;
 use crate::commands::facts::{Directories, LostStart};
 use crate::commands::mirror::{self, Scope};
@@ -135,20 +135,35 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
     let loaded = loader.run_offsets(console)?;
 
     let selection = Selection { groups: &args.groups, topics: &args.topics };
+    let named = args.groups.iter().cold_collect();
     if args.history {
         warn_about_load(&LoadView::from(&loaded), console);
-        return history::print(&loader, &loaded, &selection, args.format, console);
+        let (status, suggested_ms) = history::print(&loader, &loaded, &selection, args.format, console)?;
+        let Some(time_ms) = suggested_ms else { return Ok(status) };
+
+        // The suggested time must not lead to the offsets of an earlier topic without a warning.
+        let present = select_groups(&loaded, &named)?;
+        let mut groups =
+            select_groups(&as_of::load(&loader, loaded, time_ms, &selection, console)?.loaded, &named)?;
+        args.apply_filters(&mut groups);
+        let dirs = loader.replay.directories()?;
+        let earlier = topic_ids::find_earlier(&groups, &present, mirror.as_ref(), &dirs, console);
+        if let Some(text) = topic_ids::describe(&earlier) {
+            console.say(Style::Warning, format!("before the last reset or deletion, {text}"));
+        }
+        return Ok(status);
     }
     let Some(time_ms) = args.as_of else {
-        return print(args, &loader, &loaded, mirror, lost_start.as_ref(), &[], console);
+        return print(args, &loader, &loaded, mirror, lost_start.as_ref(), None, console);
     };
 
     console.say(Style::Dim, format!("these are the offsets as of {} UTC", utc(time_ms)));
+    let present = select_groups(&loaded, &named)?;
     let mut past = as_of::load(&loader, loaded, time_ms, &selection, console)?;
     if let (Some(lost), Some(mirror)) = (&lost_start, &mirror) {
         past.doubts.extend(as_of::election_doubt(&past, lost, &mirror.client, console)?);
     }
-    print(args, &loader, &past.loaded, mirror, lost_start.as_ref(), &past.doubts, console)
+    print(args, &loader, &past.loaded, mirror, lost_start.as_ref(), Some((&past.doubts, &present)), console)
 }
 
 /// If retention has deleted the start of the log, asks the coordinators whether they hold offsets that it lacks.
@@ -167,17 +182,19 @@ fn compare_with_memory(
     Ok(Some(lost))
 }
 
-/// Prints the selected groups or offsets, with the warnings and problems about them. `doubts` are the reasons why the
-/// result of `--as-of` may be wrong.
+/// Prints the selected groups or offsets, with the warnings and problems about them. With `--as-of`, `past` has the
+/// reasons why the result may be wrong, and the groups as they are now.
 fn print(
     args: &OffsetsArgs,
     loader: &Loader<'_>,
     loaded: &LoadedOffsets,
     mirror: Option<TemporaryMirror>,
     lost_start: Option<&LostStart>,
-    doubts: &[String],
+    past: Option<(&[String], &[Selected])>,
     console: &mut Console,
 ) -> Result<Status, Failure> {
+    let (doubts, present) = past.unzip();
+    let mut doubts = doubts.unwrap_or_default().to_vec();
     let dirs = loader.replay.directories()?;
     let mut view = LoadView::from(loaded);
     // A lost log start is harmless if the comparison with the coordinators has shown that no offset is at risk.
@@ -209,7 +226,7 @@ fn print(
 
     let is_complete = view.coverage().iter().all(Coverage::is_complete) && doubts.is_empty();
     let mut problems = group_problems(args, &groups, &named);
-    problems.extend_from_slice(doubts);
+    problems.extend_from_slice(&doubts);
     if view.coverage().iter().any(|coverage| coverage.has(Reason::DeletedState)) {
         problems.extend(deleted_state(lost_start));
     }
@@ -231,11 +248,22 @@ fn print(
         warn_about_formulas(&groups, has_group_column, console);
     }
 
+    // Only these offsets are likely to be restored.
+    if args.format == Format::Csv || (args.as_of.is_some() && !args.list_groups && !args.pending) {
+        let earlier =
+            topic_ids::find_earlier(&groups, present.unwrap_or(&groups), mirror.as_ref(), &dirs, console);
+        problems.extend(topic_ids::describe(&earlier));
+        doubts.extend(topic_ids::describe(&earlier));
+        for Selected { group, .. } in groups.iter_mut().filter(|_| args.format == Format::Csv) {
+            group.offsets.retain(|offset| !earlier.contains(&topic_ids::topic_of(offset)));
+        }
+    }
+
     let ranges = if args.check_range { Some(log_ranges(&groups, mirror.as_ref(), &dirs)?) } else { None };
     // The reader of the output may be slow, and the copy is no longer needed.
     drop(mirror);
 
-    let as_of = args.as_of.map(|time_ms| AsOf { time_ms, doubts });
+    let as_of = args.as_of.map(|time_ms| AsOf { time_ms, doubts: &doubts });
     let source = Source { load: &view, as_of, ranges: ranges.as_ref() };
     let out = &mut *console.out;
     let written = match args.format {

@@ -97,13 +97,14 @@ impl Serialize for ChangeKind {
     }
 }
 
+/// Prints the history. Also returns the time that it suggests for `--as-of`, if there is one.
 pub(super) fn print(
     loader: &Loader<'_>,
     loaded: &LoadedOffsets,
     selection: &Selection<'_>,
     format: Format,
     console: &mut Console,
-) -> Result<Status, Failure> {
+) -> Result<(Status, Option<i64>), Failure> {
     let view = LoadView::from(loaded);
     let new_pass = || History {
         selection,
@@ -154,7 +155,7 @@ pub(super) fn print(
         );
         console.say(Style::Warning, text);
     }
-    Ok(status)
+    Ok((status, before_last_loss(&changes)))
 }
 
 fn write_table(out: &mut dyn Write, changes: &[Change]) -> io::Result<()> {
@@ -174,18 +175,18 @@ fn write_table(out: &mut dyn Write, changes: &[Change]) -> io::Result<()> {
     let numeric_columns = 4..7;
     rows::table(out, names, numeric_columns, || changes.iter().map(cells))?;
     writeln!(out, "\n{}", counted(changes.len() as u64, "change"))?;
-    let Some(start_ms) = start_of_last_loss(changes) else { return Ok(()) };
-    let before = utc(start_ms.saturating_sub(1)).replace(' ', "T");
+    let Some(before_ms) = before_last_loss(changes) else { return Ok(()) };
+    let before = utc(before_ms).replace(' ', "T");
     writeln!(out, "for the offsets before the last reset or deletion, use --as-of {before}Z")
 }
 
-/// The time at which the last reset or deletion began.
-fn start_of_last_loss(changes: &[Change]) -> Option<i64> {
+/// The time just before the last reset or deletion began.
+fn before_last_loss(changes: &[Change]) -> Option<i64> {
     let losses = changes.iter().filter(|change| change.change != ChangeKind::First);
     let mut times: Vec<_> = losses.map(|change| change.timestamp_ms).collect();
     times.cold_sort();
     let mut events = times.chunk_by(|earlier, later| later.saturating_sub(*earlier) < EVENT_PAUSE_MS);
-    events.next_back().map(|event| event[0])
+    events.next_back().map(|event| event[0].saturating_sub(1))
 }
 
 impl Pass for History<'_> {

@@ -1,7 +1,6 @@
 //! Decides when a cluster is ready for the next step of a rolling restart, for `probe --wait-for`.
 //!
-//! A *window* is a period in which a partition's coordinator was unavailable. A *failback* is the return of a
-//! partition's leadership to its preferred replica.
+//! A *failback* is the return of a partition's leadership to its preferred replica.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -6,9 +6,8 @@
 //! Here a `partition` is an index into the topology, which can have both topics. Its `number` is the one that Kafka
 //! gives it within its topic. With [`Names`], each named id takes the place of a partition.
 //!
-//! A *window* is a period in which a partition's coordinator is unavailable. Only a broker's own errors and silence
-//! open one. Throttling, a handshake that succeeds and a pause of this process leave its partitions *unobserved*
-//! instead.
+//! Only a broker's own errors and silence open a [window](super::command). Throttling, a handshake that succeeds and a
+//! pause of this process leave its partitions *unobserved* instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;

@@ -1,8 +1,7 @@
 //! Runs `redrive profile`: reads the broker logs, reports any load in progress, profiles each coordinator's log, and
 //! prints a verdict on it.
 //!
-//! A broker log is Kafka's application log, such as `server.log`. A window is a period in which a broker is loading a
-//! coordinator's partitions. A verdict says how long that takes, and whether it exceeds `--max-window`.
+//! A broker log is Kafka's application log, such as `server.log`. `presentation::verdict` defines the other terms.
 //!
 //! The input is either log directories or a live cluster. For a live cluster, the coordinators' logs are copied to a
 //! temporary directory, the mirror. A survey repeatedly asks the brokers which partitions they are still loading.
@@ -11,7 +10,7 @@ use std::cell::{Cell, OnceCell};
 use std::path::PathBuf;
 
 use super::args::{ProfileArgs, ProfileFlags};
-use super::explanation::broker_log::{self, BrokerLog};
+use super::explanation::broker_log::{self, BrokerLog, Fault};
 use super::explanation::logged_load::LoggedLoad;
 use super::measure::{self, Input};
 use super::presentation::largest::LargestPartition;
@@ -76,10 +75,10 @@ pub(crate) fn run_with(
         None => None,
     };
     let logs = broker_log::read(&flags.broker_log)?;
-    // A profile names the cleaner's faults itself. They must not be lost if there is none, as for a log without loads.
-    let cleaner_faults = logs[0].cleaner.sentences();
+    // A profile names the faults itself. They must not be lost if there is none, as for a log without loads.
+    let faults = logs[0].faults.sentences();
     profile(args, flags, selected, logs, out, console)
-        .inspect_err(|_| cleaner_faults.iter().for_each(|fault| console.say(Style::Warning, fault)))
+        .inspect_err(|_| faults.iter().for_each(|fault| console.say(Style::Warning, fault)))
 }
 
 /// Profiles the input, once the options are checked and the broker logs are read.
@@ -413,15 +412,11 @@ impl Profiler<'_> {
         console: &mut Console,
     ) -> Result<(), Failure> {
         let has_loads = covered.iter().any(|of| !self.logs[*of as usize].windows.is_empty());
-        if self.logs.iter().all(|log| log.has_memory_error && log.out_of_memory.is_empty()) {
-            let text = "the broker log has an OutOfMemoryError outside the loads that it shows; unless that broker has \
-                        restarted since, restart it with more memory";
-            console.say(Style::Warning, text);
-        }
         let is_error = !has_report && (self.flags.max_window.is_some() || !has_loads);
         for &of in covered {
             let log = &self.logs[of as usize];
-            if log.is_given && log.windows.is_empty() {
+            // An outage explains why there is no load, and gets a verdict.
+            if log.is_given && log.windows.is_empty() && log.faults.outage().is_none() {
                 let message = no_loads(of, log);
                 if is_error {
                     return Err(Failure::Input(message));
@@ -456,6 +451,9 @@ fn selection(args: &ProfileArgs, flags: &ProfileFlags) -> Result<Option<&'static
 
 /// The message for a broker log that has no load of the coordinator `of`.
 fn no_loads(of: Coordinator, log: &BrokerLog) -> String {
+    if log.faults.has(Fault::Shutdown) {
+        return format!("the broker log has no load of {} before the shutdown", of.topic());
+    }
     if !log.coverage.brokers.is_empty() && log.coverage.is_complete() {
         let error_14 = of.choose(format!("; {NO_TRANSACTION_LOG}"), String::new());
         return format!(
@@ -498,15 +496,21 @@ fn print(
             None => section.log.windows.iter().try_for_each(|row| write_line(out, row)),
         }),
     };
-    let status =
-        console.finish(written, if profile.verdict.is_bad() { Status::FoundWrong } else { Status::Fine })?;
+    let has_problem =
+        profile.sections.iter().any(|section| section.verdict.is_bad() && !section.is_inconclusive);
+    let status = match profile.verdict.is_bad() {
+        true if has_problem => Status::FoundWrong,
+        true => Status::Unreadable,
+        false => Status::Fine,
+    };
+    let status = console.finish(written, status)?;
 
     // The rows of NDJSON have no place for these warnings, so they go to standard error.
     if format == Format::Ndjson {
         profile.situation.messages().iter().for_each(|message| console.say(Style::Warning, message));
         profile.verdict.period.iter().for_each(|period| console.say(Style::Dim, period));
     }
-    for Section { coordinator, verdict, .. } in &profile.sections {
+    for Section { coordinator, verdict, log, .. } in &profile.sections {
         if format == Format::Ndjson {
             verdict.log_warnings.iter().for_each(|warning| console.say(Style::Warning, warning));
         }
@@ -518,6 +522,8 @@ fn print(
             let is_loading = profile.situation.loads().iter().any(|load| load.coordinator == *coordinator);
             let reason = if is_loading {
                 "a load is in progress"
+            } else if log.faults.outage().is_some() {
+                "a broker is not serving all its partitions"
             } else {
                 "the broker log is incomplete, or has a failed load"
             };

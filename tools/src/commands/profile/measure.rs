@@ -3,8 +3,7 @@
 //!
 //! The log is read from log directories. Those may be a mirror, which is a copy that redrive has fetched from a live
 //! cluster. Facts are what the records do not show, such as the topic's settings and replicas. A `LostStart` says that
-//! the log has lost its first records, so that Kafka's next load may lose state. A window is a period in which a broker
-//! is loading the coordinator's partitions.
+//! the log has lost its first records, so that Kafka's next load may lose state.
 
 use std::cell::{Cell, OnceCell};
 use std::num::NonZero;
@@ -162,7 +161,7 @@ impl Input<'_> {
             heap: flags.broker_heap,
             id_expiration: flags.id_expiration.or(settings.id_expiration()).unwrap_or(ID_EXPIRATION),
             max_window: flags.max_window,
-            cleaner: &log.cleaner,
+            faults: &log.faults,
             clock: if flags.now.is_none() && self.client.is_some() {
                 Clock::wall()
             } else {

@@ -31,7 +31,7 @@ pub(super) fn check_transaction_indexes(
                 "the output may include aborted records, because part of the log is unreadable: {error}"
             );
             console.say(Style::Bad, sentence);
-            return Status::FoundWrong;
+            return Status::of_error(&error);
         }
     };
     for base_offset in wrong.iter().take(WRONG_INDEXES_MAX) {

@@ -17,7 +17,7 @@ use redrive::types::TopicPartition;
 
 use super::control_records;
 use super::report::{Outcome, PartitionReport, Recovered, Report, Settings, truncated_at};
-use crate::failure::Failure;
+use crate::failure::{Failure, Status};
 use crate::output::text::now_ms;
 use crate::parallel::parallel_map;
 
@@ -87,7 +87,7 @@ pub(super) fn recover(
     };
     // A broker epoch in the marker tells the controller that the broker has lost no data. It is kept only if that is
     // true.
-    let keeps_epoch = report.was_clean && report.partitions.iter().all(PartitionReport::is_fine);
+    let keeps_epoch = report.was_clean && report.partitions.iter().all(|one| one.status() == Status::Fine);
     let broker_epoch = if keeps_epoch { broker_epoch } else { None };
     let closed = root.close(broker_epoch.unwrap_or(UNKNOWN_BROKER_EPOCH));
     Ok((report, closed))

@@ -10,7 +10,7 @@ use redrive::internals::{ChangeTracker, can_salvage, check_stored_partitions};
 use redrive::io::{FileSystem, Storage};
 use redrive::log_dir::NoticeKind;
 
-use super::report::{Report, Settings};
+use super::report::{PartitionReport, Report, Settings};
 use super::{broker, json, store, text};
 use crate::commands::facts::METADATA_TOPIC;
 use crate::failure::{Failure, Status};
@@ -28,7 +28,7 @@ pub const EXIT_STATUS: &str = "\
 Exit status:
   0    no records were lost
   1    records were lost or would be, a torn write was truncated, or a
-       partition was refused
+       partition is damaged
   2    bad usage
   3    an I/O error, no logs were found, the broker is running, a whole store
        was refused, or --memory was too low; it is safe to run --in-place again
@@ -196,13 +196,8 @@ fn recover(
 }
 
 fn status(report: &Report) -> Status {
-    if report.partitions.iter().all(|partition| partition.is_fine())
-        && report.inactive_failed() == 0
-        && !report.salvage.has_loss()
-        && report.missing_partition.is_none()
-    {
-        Status::Fine
-    } else {
-        Status::FoundWrong
-    }
+    let has_loss =
+        report.inactive_failed() > 0 || report.salvage.has_loss() || report.missing_partition.is_some();
+    let status = if has_loss { Status::FoundWrong } else { Status::Fine };
+    report.partitions.iter().map(PartitionReport::status).fold(status, Status::worst)
 }

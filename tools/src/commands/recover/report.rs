@@ -13,6 +13,7 @@ use redrive::log_dir::{MissingRecords, Notice, NoticeKind};
 use redrive::segment::SegmentFileState;
 use redrive::types::{Offset, TopicPartition};
 
+use crate::failure::Status;
 use crate::output::json::ErrorJson;
 
 /// How to recover.
@@ -79,9 +80,12 @@ pub(super) struct Recovered {
 }
 
 impl PartitionReport {
-    /// Whether nothing was lost or refused.
-    pub(super) fn is_fine(&self) -> bool {
-        self.recovered().is_some_and(|recovered| !recovered.lost_records())
+    pub(super) fn status(&self) -> Status {
+        match &self.outcome {
+            Outcome::Recovered(recovered) if recovered.lost_records() => Status::FoundWrong,
+            Outcome::Recovered(_) => Status::Fine,
+            Outcome::Refused { error, .. } => error.status,
+        }
     }
 
     pub(super) fn recovered(&self) -> Option<&Recovered> {

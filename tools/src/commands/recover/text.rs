@@ -11,7 +11,7 @@ use super::report::{Outcome, PartitionReport, Recovered, Report, participle};
 use super::salvage;
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
-use crate::output::text::{count, counted, numbered, sanitize};
+use crate::output::text::{count, counted, first_few, numbered, sanitize};
 use crate::output::wrap::Wrap;
 
 /// Maximum number of names shown in a list.
@@ -186,7 +186,7 @@ fn changes(recovered: &Recovered, be: &str, paint: Paint) -> Vec<String> {
     }
     if !recovery.dropped.is_empty() {
         let dropped = paint.style(Style::Bad, "deleted");
-        let bases = names(recovery.dropped.iter().map(ToString::to_string));
+        let bases = first_few(recovery.dropped.iter().map(ToString::to_string), NAMES_MAX);
         changes.push(format!("later segments {be}{dropped}, by base offset: {bases}"));
     }
 
@@ -215,7 +215,7 @@ fn changes(recovered: &Recovered, be: &str, paint: Paint) -> Vec<String> {
     if !recovery.tidied.is_empty() {
         changes.push(format!(
             "leftover files {be}cleaned up: {}",
-            names(recovery.tidied.iter().map(|name| sanitize(name)))
+            first_few(recovery.tidied.iter().map(|name| sanitize(name)), NAMES_MAX)
         ));
     }
     changes
@@ -236,11 +236,4 @@ fn describe_truncation(recovered: &Recovered, segment: &SegmentRecovery) -> Opti
         count(cut.bytes),
         cut.reason
     ))
-}
-
-/// The first names of a list, and how many more there are.
-fn names(all: impl ExactSizeIterator<Item = String>) -> String {
-    let more = all.len().saturating_sub(NAMES_MAX);
-    let shown = all.take(NAMES_MAX).collect::<Vec<_>>().join(", ");
-    if more == 0 { shown } else { format!("{shown} and {} more", count(more as u64)) }
 }

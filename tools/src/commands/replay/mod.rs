@@ -62,10 +62,7 @@ pub(crate) fn run_with(
         true => Some(Markers::find(&load, |_| true, console)?),
         false => None,
     };
-    let has_unreadable_markers = match &markers {
-        Some(markers) => markers.tell_unreadable(console),
-        None => false,
-    };
+    let marker_status = markers.as_ref().map_or(Status::Fine, |markers| markers.report_unreadable(console));
 
     let view = LoadView::from(&load.loaded);
     // Warn only about data outside the local segments. The summary itself lists the problems that the load found in
@@ -75,7 +72,7 @@ pub(crate) fn run_with(
         |reason| matches!(reason, Reason::Remote | Reason::UnknownStart),
         console,
     );
-    let status = if has_unreadable_markers { Status::FoundWrong } else { view.status() };
+    let status = view.status().worst(marker_status);
 
     let out = &mut *console.out;
     let markers = markers.as_ref().map(Markers::by_partition);

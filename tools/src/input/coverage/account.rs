@@ -123,7 +123,7 @@ impl Coverage {
                 self.add(Reason::Lost, Some(lost.offsets.start)..Some(lost.offsets.end), message);
             }
             Error::Corrupt(at) => self.add(Reason::Unreadable, Some(at.offset)..None, message),
-            _ => self.add(Reason::Unreadable, None..None, message),
+            _ => self.add_as(Status::of_error(error), Reason::Unreadable, None..None, message),
         }
     }
 

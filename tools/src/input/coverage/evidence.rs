@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::inspect::{Assignments, CheckedReplica, Origin};
+use redrive::internals::is_data_error_message;
 use redrive::internals::{read_small, truncations};
 use redrive::io::FileSystem;
 use redrive::log_dir::files::layout::{CHECKPOINT_BYTES_MAX, LEADER_EPOCHS, LOG_STARTS};
@@ -88,7 +89,7 @@ impl Evidence {
             coverage.ignore_before(offsets.log_start_offset);
         }
         if let Some(message) = damage {
-            coverage.add(Reason::Unreadable, None..None, message);
+            coverage.add_as(Status::of_message(message), Reason::Unreadable, None..None, message);
         }
         coverage
     }
@@ -115,9 +116,11 @@ impl Evidence {
         let skipped = &stats.skipped;
         if skipped.any() {
             let is_nothing_skipped = skipped.batches + skipped.records + skipped.bytes == 0;
+            let has_damage = skipped.places.iter().any(|place| is_data_error_message(&place.reason));
             let message = match skipped.places.first() {
                 // A range was noted although nothing was skipped, so its records are missing. Its own reason says so.
                 Some(place) if is_nothing_skipped => place.reason.clone(),
+                Some(place) if !has_damage => format!("{name} at offset {}: {}", place.offset, place.reason),
                 _ => format!(
                     "{name} is corrupt: skipped {} and {}, {} bytes in total",
                     numbered(skipped.batches, "batch", "batches"),
@@ -126,7 +129,7 @@ impl Evidence {
                 ),
             };
             let first = skipped.places.iter().map(|place| place.offset).min();
-            coverage.add(Reason::Unreadable, first..None, message);
+            coverage.add_as(Status::of_message(&message), Reason::Unreadable, first..None, message);
         }
         if stats.unknown_records > 0 {
             let message = format!(

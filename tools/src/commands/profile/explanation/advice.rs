@@ -3,9 +3,6 @@
 //! A step's precondition is passed to `only_if` as a clause. It is printed as "First check that CLAUSE.", and any
 //! further one as "Also check that CLAUSE.". A clause can therefore continue with ", and that".
 //!
-//! A *mirror* is a copy of the log that was fetched from a live cluster. Unlike a broker's directories, it does not
-//! show the segment boundaries.
-//!
 //! The deep tests, which `.ci/deep` runs, apply every action to a real broker. No action lowers `segment.bytes`,
 //! because Kafka refuses a batch of tombstones or a follower's fetch that exceeds a segment; see
 //! [`Settings::oversized_append`].

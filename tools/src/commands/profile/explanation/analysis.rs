@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::advice::Advisor;
-use super::broker_log::CleanerFaults;
+use super::broker_log::Faults;
 use super::calibration::{Calibration, ObservedWindows};
 use super::diagnosis::{Diagnosis, Finding, SAVING_MIN};
 use super::estimate::{Brokers, Estimate};
@@ -26,7 +26,7 @@ pub(crate) struct Cluster<'a> {
     pub(crate) owners: &'a Owners,
     /// The loads that the broker logs show.
     pub(crate) observed: ObservedWindows<'a>,
-    pub(crate) cleaner: &'a CleanerFaults,
+    pub(crate) faults: &'a Faults,
     /// The size of a broker's heap in bytes.
     pub(crate) heap: Option<u64>,
     pub(crate) id_expiration: Duration,
@@ -85,7 +85,7 @@ impl Analysis {
             id_expiration,
             now_ms: clock.now_ms,
             advisor: cluster.advisor,
-            cleaner: cluster.cleaner,
+            faults: cluster.faults,
             lost_start: cluster.lost_start,
             owners: cluster.owners,
             is_unblocked: false,

@@ -61,7 +61,7 @@ use serde::Serialize;
 
 use super::action::Action;
 use super::advice::{Advisor, SEGMENT_MS};
-use super::broker_log::CleanerFaults;
+use super::broker_log::{Fault, Faults};
 use super::estimate::{Brokers, Estimate, Replica, broker_name};
 use crate::commands::facts::{CLEANER_RATE, DIRTY_RATIO, LostStart, broker_names};
 use crate::commands::profile::statistics::groups::Group;
@@ -142,7 +142,7 @@ pub(crate) struct Diagnosis<'a> {
     pub(crate) id_expiration: Duration,
     pub(crate) now_ms: i64,
     pub(crate) advisor: Advisor<'a>,
-    pub(crate) cleaner: &'a CleanerFaults,
+    pub(crate) faults: &'a Faults,
     /// Set if the log's first records were deleted.
     pub(crate) lost_start: Option<&'a LostStart>,
     /// The transactional id of each producer for which it is known.
@@ -291,8 +291,9 @@ impl Diagnosis<'_> {
 
     /// Whether the cleaner is down, held back or overdue in this partition.
     fn is_stalled(&self, scan: &Scan) -> bool {
-        let is_down = !self.advisor.settings.brokers_without_cleaner().is_empty() || self.cleaner.is_dead;
-        let is_given_up = self.cleaner.uncleanable_of(self.advisor.coordinator).contains(&scan.partition);
+        let is_down = !self.advisor.settings.brokers_without_cleaner().is_empty()
+            || self.faults.has(Fault::DeadCleaner);
+        let is_given_up = self.faults.uncleanable_of(self.advisor.coordinator).contains(&scan.partition);
         let is_overdue = self.overdue(scan).is_some();
         (is_down || is_given_up || is_overdue || self.restriction().is_some()) && !self.is_cleaner_repaired
     }
@@ -336,12 +337,12 @@ impl Diagnosis<'_> {
             );
             return Some(("The log cleaner is off", evidence));
         }
-        if self.cleaner.is_dead {
+        if self.faults.has(Fault::DeadCleaner) {
             let evidence =
                 "The broker log shows that a cleaner thread ended with an error, and no later start.";
             return Some(("The log cleaner has died", evidence.to_owned()));
         }
-        let partitions = &self.cleaner.uncleanable_of(self.advisor.coordinator);
+        let partitions = &self.faults.uncleanable_of(self.advisor.coordinator);
         if partitions.is_empty() {
             return None;
         }

@@ -3,8 +3,6 @@
 //! The load counts as running if the log's last line is recent. The log's times have no zone, so they are tried both as
 //! UTC and in this machine's zone. If the broker is known to be running, the line may be recent in any zone. Any other
 //! load that the log ends in may still be running, because a broker can be quiet for as long as one partition takes.
-//!
-//! A *window* is a period in which a broker was loading at least one partition.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,8 +1,5 @@
 //! Renders a profile as `report.html`: the verdict, and then each coordinator's causes, timelines and statistics.
 //!
-//! A window is the time that a broker needs to load a coordinator's partitions. It is either estimated from the
-//! coordinator's log, or observed in a broker log such as `server.log`.
-//!
 //! In the column titles of a table, a leading `>` aligns the column to the right, and a leading backtick sets it as
 //! code.
 
@@ -113,7 +110,7 @@ fn summary(page: &mut Page, report: &Report) {
             &kafka.heap(),
         );
     if !report.errors.is_empty() {
-        let heading = if report.lacks_memory { "Data that did not fit in memory" } else { "Unreadable data" };
+        let heading = if report.is_only_unread { "Data that was not read" } else { "Unreadable data" };
         page.heading(heading).table(&["`Error"], report.errors.iter().map(|error| [error.clone()]));
     }
 }

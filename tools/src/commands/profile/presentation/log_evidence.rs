@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::commands::facts::broker_names;
 use crate::commands::profile::explanation::broker_log::{
-    BrokerLog, CoveredBroker, Gap, LogCoverage, OutOfMemory,
+    BrokerLog, CoveredBroker, GROUP_FAILURES, Gap, Lockout, LogCoverage, OutOfMemory,
 };
 use crate::commands::profile::explanation::estimate::broker_name;
 use crate::input::coordinator::Coordinator;
@@ -158,5 +158,23 @@ impl OutOfMemory {
     /// The sentence about an error that a restart has ended.
     pub(super) fn retrospect(&self) -> String {
         format!("Before a restart: {}. It will recur unless the broker now has more memory.", self.headline())
+    }
+}
+
+impl Lockout {
+    pub(super) fn describe(&self) -> String {
+        let [newer, older] = GROUP_FAILURES;
+        let end =
+            match self.seconds.map(|seconds| duration(Duration::from_millis((seconds * 1e3).round() as u64)))
+            {
+                Some(length) => format!("until a load succeeded {length} later"),
+                None => "until a load succeeds; redrive offsets can export their offsets".to_owned(),
+            };
+        format!(
+            "In the broker log, partition {} failed to load on {}: search it for \"{newer}\" or \"{older}\". While that \
+             broker leads, this locks its groups out (4.x) or serves them without offsets (3.x), {end}.",
+            self.partition,
+            broker_name(self.broker),
+        )
     }
 }

@@ -27,7 +27,7 @@ pub(crate) fn save(path: &Path, profile: &Profile, max_window: Option<Duration>)
 fn write(out: &mut dyn Write, profile: &Profile, max_window: Option<Duration>) -> io::Result<()> {
     let mut metrics = Metrics::new(out, Dialect::Prometheus, "redrive_profile_");
     let mut gauge = |name: &str, help: &str, value: &dyn Fn(&Section, &Report) -> Option<f64>| {
-        // A section is inconclusive if its log did not fit in redrive's memory. It gets no samples, and so no
+        // A section is inconclusive if redrive could not read all of its log. It gets no samples, and so no
         // timestamp, which makes the alert on a stale profile fire.
         let conclusive = profile.sections.iter().filter(|section| !section.is_inconclusive);
         let samples = conclusive.filter_map(|section| {

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use redrive::Error;
+use redrive::internals::is_data_error_message;
 use serde::Serialize;
 
 use super::content::LogContent;
@@ -14,12 +14,12 @@ use crate::commands::profile::explanation::analysis::Analysis;
 use crate::commands::profile::statistics::scan::Scan;
 use crate::commands::profile::timing::last::Last;
 use crate::commands::profile::timing::runs::{Spread, TimedLoad, spreads};
+use crate::failure::Status;
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::{Coverage, Reason};
-use crate::input::view::{LoadView, PartitionView};
+use crate::input::view::LoadView;
 use crate::output::json::RefusedJson;
 use crate::output::text::sanitize;
-use crate::process::memory;
 
 /// The results for a log. The log is loaded several times, and the partitions' figures are from the first load.
 #[derive(Debug, Serialize)]
@@ -69,9 +69,9 @@ pub(crate) struct Report {
     /// Whether every record was loaded and scanned.
     #[serde(skip)]
     pub(crate) is_complete: bool,
-    /// Whether redrive's own memory limit is the only reason why the report is incomplete.
+    /// Whether the report is incomplete only for a reason outside the data, such as redrive's memory limit.
     #[serde(skip)]
-    pub(crate) lacks_memory: bool,
+    pub(crate) is_only_unread: bool,
     /// The first partition that redrive can read but Kafka cannot load, and why.
     #[serde(skip)]
     pub(crate) load_failure: Option<(i32, String)>,
@@ -96,14 +96,8 @@ impl Report {
             loaded.partitions.iter().filter_map(|outcome| outcome.result.err().map(ToString::to_string));
         let errors: Vec<_> = refusals.chain(scans.iter().filter_map(|scan| scan.error.clone())).collect();
 
-        // Any error counts as damage, unless redrive's own memory limit has caused it.
-        let is_damaged = |outcome: &PartitionView<'_>| match outcome.result {
-            Ok(stats) => stats.skipped.any(),
-            Err(Error::Memory { .. }) => false,
-            Err(error) => !memory::is_cause_in(&error.to_string()),
-        };
-        let has_damage = loaded.partitions.iter().any(is_damaged)
-            || scans.iter().flat_map(|scan| &scan.error).any(|error| !memory::is_cause_in(error));
+        let has_damage = loaded.coverage().iter().any(|coverage| coverage.status() == Status::FoundWrong)
+            || scans.iter().flat_map(|scan| &scan.error).any(|error| is_data_error_message(error));
 
         let load_failure =
             scans.iter().find_map(|scan| Some((scan.partition, scan.commits.load_failure.clone()?)));
@@ -144,21 +138,21 @@ impl Report {
             coverage: loaded.coverage().to_vec(),
             analysis,
             is_complete: !lacks_records && errors.is_empty(),
-            lacks_memory: !errors.is_empty() && !has_damage,
+            is_only_unread: !errors.is_empty() && !has_damage,
             load_failure,
             verify_command: String::new(),
             errors,
         }
     }
 
-    /// Whether the memory limit prevented an estimate, and the part that did fit shows no fault.
+    /// Whether a limit or a failed read prevented an estimate, and the part that was read shows no fault.
     pub(crate) fn is_inconclusive(&self) -> bool {
-        self.lacks_memory && self.load_failure.is_none() && !self.analysis.kafka.is_heap_exceeded()
+        self.is_only_unread && self.load_failure.is_none() && !self.analysis.kafka.is_heap_exceeded()
     }
 
     /// Whether a partition is damaged, or Kafka cannot load it.
     pub(crate) fn has_fault(&self) -> bool {
-        let is_damaged = !self.is_complete && !self.lacks_memory;
+        let is_damaged = !self.is_complete && !self.is_only_unread;
         self.load_failure.is_some() || is_damaged
     }
 

@@ -1,9 +1,7 @@
 //! The default output of `redrive profile`, on one screen: any load in progress, the verdict, the first cause, and the
 //! cause with the quickest fix.
 //!
-//! A cause, or finding, is a reason why Kafka's load is slow or may lose state. It has evidence, and the steps of a
-//! fix. A profile has a section for each coordinator. The screen shows the causes of only the main section, which is
-//! the one in the worst state.
+//! It shows the [causes](super::verdict) of only the main section, which is that of the coordinator in the worst state.
 
 use std::io::{self, Write};
 use std::path::PathBuf;

@@ -58,7 +58,7 @@ pub(crate) struct Situation {
     advice: Vec<String>,
     /// The command that the last of those sentences introduces.
     command: Option<String>,
-    /// Sentences about earlier incidents in the broker log, and about faults of its cleaner.
+    /// Sentences about the faults and the earlier incidents in the broker log.
     history: Vec<String>,
 }
 
@@ -83,9 +83,8 @@ impl Evidence<'_> {
         let ended =
             self.logs.iter().flat_map(|log| &log.out_of_memory).filter(|error| error.has_loaded_again);
         let last_error = ended.max_by_key(|error| &error.time).map(OutOfMemory::retrospect);
-        // Every coordinator's log has the same faults of the cleaner.
-        let cleaner = self.logs.first().map(|log| log.cleaner.sentences()).unwrap_or_default();
-        last_error.into_iter().chain(fencing(self.logs.iter().copied())).chain(cleaner).collect()
+        let faults = self.logs.first().map(|log| log.faults.sentences()).unwrap_or_default();
+        faults.into_iter().chain(last_error).chain(fencing(self.logs.iter().copied())).collect()
     }
 
     /// Says that the evidence rules out a load.

@@ -1,8 +1,6 @@
 //! The whole result of `redrive profile`. It has a section for each coordinator, and one verdict that combines theirs.
 //!
-//! A verdict is a headline with some sentences of detail. It is mainly about the window, which is the time that a
-//! broker needs to load a coordinator's partitions. A window is open-ended if it may be any amount longer than its
-//! figure, for example because a load fails.
+//! A [window](super::verdict) is open-ended if it may be any amount longer than its figure, as when a load fails.
 
 use serde::{Serialize, Serializer};
 

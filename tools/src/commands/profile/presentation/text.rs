@@ -1,8 +1,7 @@
 //! The output of `redrive profile --details`.
 //!
 //! For each coordinator it prints the causes and the estimate of Kafka's load, then the loads observed in a broker log,
-//! and then the figures of redrive's own loads. A window is the time that a broker needs to load a coordinator's
-//! partitions.
+//! and then the figures of redrive's own loads.
 
 use std::fmt::Display;
 use std::io::{self, Write};

@@ -21,7 +21,7 @@ use crate::commands::facts::{Unchecked, broker_names};
 use crate::commands::probe::loading::{LoadProgress, TimeRange, outlook};
 use crate::commands::profile::explanation::analysis::{Analysis, is_long};
 use crate::commands::profile::explanation::broker_log::{
-    BrokerLog, EarlyAnswers, FAILURE, GROUP_FAILURES, IGNORED_LOAD, Lockout, Size, Window, longest,
+    BrokerLog, EarlyAnswers, FAILURE, Fault, IGNORED_LOAD, Lockout, Size, Window, longest,
 };
 use crate::commands::profile::explanation::diagnosis::Finding;
 use crate::commands::profile::explanation::estimate::{BrokerEstimate, Estimate, Takeover, broker_name};
@@ -31,7 +31,8 @@ use crate::input::coordinator::Coordinator;
 use crate::output::console::Style;
 use crate::output::html::Tone;
 use crate::output::row::ranges;
-use crate::output::text::{count, counted, cut, duration, size};
+use crate::output::text::{count, counted, cut, duration, sanitize, size};
+use crate::process::memory::is_cause_in;
 
 /// The maximum number of rows in a ranking. The JSON output has more.
 pub(crate) const ROWS_MAX: usize = 10;
@@ -54,7 +55,7 @@ pub(crate) struct Section {
     /// Whether a load is in progress whose time left is unknown.
     #[serde(skip)]
     pub(crate) is_lower_bound: bool,
-    /// Whether the window is open-ended only because of redrive's own memory limit.
+    /// Whether the verdict is bad only because redrive could not read the whole log.
     #[serde(skip)]
     pub(crate) is_inconclusive: bool,
     /// Whether a partition is damaged or cannot be loaded, or the broker log ends during a lockout.
@@ -150,7 +151,7 @@ struct Remarks {
 }
 
 impl Verdict {
-    /// Whether the command exits with 1.
+    /// Whether the command fails.
     pub(crate) fn is_bad(&self) -> bool {
         self.level == Tone::Bad
     }
@@ -190,7 +191,7 @@ impl LogFaults {
             }
         }
         unknown_ends.extend(missing_parts(&log.coverage));
-        unknown_ends.extend(unfinished(closed));
+        unknown_ends.extend(unfinished(closed, log));
         unknown_ends.extend(unparsed(log));
         Self { unknown_ends, minor_failure, lasting_lockout }
     }
@@ -311,19 +312,28 @@ impl Section {
             let topic = coordinator.topic();
             headline = format!("Partition {partition} of {topic} failed to load on {}", broker_name(broker));
         }
-        if level != Tone::Bad && log.out_of_memory.iter().any(|error| !error.has_loaded_again) {
+        let lacks_heap = log.out_of_memory.iter().any(|error| !error.has_loaded_again);
+        if level != Tone::Bad && lacks_heap {
             level = Tone::Bad;
             headline = format!("Kafka ran out of memory while loading {}", coordinator.topic());
         }
+        let outage = log.faults.outage();
+        let has_broker_failed = outage.is_some_and(|(fault, _)| fault != Fault::Recovery);
+        if level != Tone::Bad
+            && let Some((_, outage_headline)) = outage
+        {
+            level = if has_broker_failed { Tone::Bad } else { Tone::Warning };
+            headline = outage_headline.to_owned();
+        }
         let has_fault = has_partition_fault(report.as_ref(), &log, &faults);
 
-        let is_open_ended = level == Tone::Bad || !faults.unknown_ends.is_empty() || lacks_estimate;
-        let log_lacks_an_end = !log.coverage.is_complete() || !faults.unknown_ends.is_empty();
-        let is_inconclusive = !log_lacks_an_end && report.as_ref().is_some_and(Report::is_inconclusive);
+        let has_unknown_end = !faults.unknown_ends.is_empty() || outage.is_some();
+        let is_open_ended = level == Tone::Bad || has_unknown_end || lacks_estimate;
+        let log_lacks_an_end = !log.coverage.is_complete() || has_unknown_end;
 
         let has_unended_load = log_lacks_an_end || open.current.is_some();
         let has_incident =
-            !log.fencings.is_empty() || !log.out_of_memory.is_empty() || !log.cleaner.sentences().is_empty();
+            !log.fencings.is_empty() || !log.out_of_memory.is_empty() || !log.faults.sentences().is_empty();
         let has_warning =
             has_unended_load || has_incident || faults.minor_failure.is_some() || remarks.has_warning();
         if level == Tone::Good && has_warning {
@@ -372,6 +382,9 @@ impl Section {
             log_warnings,
         };
         let is_state_at_risk = analysis.is_some_and(Analysis::is_state_at_risk);
+        let has_log_problem = lacks_heap || has_broker_failed || early_answers.is_some() || is_undecided;
+        let has_problem = has_log_problem || has_fault || is_state_at_risk || max_window_exceeded;
+        let is_inconclusive = !has_problem && report.as_ref().is_some_and(Report::is_inconclusive);
         Self {
             coordinator,
             seconds,
@@ -408,7 +421,7 @@ impl Sentences {
             false => format!("{}. {}", error.headline(), error.remedy(None)),
         });
         let load = load.map(|load| format!("{}: {}.", load.headline(), outlook(slice::from_ref(load))));
-        let situation = errors.chain(load).chain(fencing([log])).chain(log.cleaner.sentences()).collect();
+        let situation = errors.chain(load).chain(fencing([log])).chain(log.faults.sentences()).collect();
         Self { situation, before_cause, first_cause, after_cause: Vec::new() }
     }
 
@@ -516,28 +529,13 @@ fn subject(of: Coordinator) -> &'static str {
     of.choose("", " for __consumer_offsets")
 }
 
-impl Lockout {
-    fn describe(&self) -> String {
-        let [newer, older] = GROUP_FAILURES;
-        let end = match self.seconds {
-            Some(seconds) => format!("until a load succeeded {} later", time(seconds)),
-            None => "until a load succeeds; redrive offsets can export their offsets".to_owned(),
-        };
-        format!(
-            "In the broker log, partition {} failed to load on {}: search it for \"{newer}\" or \"{older}\". That locks its \
-             groups out (4.x) or serves them without offsets (3.x), {end}.",
-            self.partition,
-            broker_name(self.broker),
-        )
-    }
-}
-
 /// Describes the loads that a crash or the end of an old file has cut off.
-fn unfinished(windows: &[&Window]) -> Option<String> {
+fn unfinished(windows: &[&Window], log: &BrokerLog) -> Option<String> {
     let last = windows.iter().rfind(|window| window.unfinished().next().is_some())?;
     let has_restarted = !last.lacks_elections && last.unfinished().all(|load| !load.is_open);
     let advice = match has_restarted {
         true => "That broker then restarted; for the later loads alone, pass its log from there on.",
+        false if log.faults.has_on(last.broker, &[Fault::FatalExit, Fault::Shutdown]) => "Check that broker.",
         false => "Check that broker, or add the missing log files.",
     };
     Some(format!(
@@ -626,7 +624,12 @@ fn assess_failure(report: &Report) -> Option<Assessment> {
     } else if let Some((partition, failure)) = &report.load_failure {
         headline = format!("Kafka 4.x cannot load {log}-{partition}");
         detail = format!("In that partition, {failure}. Run redrive verify for the remedy.");
-    } else if report.lacks_memory {
+    } else if let Some(error) =
+        report.errors.iter().find(|error| report.is_only_unread && !is_cause_in(error))
+    {
+        headline = format!("The estimate is incomplete, because redrive could not read all of {log}");
+        detail = format!("The rest was not checked: {}.", sanitize(error));
+    } else if report.is_only_unread {
         headline = format!("The estimate is incomplete, because redrive needs more --memory for {log}");
         detail =
             "What did not fit was not checked. Raise --memory, or run redrive where more memory is free."

@@ -1,4 +1,4 @@
-//! Keeps the lines of one broker log that are about loads, the cleaner or a restart. Each becomes an entry with a time,
+//! Keeps the lines of one broker log that are about loads, faults or a restart. Each becomes an entry with a time,
 //! and the entries are put in the order in which the broker wrote them.
 //!
 //! A line can have two times: one in its text, and one in the JSON or CSV record around it. The first is the broker's,
@@ -9,8 +9,8 @@ use std::io;
 
 use redrive::internals::ColdSort;
 
-use super::cleaner::CleanerEvent;
 use super::events::{self, Event, GroupEvent, Step, Unparsed};
+use super::fault_log::FaultEvent;
 use super::group_events;
 use super::incidents::Incident;
 use super::time::{Period, Time};
@@ -39,11 +39,9 @@ const FETCHER_PREFIX: &str = "[ReplicaFetcherManager on broker ";
 pub(super) enum Message {
     /// An early line of a process. Log recovery can take long before a coordinator starts.
     ProcessStart,
-    /// The end of a shutdown. After an error, the coordinators may not have logged theirs.
-    ProcessEnd,
     /// A broker begins to apply a change of leaders. The same thread then logs all elections of that change.
     LeaderChange,
-    Cleaner(CleanerEvent),
+    Fault(FaultEvent),
     Incident(Incident),
     /// A coordinator drops a partition, which proves that it was elected for it.
     Unloaded {
@@ -143,14 +141,11 @@ impl Entries {
         {
             keep(Message::ProcessStart);
         }
-        if text.contains("] shut down completed") {
-            keep(Message::ProcessEnd);
-        }
         if is_leader_change(text) {
             keep(Message::LeaderChange);
         }
-        if let Some(event) = CleanerEvent::parse(text) {
-            keep(Message::Cleaner(event));
+        if let Some(event) = FaultEvent::parse(text) {
+            keep(Message::Fault(event));
         }
         if let Some(incident) = Incident::parse(text) {
             keep(Message::Incident(incident));
@@ -318,7 +313,7 @@ fn was_clock_set_back(entries: &[LogEntry]) -> bool {
     ends.iter().any(|(load, end)| elections.get(load).is_some_and(|election| end < election))
 }
 
-/// The node id in a logging prefix of a coordinator or the fetcher manager, or in any other of the form `[BrokerServer id=1]`.
+/// The node id in a logging prefix of a coordinator or a manager of replicas, or in any other of the form `[BrokerServer id=1]`.
 fn source_node(text: &str) -> Option<i32> {
     let of_any_class = || {
         let (before, after) = text.split_once(" id=")?;
@@ -328,7 +323,7 @@ fn source_node(text: &str) -> Option<i32> {
     };
     events::broker(text)
         .or_else(|| group_events::broker(text))
-        .or_else(|| events::node_id(text, &[FETCHER_PREFIX]))
+        .or_else(|| events::node_id(text, &[FETCHER_PREFIX, "[ReplicaManager broker="]))
         .or_else(of_any_class)
 }
 

@@ -3,9 +3,10 @@
 //! `read` drives these steps, which are also the order in which to read the files:
 //!
 //! 1. `lines` splits a file. `json` and `csv` pass the fields of an export to `records`, which finds the broker's lines in them.
-//! 2. `entries` keeps the lines that `events`, `group_events` and `cleaner` recognize, and sorts them by time.
+//! 2. `entries` keeps the lines that `events`, `group_events` and `fault_log` recognize, and sorts them by time.
 //! 3. `loads` and `group_loads` pair the events of each broker into loads, and `windows` joins the loads that overlap.
 //! 4. `coverage` decides what those loads prove, and `incidents` finds a fencing before them or a full heap during them.
+//! 5. `fault_log` decides which `faults` are still in effect.
 //!
 //! `--broker-log` reads both coordinators' INFO messages of Kafka 3.x and 4.x, up to 5,000,000 for each coordinator.
 //! The flag is optional for a text file with dates. Files, and the lines in them, may be in any order. The layout needs
@@ -23,16 +24,18 @@
 //! | a line about a load that cannot be parsed | the line is counted and the first one named; `--max-window` fails |
 //! | a group coordinator that answered before its load | the load is `ignored`; the verdict names the partitions and the period, and the exit status is 1 |
 //! | the end of a cleaner thread, or an uncleanable partition | always named, for any topic and also without a load; for a coordinator's log, `cleanerStalled` is the first cause; if your version writes a `log-cleaner.log`, pass that too |
+//! | a failed log directory, a fatal exit, a running recovery or a shutdown | named until that broker has started; the first two give exit status 1, and a recovery fails `--max-window` |
 //! | an `OutOfMemoryError` of any thread during a load | the error and its remedy come first, and no time left is given |
 //! | a fencing after a session timeout, which the active controller logs | it is named as the cause of that broker's next load, and of other brokers' loads within 10 s |
-//! | an error during a load | the load is `failed`: Kafka then serves the ids that it had read so far; for groups, the window lasts until a load succeeds |
+//! | an error during a load | the load is `failed`: Kafka then serves the ids that it had read so far; for groups, the window lasts until a load succeeds on that broker |
 
-mod cleaner;
 mod coverage;
 mod csv;
 mod early_answers;
 mod entries;
 mod events;
+mod fault_log;
+mod faults;
 mod group_events;
 mod group_loads;
 mod incidents;
@@ -47,10 +50,10 @@ mod time;
 mod timeline;
 mod windows;
 
-pub(crate) use cleaner::CleanerFaults;
 pub(crate) use coverage::{CoveredBroker, Gap, LogCoverage};
 pub(crate) use early_answers::EarlyAnswers;
 pub(crate) use events::FAILURE;
+pub(crate) use faults::{Fault, Faults};
 pub(crate) use group_events::{GROUP_FAILURES, IGNORED_LOAD};
 pub(crate) use incidents::OutOfMemory;
 pub(crate) use loads::Outcome;

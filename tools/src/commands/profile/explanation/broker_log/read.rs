@@ -9,13 +9,14 @@ use std::path::{Path, PathBuf};
 use redrive::internals::ColdSort;
 use serde::Serialize;
 
-use super::cleaner::{CleanerFaults, CleanerLog};
 use super::coverage::{BrokerEvidence, Gap, LogCoverage};
 use super::csv::CsvReader;
 use super::early_answers::{self, EarlyAnswers};
 use super::entries::{EVENTS_MAX, LogEntry, LogFile, Message, too_many_events};
 use super::events::{Event, GroupEvent, Step};
-use super::incidents::{BrokerHistory, Fencing, Incident, LoggedIncident, OutOfMemory};
+use super::fault_log::{FaultEvent, FaultLog};
+use super::faults::{Fault, Faults};
+use super::incidents::{BrokerHistory, Fencing, LoggedIncident, OutOfMemory};
 use super::json::JsonReader;
 use super::loads::{Timed, loads};
 use super::pages::Pages;
@@ -51,16 +52,14 @@ pub(crate) struct BrokerLog {
     pub(crate) coverage: LogCoverage,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) out_of_memory: Vec<OutOfMemory>,
-    /// Whether the logs have an `OutOfMemoryError`, during a load or not.
-    #[serde(skip)]
-    pub(crate) has_memory_error: bool,
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) fencings: BTreeSet<Fencing>,
     /// The version of Kafka's loader that ran the group coordinator's last load.
     #[serde(skip)]
     pub(crate) loader: Option<Loader>,
+    /// These are the same for both coordinators.
     #[serde(skip)]
-    pub(crate) cleaner: CleanerFaults,
+    pub(crate) faults: Faults,
 }
 
 /// An entry's sort key: the latest time in its file up to that entry. Unlike the entry's own time, it never decreases,
@@ -86,9 +85,6 @@ struct NodeLog {
     files: Vec<Period>,
     /// Whether any line shows that the node is a broker, and not only a controller.
     is_broker: bool,
-    /// The last line of any coordinator, and the end of the last shutdown.
-    last_event: Order,
-    exit: Order,
 }
 
 /// Collects the entries of all files.
@@ -102,7 +98,7 @@ struct Reader {
     /// The number of events of each coordinator.
     counts: [usize; 2],
     incidents: BTreeSet<LoggedIncident>,
-    cleaner: CleanerLog,
+    faults: FaultLog,
     pages: Pages,
 }
 
@@ -189,8 +185,8 @@ impl Reader {
         let LogFile { mut entries, end, period, nodes, brokers } = read_entries(path, &mut self.pages)?;
         self.pages.end_file();
         drop_foreign_starts(&mut entries);
-        for id in brokers {
-            self.nodes.entry(Some(id)).or_default().is_broker = true;
+        for id in &brokers {
+            self.nodes.entry(Some(*id)).or_default().is_broker = true;
         }
 
         // Many lines name no node. They are attributed to one only if the file names no other.
@@ -201,13 +197,13 @@ impl Reader {
             if is_shared {
                 entry.stamp.previous = None;
             }
-            let is_about_process = matches!(entry.message, Message::ProcessStart | Message::ProcessEnd);
-            let is_of_any_process = is_shared && is_about_process && entry.node.is_none();
+            let is_of_any_process =
+                is_shared && entry.message == Message::ProcessStart && entry.node.is_none();
             if !is_of_any_process {
                 self.add_entry(entry, path)?;
             }
         }
-        self.cleaner.end_file(only_node);
+        self.faults.end_file(path, brokers.into_iter().chain(only_node).collect());
 
         if !is_shared {
             return self.end_file(only_node, period, end.order, end.time);
@@ -227,9 +223,13 @@ impl Reader {
         let log = self.nodes.entry(node).or_default();
         // A restart gets the time of the previous process's last line, because that process's loads ended then.
         let restart = (stamp.previous, Event::Restarted);
+        let mut add_fault_event = |event| self.faults.add(event, node, stamp.order);
         match message {
-            Message::ProcessStart => self.add_to_both(node, stamp.order, restart)?,
-            Message::ProcessEnd => log.exit = log.exit.max(stamp.order),
+            Message::ProcessStart => {
+                add_fault_event(FaultEvent::ProcessStart);
+                self.add_to_both(node, stamp.order, restart)?;
+            }
+            Message::Fault(event) => add_fault_event(event),
             Message::LeaderChange => log.leader_change_ms = log.leader_change_ms.into_iter().chain(ms).min(),
             Message::Unloaded { of, partition } => {
                 log.unloads[of as usize].extend(ms.map(|ms| (ms, partition)))
@@ -237,15 +237,18 @@ impl Reader {
             Message::GroupElection { partition } => {
                 log.group_elections.insert(partition);
             }
-            Message::Cleaner(event) => self.cleaner.add(event, stamp.order),
             Message::Incident(incident) => {
                 self.incidents.insert(LoggedIncident { ms, node, incident });
             }
             Message::Coordinator { of, event } => {
                 log.is_broker = true;
-                log.last_event = log.last_event.max(stamp.order);
                 if event.elected_partition().is_some() {
                     log.elections_ms.extend(stamp.order.map(|time| time.ms));
+                }
+                match event {
+                    Event::Restarted => add_fault_event(FaultEvent::CoordinatorStart),
+                    Event::ShuttingDown | Event::Resigned { .. } => {}
+                    _ => add_fault_event(FaultEvent::CoordinatorLoad),
                 }
                 if event != Event::Restarted {
                     return self.add(node, of, stamp.order, (stamp.time, event));
@@ -312,21 +315,28 @@ impl Reader {
     fn finish(mut self) -> [BrokerLog; 2] {
         self.attribute_unnamed_files();
         let incidents = Vec::from_iter(self.incidents);
+        let mut faults = self.faults.finish();
         for (of, log) in Coordinator::ALL.into_iter().zip(&mut self.logs) {
             for (broker, node) in self.nodes.iter_mut().filter(|(_, node)| node.is_broker) {
-                log.add_broker(of, *broker, node, &incidents);
+                log.add_broker(of, *broker, node, &incidents, &faults);
             }
             log.windows.cold_sort_by_key(|window| window.start_ms);
+            // The log of a broker with an outage is not incomplete without a load.
+            let outages = [Fault::FatalExit, Fault::FailedDirectory, Fault::Recovery];
+            log.coverage.uncovered.retain(|id| !faults.has_on(Some(*id), &outages));
             log.coverage.finish(&log.windows);
-            log.has_memory_error =
-                incidents.iter().any(|logged| matches!(logged.incident, Incident::OutOfMemory { .. }));
-            log.cleaner = self.cleaner.faults();
             log.coverage.shortfall = self.pages.shortfall();
             if log.coverage.shortfall.is_some() {
                 log.coverage.gaps.insert(Gap::Pages);
             }
         }
-        self.logs
+
+        // An error during a load has sentences of its own.
+        for error in self.logs.iter().flat_map(|log| &log.out_of_memory).filter(|it| !it.has_loaded_again) {
+            let broker = error.broker.filter(|_| error.is_attributed);
+            faults.0.entry(Fault::OutOfMemory).or_default().retain(|other| other.broker != broker);
+        }
+        self.logs.map(|log| BrokerLog { faults: faults.clone(), ..log })
     }
 }
 
@@ -338,6 +348,7 @@ impl BrokerLog {
         broker: Option<i32>,
         node: &mut NodeLog,
         incidents: &[LoggedIncident],
+        faults: &Faults,
     ) {
         let mut ordered = std::mem::take(&mut node.events[of as usize]);
         ordered.cold_sort_by_key(|(order, _)| order.map(|time| time.ms));
@@ -379,7 +390,7 @@ impl BrokerLog {
             has_resignation: events.iter().any(|(_, event)| matches!(event, Event::Resigned { .. })),
             interruption_ms,
         });
-        let has_exited = node.exit.is_some() && node.exit >= node.last_event;
+        let has_exited = faults.has_on(broker, &[Fault::FatalExit, Fault::Shutdown]);
         if !has_exited && let Some(last_line) = events.iter().rev().find_map(|(time, _)| *time) {
             self.coverage.last_line_ms.insert(broker, last_line.ms);
         }

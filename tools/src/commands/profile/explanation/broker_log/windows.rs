@@ -86,7 +86,8 @@ impl Window {
     }
 }
 
-/// The time from a failed load of the group coordinator to the next one that succeeds, on any broker.
+/// The time from a failed load of the group coordinator to the next one that succeeds on the same broker. Another
+/// broker's load says nothing about this replica.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lockout {
     pub(crate) partition: i32,
@@ -98,7 +99,7 @@ pub(crate) struct Lockout {
 impl Lockout {
     /// Returns the longest lockout. A load that fails after a resignation or a shutdown locks nothing out.
     pub(crate) fn longest(windows: &[Window]) -> Option<Self> {
-        // For each partition whose last load failed: its lockout, and the start of that lockout in seconds.
+        // For each replica whose last load failed: its lockout, and the start of that lockout in seconds.
         let mut open = BTreeMap::new();
         let mut ended = Vec::new();
         for window in windows {
@@ -109,9 +110,9 @@ impl Lockout {
                 let partition = load.partition;
                 let start = window.start_ms.map(|ms| ms as f64 / 1e3 + load.start_seconds);
                 if load.failed {
-                    open.entry(partition)
+                    open.entry((partition, window.broker))
                         .or_insert((Self { partition, broker: window.broker, seconds: None }, start));
-                } else if let Some((lockout, since)) = open.remove(&partition) {
+                } else if let Some((lockout, since)) = open.remove(&(partition, window.broker)) {
                     let seconds = start
                         .zip(since)
                         .map(|(start, since)| start - since + load.wait_seconds + load.seconds);

@@ -1,7 +1,6 @@
 //! The causes of a long load that depend on how far each broker's cleaner has compacted its own replica.
 //!
 //! Only one replica of each partition is scanned. The bytes that another replica has beyond that size are its surplus.
-//! A *window* is the time that a broker needs to load its partitions.
 
 use super::{Candidate, Diagnosis};
 use crate::commands::profile::explanation::estimate::{Replica, broker_name};
