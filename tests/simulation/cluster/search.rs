@@ -70,7 +70,7 @@ const PLANTED: [(Bug, Invariant, &str); 12] = [
     (Bug::DrawsOwnTopicIds, Invariant::Positions, "has offset None"),
     (Bug::ListsOffsetsAtOnce, Invariant::Lookups, "has fallen"),
     (Bug::ResetsToStartOfBatch, Invariant::Durability, "deleted"),
-    (Bug::RollsAfterGap, Invariant::Verify, "cleaner-offset-checkpoint"),
+    (Bug::RollsAfterGap, Invariant::Verify, "MissingRecords"),
     (Bug::DeclaresDroppedVersion, Invariant::Atomicity, "aborted"),
 ];
 
