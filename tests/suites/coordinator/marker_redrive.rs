@@ -367,6 +367,27 @@ fn a_new_commit_goes_ahead_of_a_divided_backlog_in_every_second_request() {
 }
 
 #[test]
+fn a_new_commit_waits_for_at_most_one_request_of_a_backlog_that_keeps_failing() {
+    const REQUEST_TIMED_OUT: i16 = 7;
+    const HEALTHY: i32 = 50_000;
+    let broker = serving(&[("a", value(PrepareCommit, &Vec::from_iter(0..40_000)))], V2);
+    broker.poll();
+
+    let mut waiting = BTreeSet::new();
+    for partition in HEALTHY..HEALTHY + 20 {
+        let request = broker.cluster.request();
+        request.partitions().concat().iter().for_each(|sent| _ = waiting.remove(sent));
+        assert!(waiting.len() <= 1, "{waiting:?} wait");
+
+        drop(broker.begin_and_commit(&format!("id-{partition}"), &[partition]));
+        waiting.insert(partition);
+        broker.poll();
+        request.answer(|sent| if sent < HEALTHY { REQUEST_TIMED_OUT } else { 0 });
+        broker.poll_after(200);
+    }
+}
+
+#[test]
 fn a_backlog_that_is_still_being_collected_holds_up_no_marker_of_another_shard_and_broker() {
     let broker = Broker::unelected(2);
     for number in 0..30_000 {

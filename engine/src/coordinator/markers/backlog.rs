@@ -104,9 +104,9 @@ impl Backlog {
     /// `is_collecting` says that the next poll collects more of some shard's decided transactions.
     pub(super) fn take_partitions(&mut self, markers_max: usize, is_collecting: bool) -> Vec<Markers> {
         // If that shard has markers here, they wait for the rest, or until a whole window has arrived.
-        let window_count = self.arrivals_within(markers_max.saturating_mul(WINDOW_FACTOR));
+        let window_markers = markers_max.saturating_mul(WINDOW_FACTOR);
         let is_growing = is_collecting
-            && window_count == self.arrivals.len()
+            && self.arrivals_within(window_markers) == self.arrivals.len()
             && self.arrivals.iter().any(|markers| markers.transaction.shard.has_decided());
         if is_growing {
             return self.requests.pop_front().unwrap_or_default();
@@ -118,15 +118,20 @@ impl Backlog {
         // A request for a stalled partition takes the leader's whole wait, and a healthy commit must not wait for several
         // of those. So new markers go ahead, but only in every second request, which starves no older one.
         let is_new = |markers: &Markers| markers.failures == 0;
-        let mut new = self.arrivals.iter().filter(|markers| is_new(markers)).peekable();
-        self.has_let_pass = !self.has_let_pass && new.peek().is_some() && fit_in_request(new, markers_max);
+        let mut new = Vec::new();
+        if fit_in_request(self.arrivals.iter().filter(|markers| is_new(markers)), markers_max) {
+            new.extend(self.arrivals.extract_if(.., |markers| is_new(markers)));
+        }
+        self.has_let_pass = !self.has_let_pass && !new.is_empty();
         if self.has_let_pass {
-            return self.arrivals.extract_if(.., |markers| is_new(markers)).collect();
+            return new;
         }
 
+        // The new markers stay out of the division, which would put them behind all others.
         if self.requests.is_empty() {
-            self.divide(window_count, markers_max);
+            self.divide(self.arrivals_within(window_markers), markers_max);
         }
+        self.arrivals.append(&mut new);
         self.requests.pop_front().unwrap_or_default()
     }
 
