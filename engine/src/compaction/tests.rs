@@ -193,10 +193,10 @@ fn a_log_is_not_selected_while_a_deletion_has_closed_its_gate() {
     let service = driven(&root);
     let log = root.log(&partition(0)).expect("a log");
     let clean_next = || service.clean_next_with(&mut |_, range, _, _| Ok(cleaned(range)));
-    log.compaction.close();
+    let pause = log.compaction.pause();
     assert!(clean_next().is_none(), "a thread sleeps only if nothing is selected");
     // The deletion has failed.
-    log.compaction.reopen();
+    drop(pause);
     assert!(matches!(clean_next(), Some((_, Ok(_)))));
 }
 

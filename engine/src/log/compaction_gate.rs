@@ -42,7 +42,7 @@ pub(crate) struct CompactionGate {
     running: ReentrantMutex<()>,
     /// Whether passes are cancelled and refused.
     is_closed: AtomicBool,
-    /// The calls of [`without_passes`](Self::without_passes) in progress, during which the gate counts as closed.
+    /// The number of [`Pause`]s, during which the gate counts as closed.
     pauses: AtomicUsize,
     /// Whether throttles are lifted.
     is_hurried: AtomicBool,
@@ -90,16 +90,19 @@ impl CompactionGate {
         drop(self.running.lock());
     }
 
-    /// Like [`close`](Self::close), but only for the time of `work`.
-    pub(crate) fn without_passes<T>(&self, work: impl FnOnce() -> T) -> T {
+    /// Like [`close`](Self::close), but only until the result is dropped. It suits work that may fail.
+    pub(crate) fn pause(&self) -> Pause<'_> {
         self.pauses.fetch_add(1, Ordering::Relaxed);
         drop(self.running.lock());
-        let result = work();
-        self.pauses.fetch_sub(1, Ordering::Relaxed);
-        result
+        Pause(self)
     }
+}
 
-    pub(crate) fn reopen(&self) {
-        self.is_closed.store(false, Ordering::Relaxed);
+#[must_use]
+pub(crate) struct Pause<'g>(&'g CompactionGate);
+
+impl Drop for Pause<'_> {
+    fn drop(&mut self) {
+        self.0.pauses.fetch_sub(1, Ordering::Relaxed);
     }
 }

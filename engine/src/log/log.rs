@@ -514,7 +514,7 @@ impl Log {
     /// pending tickets fail, so the caller must then call [`notify_waiters`](Self::notify_waiters).
     pub(crate) fn close_unflushed(&self, new_directory: Option<&Path>) -> Result<(), Error> {
         self.check_process()?;
-        self.compaction.close();
+        let _pause = self.compaction.pause();
         let _files = self.core.segment_files.lock();
         let mut writer = self.lock();
         // This lock waits for a recovery checkpoint that is being written under the old name.
@@ -528,16 +528,14 @@ impl Log {
         let syncing = self.core.lock_syncs();
         if let Some(to) = new_directory {
             // A retired log can still be deleted, so this passes by its revoked storage.
-            self.storage()
-                .rename(&writer.directory, to)
-                .inspect_err(|_| self.compaction.reopen())
-                .map_err(Error::io("rename", &writer.directory))?;
+            self.storage().rename(&writer.directory, to).map_err(Error::io("rename", &writer.directory))?;
             writer.directory = to.to_path_buf();
             for segment in segments.iter().chain(writer.deleted.iter().map(|(segment, _)| segment)) {
                 segment.set_directory(to);
             }
         }
 
+        self.compaction.close();
         self.revoke_writes();
         writer.active = None;
         writer.checkpoint_status.abandon();
@@ -547,6 +545,11 @@ impl Log {
         self.core.mark_deleted(&syncing);
         self.publish(&writer, segments);
         Ok(())
+    }
+
+    /// Whether [`close_unflushed`](Self::close_unflushed) has succeeded.
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.core.check_not_deleted().is_err()
     }
 
     /// Runs the callbacks of completed tickets. They may take any lock, so the caller must hold none.
@@ -584,8 +587,8 @@ impl Log {
     pub(crate) fn close_unguarded(&self) -> Result<(), Error> {
         self.check_process()?;
         // A running pass would go on to write through its open files. A later one finds the log closed.
-        let closed = self.compaction.without_passes(|| self.flush_and_close());
-        match closed {
+        let _pause = self.compaction.pause();
+        match self.flush_and_close() {
             Err(Error::Closed { .. }) => Ok(()),
             other => other,
         }

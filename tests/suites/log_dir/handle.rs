@@ -262,9 +262,36 @@ fn a_partition_whose_deletion_in_place_has_failed_is_no_loss_once_its_remains_ar
 
     assert!(logs.delete("stock", 0).is_err());
     let _ = logs.close();
+    assert_eq!(disk.content(Path::new("/logs/.kafka_cleanshutdown")), None);
     disk.remove_dir(directory)?;
 
     assert!(open_on(&disk)?.all().is_empty());
+    Ok(())
+}
+
+#[test]
+fn a_partition_whose_deletion_has_failed_at_a_checkpoint_is_still_compacted() -> Outcome {
+    let disk = disk_with("/logs", 0);
+    let logs = open_on(&disk)?;
+    put(&*logs.log("stock", 0)?, "apples", b"12")?;
+    logs.close()?;
+
+    let is_full = Arc::new(AtomicBool::new(false));
+    let fails = Arc::clone(&is_full);
+    let storage = hooked(Arc::new(disk), move |call, _| match call {
+        "rename" if fails.load(Ordering::Relaxed) => Err(ErrorKind::StorageFull.into()),
+        _ => Ok(()),
+    });
+    let logs = Logs::open("/logs", LogsOptions::new(compacted()).storage(storage))?;
+    let log = logs.log("stock", 0)?;
+
+    is_full.store(true, Ordering::Relaxed);
+    let error = logs.delete("stock", 0).unwrap_err();
+    assert!(error.to_string().contains("checkpoint"), "{error}");
+    is_full.store(false, Ordering::Relaxed);
+
+    put(&log, "apples", b"13")?;
+    assert_eq!(logs.compact(&log)?, Offset(2));
     Ok(())
 }
 

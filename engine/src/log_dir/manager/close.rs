@@ -54,7 +54,9 @@ impl LogManager {
     fn finish_close(self, closed: Result<(), Error>, broker_epoch: i64) -> Result<(), Error> {
         let logs = self.logs.read().clone();
         let checkpoint = || self.write_checkpoints(&logs, self.threads);
-        let is_clean = closed.is_ok() && self.finish_recovery();
+        // What a failed deletion has left of a log was never flushed.
+        let has_remains = logs.values().any(|log| log.is_deleted());
+        let is_clean = closed.is_ok() && !has_remains && self.finish_recovery();
         if !is_clean {
             return closed.and(checkpoint());
         }

@@ -110,9 +110,8 @@ impl LogManager {
     ) -> Result<bool, Error> {
         self.check_process()?;
         // A running compaction is awaited before the locks are taken, so that other partitions stay available.
-        if let Some(log) = self.log(partition) {
-            log.compaction.close();
-        }
+        let open = self.log(partition);
+        let _pause = open.as_ref().map(|log| log.compaction.pause());
 
         let reopening = self.reopening.lock();
         let Some(log) = self.log(partition) else { return Ok(false) };
