@@ -80,7 +80,7 @@ impl Scope<'_> {
             Check::optional("share-log", self.has_topic(SHARE_STATE_TOPIC).then_some(share_log_not_decoded)),
             Check::optional("configuration", (!has_configuration).then(|| no_configuration.to_owned())),
             Check::required("disk-space", self.space_doubt.clone()),
-            Check::required("ownership", self.inputs.dirs.iter().find_map(unwritable_files)),
+            Check::required("ownership", self.brokers().find_map(|broker| self.ownership(broker))),
             Check::optional(
                 "broker-user",
                 Some("whether the broker runs as the owner of its files".to_owned()),
@@ -140,6 +140,10 @@ impl Scope<'_> {
     fn identity(&self) -> Option<String> {
         let dir = self.inputs.dirs.iter().find(|dir| dir.meta_properties().is_none())?;
         Some(format!("{} has no meta.properties, which a broker needs", shown_path(dir.root())))
+    }
+
+    fn ownership(&self, broker: Option<i32>) -> Option<String> {
+        unwritable_files(&Vec::from_iter(self.dirs_of(broker)))
     }
 
     /// Returns a reason if some logs were not checked in full, or if there are signs that a log or its end is missing.

@@ -1,4 +1,4 @@
-//! Whether one user can write all files of a log directory. Otherwise Kafka exits, or takes the directory offline.
+//! Whether one user can write all files of a node. Otherwise Kafka exits, or takes a directory offline.
 //!
 //! No file says which user runs the broker, and a copy has owners and modes of its own. So a mismatch is a reason to
 //! withhold a good prediction, and never an error.
@@ -13,13 +13,14 @@ use redrive::log_dir::LogDir;
 use crate::commands::facts::METADATA_TOPIC;
 use crate::input::load::shown_path;
 
-/// Describes the files of a log directory that the owner of most files cannot write, if there are any.
-pub(super) fn unwritable_files(dir: &LogDir) -> Option<String> {
+/// Describes the files in one node's directories that the owner of most of them cannot write, if there are any.
+pub(super) fn unwritable_files(dirs: &[&LogDir]) -> Option<String> {
+    let all_files = || dirs.iter().copied().flat_map(files);
     let mut counts = BTreeMap::<_, u64>::new();
-    files(dir).for_each(|(_, file)| *counts.entry((file.uid(), file.gid())).or_default() += 1);
+    all_files().for_each(|(_, file)| *counts.entry((file.uid(), file.gid())).or_default() += 1);
     let ((user, group), _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
 
-    let mut unwritable = files(dir).filter(|(path, file)| {
+    let mut unwritable = all_files().filter(|(path, file)| {
         // A volume's top directory often belongs to root, and lets the broker write through its group.
         let write_bit = match (file.uid() == user, file.gid() == group) {
             (true, _) => 0o200,

@@ -68,6 +68,19 @@ fn a_file_of_another_owner_withholds_the_prediction_unless_the_group_can_write_i
 }
 
 #[test]
+#[ignore = "needs root; run by .ci/run external"]
+fn a_disk_that_wholly_belongs_to_another_owner_withholds_the_prediction() {
+    for (disks, startup) in
+        [(&["disk1"][..], "unknown"), (&["disk2"], "unknown"), (&["disk1", "disk2"], "ok")]
+    {
+        let node = Node::healthy();
+        let paths = disks.iter().map(|disk| node.path(disk));
+        assert!(Command::new("chown").args(["-R", "1001:1001"]).args(paths).status().unwrap().success());
+        assert_eq!(node.verify()["startup"], startup, "{disks:?}");
+    }
+}
+
+#[test]
 fn a_prediction_without_the_metadata_log_names_every_check_that_needs_it() {
     let node = Node::healthy();
     fs::remove_dir_all(node.path(METADATA_LOG)).unwrap();
