@@ -15,9 +15,13 @@ const GIVEN_UP: &str =
 const FAILED_DISK: &str = "[ReplicaManager broker=1] Stopping serving replicas in dir /data/2 with uuid Optional[x] \
                            because the log directory has failed.";
 const EXIT: &str = "Shutdown broker because all log dirs in /data have failed";
+const LOCK_REFUSED: &str =
+    "org.apache.kafka.common.KafkaException: Failed to acquire lock on file .lock in /data.";
 const SHUTDOWN: &str = "[BrokerServer id=1] shut down completed";
 const LOADING_LOGS: &str = "Loading logs from log dirs /data";
 const RECOVERY: &str = "Recovering 900 logs from /data since no clean shutdown file was found";
+const METADATA_RECOVERY: &str =
+    "[LogLoader partition=__cluster_metadata-0, dir=/data] Recovering unflushed segment 0.";
 const LOADED_LOGS: &str = "Loaded 900 logs in 5ms";
 
 /// Each fault, with a part of its sentence and the level of the verdict.
@@ -115,7 +119,8 @@ fn a_fault_of_an_unknown_broker_ends_only_if_every_candidate_in_its_file_restart
 fn without_a_restart_a_fault_ends_only_as_kafka_ends_it() {
     let deleted =
         |name| format!("Log for partition {name} is renamed to /data/x-delete and is scheduled for deletion");
-    let metadata = "[LogLoader partition=__cluster_metadata-0, dir=/data] Recovering unflushed segment 0.";
+    let metadata_loaded =
+        "[RaftLog partition=__cluster_metadata-0] Initialized snapshots with IDs [] from /data";
     for (case, fault, next, level) in [
         ("new threads replace a dead one", DIED, CLEANER_START, "good"),
         ("new threads still skip the partition", GIVEN_UP, CLEANER_START, "warning"),
@@ -123,7 +128,11 @@ fn without_a_restart_a_fault_ends_only_as_kafka_ends_it() {
         ("another topic is deleted", GIVEN_UP, &deleted("b-0"), "warning"),
         ("a second process starts", FAILED_DISK, "Registered kafka:type=kafka.Log4jController MBean", "bad"),
         ("the recovery ends", RECOVERY, LOADED_LOGS, "good"),
-        ("only the metadata log is recovered", LOADED_LOGS, metadata, "good"),
+        ("the next process is still loading its logs", EXIT, LOADING_LOGS, "warning"),
+        ("the logs are loaded", LOADING_LOGS, LOADED_LOGS, "good"),
+        ("the metadata log is being recovered", LOADED_LOGS, METADATA_RECOVERY, "warning"),
+        ("the metadata log has been recovered", METADATA_RECOVERY, metadata_loaded, "good"),
+        ("that ends no other recovery", RECOVERY, metadata_loaded, "warning"),
     ] {
         let log = boot(0, 1) + &line(10, fault) + &line(11, next);
         assert_eq!(verdict(&[("server.log", log)])["level"], level, "{case}");
@@ -144,7 +153,10 @@ fn an_outage_before_any_load_is_the_verdict_and_asks_for_no_other_log() {
     for (fault, code, headline) in [
         (EXIT, 1, "A broker has exited"),
         (FAILED_DISK, 1, "A log directory has failed"),
+        (LOCK_REFUSED, 1, "A broker has exited"),
         (RECOVERY, 0, "A broker is still recovering its logs"),
+        (LOADING_LOGS, 0, "A broker is still recovering its logs"),
+        (METADATA_RECOVERY, 0, "A broker is still recovering its logs"),
     ] {
         let files = [("1/server.log", start.clone() + &line(11, fault))];
         let alone = run(&files, "").expect(code);
@@ -160,5 +172,75 @@ fn an_outage_before_any_load_is_the_verdict_and_asks_for_no_other_log() {
         let with_healthy_broker = verdict(&[files[0].clone(), ("2/server.log", boot(0, 2))]);
         assert_eq!(with_healthy_broker["headline"], headline);
         assert!(!with_healthy_broker["detail"].as_str().unwrap().contains("pass "), "{with_healthy_broker}");
+    }
+}
+
+#[test]
+fn an_exit_of_an_unknown_broker_is_only_a_warning_once_some_candidate_has_restarted() {
+    let exit = boot(0, 1) + &boot(0, 2) + &line(10, EXIT);
+    let failover: String = boot(11, 2).split_inclusive('\n').skip(1).collect();
+    for (case, next, level, sentence) in [
+        ("no restart", String::new(), "bad", "has not loaded its logs since"),
+        ("the other broker takes over", failover, "bad", "has not loaded its logs since"),
+        ("one restart", boot(20, 1), "warning", "pass one file per broker"),
+        ("both restart", boot(20, 1) + &boot(20, 2), "good", ""),
+    ] {
+        let verdict = verdict(&[("all", exit.clone() + &next)]);
+        assert_eq!(verdict["level"], level, "{case}");
+        assert_contains(verdict["detail"].as_str().unwrap(), sentence);
+    }
+}
+
+#[test]
+fn a_fatal_fault_of_a_controller_ends_when_that_node_has_started() {
+    let started = |minute, id| line(minute, &format!("[KafkaRaftServer nodeId={id}] Kafka Server started"));
+    let fault = started(0, 9) + &line(10, "Encountered fatal fault: exception while renouncing leadership");
+    let apart = |next: String| vec![("9/server.log", fault.clone() + &next), ("1/server.log", boot(20, 1))];
+    let merged = |next: String| vec![("all", boot(0, 1) + &fault + &next)];
+    for (case, files, level) in [
+        ("no start", apart(String::new()), "bad"),
+        ("its own start", apart(started(20, 9)), "good"),
+        ("its own start, or that of the wrong node", merged(started(20, 9)), "warning"),
+        ("only the broker's start", merged(boot(20, 1)), "warning"),
+        ("the start of both", merged(started(20, 9) + &boot(20, 1)), "good"),
+    ] {
+        assert_eq!(verdict(&files)["level"], level, "{case}");
+    }
+}
+
+#[test]
+fn the_exit_of_a_process_that_is_refused_the_lock_neither_begins_nor_ends_a_fault() {
+    let exiting = |minute| line(minute, "Exiting Kafka due to fatal exception");
+    let refused = format!("{}{LOCK_REFUSED}\n", exiting(10));
+    let broker_error = line(10, "[BrokerServer id=1] Fatal error during broker startup. Prepare to shutdown");
+    let with_shutdown = format!("{broker_error}{LOCK_REFUSED}\n{}{refused}", line(10, SHUTDOWN));
+    for (case, lines, level) in [
+        ("the refusal is in the stack trace", refused.clone(), "good"),
+        ("the refusal comes first", line(10, LOCK_REFUSED) + &exiting(10), "good"),
+        ("the second process shuts down", with_shutdown, "good"),
+        ("the broker is recovering", line(9, RECOVERY) + &refused, "warning"),
+        ("the broker then shuts down", refused.clone() + &line(11, SHUTDOWN), "warning"),
+        ("the broker has just exited", line(10, EXIT) + &refused, "bad"),
+        ("a later startup fails", refused.clone() + &exiting(11), "bad"),
+    ] {
+        assert_eq!(verdict(&[("server.log", boot(0, 1) + &lines)])["level"], level, "{case}");
+    }
+}
+
+#[test]
+fn a_phrase_in_the_id_of_a_client_neither_begins_nor_ends_a_fault() {
+    for prefix in [
+        "[GroupCoordinator id=1 topic=__consumer_offsets partition=0]",
+        "[GroupCoordinator 1]:",
+        "[TransactionCoordinator id=1]",
+    ] {
+        for (before, id, level) in [
+            (LOADED_LOGS, "Encountered fatal fault", "good"),
+            (FAILED_DISK, LOADING_LOGS, "bad"),
+            (LOADED_LOGS, "a due to java.lang.OutOfMemoryError", "warning"),
+        ] {
+            let log = boot(0, 1) + &line(10, before) + &line(11, &format!("{prefix} Cannot serve {id}"));
+            assert_eq!(verdict(&[("server.log", log)])["level"], level, "{prefix} {id}");
+        }
     }
 }

@@ -134,6 +134,27 @@ fn a_failed_load_counts_until_the_next_one_succeeds() {
 }
 
 #[test]
+fn a_failed_load_ends_when_its_broker_removes_that_replica() {
+    let start = format!("{SCHEDULED} 2");
+    let error = "<4.x> Failed to load metadata from <partition> with epoch 2 due to x.";
+    let own = "Log for partition <partition> is renamed to /data/<partition>.1-delete";
+    let of_other_partition = own.replace("<partition>", "__consumer_offsets-8");
+    let of_other_broker = format!("[Broker id=2] {own}");
+    let lasting = "until a load succeeds";
+    for (at, removal, exit_code, end) in [
+        (9, own, 0, "until it removed that replica 7 s later"),
+        (1, own, 1, lasting),
+        (9, &of_other_partition, 1, lasting),
+        (9, &of_other_broker, 1, lasting),
+    ] {
+        let mut entries = [(2, &*start), (3, error), (at, removal)];
+        entries.sort_unstable();
+        let found = run(&entries, "--coordinator=group --max-window=30s").expect(exit_code).json();
+        assert!(found["verdict"]["detail"].as_str().unwrap().contains(end), "{removal} at {at}: {found}");
+    }
+}
+
+#[test]
 fn an_election_without_a_load_is_no_gap() {
     let [first, second] = [2, 3].map(|epoch| format!("{SCHEDULED} {epoch}"));
     let active = [

@@ -523,7 +523,7 @@ fn print(
             let reason = if is_loading {
                 "a load is in progress"
             } else if log.faults.outage().is_some() {
-                "a broker is not serving all its partitions"
+                "a broker may not be serving all its partitions"
             } else {
                 "the broker log is incomplete, or has a failed load"
             };

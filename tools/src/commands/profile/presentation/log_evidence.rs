@@ -167,6 +167,7 @@ impl Lockout {
         let end =
             match self.seconds.map(|seconds| duration(Duration::from_millis((seconds * 1e3).round() as u64)))
             {
+                Some(length) if self.is_removed => format!("until it removed that replica {length} later"),
                 Some(length) => format!("until a load succeeded {length} later"),
                 None => "until a load succeeds; redrive offsets can export their offsets".to_owned(),
             };

@@ -180,7 +180,7 @@ impl LogFaults {
         let mut lasting_lockout = None;
         if of == Coordinator::Transaction {
             minor_failure = failed_loads(&log.windows);
-        } else if let Some(lockout) = Lockout::longest(&log.windows) {
+        } else if let Some(lockout) = Lockout::longest(&log.windows, &log.faults) {
             match lockout.seconds {
                 Some(seconds) if is_over(seconds, max_window) => unknown_ends.push(lockout.describe()),
                 Some(_) => minor_failure = Some(lockout.describe()),
@@ -318,7 +318,8 @@ impl Section {
             headline = format!("Kafka ran out of memory while loading {}", coordinator.topic());
         }
         let outage = log.faults.outage();
-        let has_broker_failed = outage.is_some_and(|(fault, _)| fault != Fault::Recovery);
+        let has_broker_failed =
+            outage.is_some_and(|(fault, _)| matches!(fault, Fault::FatalExit | Fault::FailedDirectory));
         if level != Tone::Bad
             && let Some((_, outage_headline)) = outage
         {

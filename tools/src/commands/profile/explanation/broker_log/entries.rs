@@ -323,7 +323,9 @@ fn source_node(text: &str) -> Option<i32> {
     };
     events::broker(text)
         .or_else(|| group_events::broker(text))
-        .or_else(|| events::node_id(text, &[FETCHER_PREFIX, "[ReplicaManager broker="]))
+        .or_else(|| {
+            events::node_id(text, &[FETCHER_PREFIX, "[ReplicaManager broker=", "[KafkaRaftServer nodeId="])
+        })
         .or_else(of_any_class)
 }
 

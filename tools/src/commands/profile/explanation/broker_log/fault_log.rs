@@ -8,18 +8,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use self::FaultEvent::*;
+use super::entries::{LogEntry, Message};
 use super::events::says;
 use super::faults::{Fault, Faults, Occurrence};
 use super::time::Time;
+use crate::commands::facts::METADATA_TOPIC;
 
 const CLEANER_THREAD: &str = "[kafka-log-cleaner-thread-";
+/// The lines with these prefixes quote the ids that clients have chosen, which can be any phrase.
+const COORDINATORS: [&str; 4] =
+    ["[GroupCoordinator", "[GroupMetadataManager", "[Transaction", "[ShareCoordinator"];
+const LOCK_REFUSED: &str = "Failed to acquire lock on file .lock";
+const BROKER_NOT_STARTED: &str = "Fatal error during broker startup";
+const NODE_NOT_STARTED: &str = "Exiting Kafka due to fatal exception";
+const NODE_FAULT: &str = "Encountered fatal fault";
 const FATAL_ERRORS: [&str; 6] = [
     "Shutdown broker because",
     "Halting broker because",
     "Shutting down because couldn't communicate offline log dir",
-    "Fatal error during broker startup",
-    "Exiting Kafka due to fatal exception",
-    "Encountered fatal fault",
+    BROKER_NOT_STARTED,
+    NODE_NOT_STARTED,
+    NODE_FAULT,
 ];
 const RECOVERY_STEPS: [&str; 4] = [
     "clean shutdown file was found",
@@ -38,8 +47,11 @@ pub(super) enum FaultEvent {
     Began(Fault, Box<str>),
     /// This proves no restart: a second process can write it, and then fail to lock the log directory.
     ProcessStart,
+    MetadataLoaded,
     LogsLoading,
     LogsLoaded,
+    /// The end of a startup. A node that is only a controller logs no other sign of it.
+    NodeStarted,
     /// This proves no restart either, because a changed setting also starts the cleaner's threads again.
     CleanerStart,
     CoordinatorStart,
@@ -58,12 +70,28 @@ enum Writer {
 /// Orders the entries: first by the time in ms, if an entry has one, and then by its number among all entries.
 type Position = (Option<i64>, u64);
 
+/// A file that has been read.
+struct Source {
+    /// The path of its `server.log`, without the suffix.
+    server_log: PathBuf,
+    brokers: BTreeSet<i32>,
+    /// The brokers and controllers that it names.
+    nodes: BTreeSet<i32>,
+}
+
+impl Source {
+    /// The nodes that may have logged an event.
+    fn candidates(&self, event: &FaultEvent) -> &BTreeSet<i32> {
+        let is_of_any_node = event.is_exit(&[NODE_NOT_STARTED, NODE_FAULT]);
+        if is_of_any_node || self.nodes.len() == 1 { &self.nodes } else { &self.brokers }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct FaultLog {
     /// The last occurrence of each event.
     last: BTreeMap<(Writer, FaultEvent), Position>,
-    /// For each file that has been read: the path of its `server.log` without the suffix, and the brokers that it names.
-    files: Vec<(PathBuf, BTreeSet<i32>)>,
+    files: Vec<Source>,
     /// The number of events so far.
     count: u64,
 }
@@ -71,6 +99,11 @@ pub(super) struct FaultLog {
 impl FaultLog {
     /// Adds an event of the current file.
     pub(super) fn add(&mut self, event: FaultEvent, node: Option<i32>, time: Option<Time>) {
+        // The line that ends the faults of the previous process does not show that this one serves.
+        if event == LogsLoading {
+            self.add(began(Fault::Recovery), node, time);
+        }
+
         self.count += 1;
         let writer = node.map_or(Writer::File(self.files.len()), Writer::Broker);
         self.insert(writer, event, (time.map(|time| time.ms), self.count));
@@ -81,73 +114,102 @@ impl FaultLog {
         *last = position.max(*last);
     }
 
-    pub(super) fn end_file(&mut self, path: &Path, brokers: BTreeSet<i32>) {
+    pub(super) fn end_file(&mut self, path: &Path, brokers: BTreeSet<i32>, nodes: BTreeSet<i32>) {
         let name = path.file_name().unwrap_or_default().to_string_lossy().replace("log-cleaner", "server");
-        self.files.push((path.with_file_name(name.split(".log").next().unwrap_or_default()), brokers));
+        let server_log = path.with_file_name(name.split(".log").next().unwrap_or_default());
+        self.files.push(Source { server_log, brokers, nodes });
     }
 
     /// Returns the faults in effect on any broker.
     pub(super) fn finish(mut self) -> Faults {
         for ((writer, event), position) in std::mem::take(&mut self.last) {
-            self.insert(self.attribute(writer), event, position);
+            self.insert(self.attribute(writer, &event), event, position);
         }
 
         let mut faults = Faults::default();
         for ((writer, event), position) in &self.last {
-            let Began(fault, name) = event else { continue };
-            let (broker, has_ended) = match *writer {
-                Writer::Broker(id) => (Some(id), self.has_ended(*writer, *fault, name, *position)),
-                Writer::File(index) => (None, self.has_ended_in_file(index, *fault, name, *position)),
-            };
-            if !has_ended {
-                faults.0.entry(*fault).or_default().push(Occurrence {
-                    broker,
-                    name: name.clone(),
-                    ms: position.0,
-                });
+            let broker = if let Writer::Broker(id) = *writer { Some(id) } else { None };
+            let occurrence = |name: &str| Occurrence { broker, name: name.into(), ms: position.0 };
+            if let Removed(name) = event {
+                faults.removals.push(occurrence(name));
+            } else if let Began(fault, name) = event
+                && let Some(lasting) = self.lasting(*writer, *fault, name, *position)
+            {
+                faults.in_effect.entry(lasting).or_default().push(occurrence(name));
             }
         }
+
+        // One exit can log several fatal errors.
+        faults.in_effect.entry(Fault::FatalExit).or_default().dedup_by_key(|exit| exit.broker);
         faults
     }
 
-    /// Replaces a file with the broker of its `server.log` and that log's rotated files, if they name only one.
-    fn attribute(&self, writer: Writer) -> Writer {
+    /// Replaces a file with the node of its `server.log` and that log's rotated files, if they name only one candidate.
+    fn attribute(&self, writer: Writer, event: &FaultEvent) -> Writer {
         let Writer::File(index) = writer else { return writer };
-        let related = self.files.iter().filter(|(server_log, _)| *server_log == self.files[index].0);
-        let brokers: BTreeSet<_> = related.flat_map(|(_, brokers)| brokers).collect();
-        brokers.first().filter(|_| brokers.len() == 1).map_or(writer, |only| Writer::Broker(**only))
+        let related = self.files.iter().filter(|file| file.server_log == self.files[index].server_log);
+        let nodes: BTreeSet<_> = related.flat_map(|file| file.candidates(event)).collect();
+        nodes.first().filter(|_| nodes.len() == 1).map_or(writer, |only| Writer::Broker(**only))
     }
 
-    /// Like [`Self::has_ended`], for a fault that any broker of a file may have logged.
-    fn has_ended_in_file(&self, index: usize, fault: Fault, name: &str, position: Position) -> bool {
-        let (_, brokers) = &self.files[index];
-        let has_own_end = self.has_ended(Writer::File(index), fault, name, position);
-        let mut writers = brokers.iter().map(|id| Writer::Broker(*id));
-        match fault {
-            _ if brokers.is_empty() => has_own_end,
+    /// What remains of a fault that was last seen at `position`, or `None` if it has ended.
+    fn lasting(&self, writer: Writer, fault: Fault, name: &str, position: Position) -> Option<Fault> {
+        let has_own_end = self.has_ended(writer, fault, name, position);
+        let Writer::File(index) = writer else { return (!has_own_end).then_some(fault) };
+
+        // Any candidate of the file may have logged it.
+        let candidates = self.files[index].candidates(&Began(fault, name.into()));
+        let writers = || candidates.iter().map(|id| Writer::Broker(*id));
+        let has_ended = match fault {
+            _ if candidates.is_empty() => has_own_end,
             // Only a broker that is in its startup can be the one that recovers.
-            Fault::Recovery if has_own_end => writers.all(|writer| {
+            Fault::Recovery if has_own_end => writers().all(|writer| {
                 let start = self.last.get(&(writer, ProcessStart));
                 start.is_none_or(|start| self.has_ended(writer, fault, name, *start))
             }),
-            _ => writers.all(|writer| self.has_ended(writer, fault, name, position)),
-        }
+            _ => writers().all(|writer| self.has_ended(writer, fault, name, position)),
+        };
+
+        // A load is no sign of a restart here: the others load the partitions of a broker that has exited.
+        let has_started = |writer| {
+            self.has_restarted(writer, position) || self.follows_by(writer, NodeStarted, 0, position)
+        };
+        let is_in_doubt = fault == Fault::FatalExit && writers().any(has_started);
+        (!has_ended).then_some(if is_in_doubt { Fault::PossibleExit } else { fault })
+    }
+
+    /// Whether `writer` has logged `event` more than `delay_ms` after `position`.
+    fn follows_by(&self, writer: Writer, event: FaultEvent, delay_ms: i64, position: Position) -> bool {
+        let last = self.last.get(&(writer, event));
+        last.is_some_and(|(ms, number)| (ms.map(|ms| ms - delay_ms), *number) > position)
+    }
+
+    fn has_restarted(&self, writer: Writer, position: Position) -> bool {
+        self.follows_by(writer, LogsLoading, 0, position)
+            || self.follows_by(writer, CoordinatorStart, STARTUP_MS, position)
     }
 
     /// Whether `writer` has logged the end of a fault that was last seen at `position`.
     fn has_ended(&self, writer: Writer, fault: Fault, name: &str, position: Position) -> bool {
-        let follows_by = |event, delay_ms: i64| {
-            let last = self.last.get(&(writer, event));
-            last.is_some_and(|(ms, number)| (ms.map(|ms| ms - delay_ms), *number) > position)
-        };
+        let follows_by = |event, delay_ms| self.follows_by(writer, event, delay_ms, position);
         let follows = |event| follows_by(event, 0);
-        let has_restarted = follows(LogsLoading) || follows_by(CoordinatorStart, STARTUP_MS);
-        let is_up = follows(CoordinatorStart) || follows(CoordinatorLoad);
-        let has_stopped = follows(began(Fault::FatalExit)) || follows(began(Fault::Shutdown));
+        let has_restarted = self.has_restarted(writer, position);
+        let is_up = follows(CoordinatorStart) || follows(CoordinatorLoad) || follows(NodeStarted);
+        let has_exited = FATAL_ERRORS.into_iter().any(|error| follows(Began(Fault::FatalExit, error.into())));
+        let has_stopped = has_exited || follows(began(Fault::Shutdown));
 
         match fault {
-            Fault::FatalExit => has_restarted || follows_by(CoordinatorLoad, STARTUP_MS),
+            // The process that was refused is a second one, if the logs show any other.
+            Fault::FatalExit if name == LOCK_REFUSED => {
+                [LogsLoading, CoordinatorStart, CoordinatorLoad, NodeStarted]
+                    .into_iter()
+                    .any(|event| self.last.contains_key(&(writer, event)))
+            }
+            Fault::FatalExit | Fault::PossibleExit => {
+                has_restarted || follows(NodeStarted) || follows_by(CoordinatorLoad, STARTUP_MS)
+            }
             Fault::FailedDirectory | Fault::OutOfMemory => has_restarted,
+            Fault::Recovery if name == METADATA_TOPIC && (follows(MetadataLoaded) || has_restarted) => true,
             Fault::Recovery => follows(LogsLoaded) || is_up || has_stopped,
             Fault::Shutdown => has_restarted || is_up,
             Fault::DeadCleaner => has_restarted || follows(CleanerStart),
@@ -160,13 +222,42 @@ fn began(fault: Fault) -> FaultEvent {
     Began(fault, Box::default())
 }
 
+/// Drops the exit of each process that could not lock a log directory, so that only the refusal stands for it. Such a
+/// process writes to the `server.log` of the broker that has the lock.
+pub(super) fn drop_refused_exits(entries: &mut Vec<LogEntry>) {
+    let refusals_ms: BTreeSet<_> = entries
+        .iter()
+        .filter(|entry| matches!(&entry.message, Message::Fault(event) if event.is_exit(&[LOCK_REFUSED])))
+        .filter_map(|entry| Some(entry.stamp.order?.ms))
+        .collect();
+
+    entries.retain(|entry| {
+        let (Message::Fault(event), Some(Time { ms, .. })) = (&entry.message, entry.stamp.order) else {
+            return true;
+        };
+        let follows = refusals_ms.range(ms - STARTUP_MS..=ms).next().is_some();
+        let precedes = refusals_ms.range(ms..=ms + STARTUP_MS).next().is_some();
+        // The refused process shuts down between two reports of its error. Any other shutdown is the broker's.
+        let is_its_shutdown = *event == began(Fault::Shutdown) && follows && precedes;
+        let is_its_exit = event.is_exit(&[BROKER_NOT_STARTED, NODE_NOT_STARTED]) && (follows || precedes);
+        !is_its_shutdown && !is_its_exit
+    });
+}
+
 impl FaultEvent {
+    fn is_exit(&self, errors: &[&str]) -> bool {
+        matches!(self, Began(Fault::FatalExit, error) if errors.contains(&&**error))
+    }
+
     pub(super) fn parse(text: &str) -> Option<Self> {
         let has_any = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
         let between = |start, end| Some(text.split_once(start)?.1.split_once(end)?.0);
         let owned = |name: &str| name.chars().take(NAME_CHARS_MAX).collect();
+        let is_out_of_memory = text.contains("java.lang.OutOfMemoryError");
 
-        Some(if says(text, CLEANER_THREAD, "Starting") {
+        Some(if has_any(&COORDINATORS) {
+            is_out_of_memory.then(|| began(Fault::OutOfMemory))?
+        } else if says(text, CLEANER_THREAD, "Starting") {
             CleanerStart
         } else if says(text, CLEANER_THREAD, "Error due to") {
             began(Fault::DeadCleaner)
@@ -177,9 +268,9 @@ impl FaultEvent {
         } else if let Some((_, rest)) = text.split_once("Stopping serving replicas in dir ") {
             // The path is followed by " with uuid", or before Kafka 3.7 by the name of the logger.
             Began(Fault::FailedDirectory, owned(rest.split(" with uuid ").next()?.split(" (").next()?))
-        } else if has_any(&FATAL_ERRORS) {
-            began(Fault::FatalExit)
-        } else if text.contains("java.lang.OutOfMemoryError") {
+        } else if let Some(error) = [LOCK_REFUSED].iter().chain(&FATAL_ERRORS).find(|it| text.contains(*it)) {
+            Began(Fault::FatalExit, owned(error))
+        } else if is_out_of_memory {
             began(Fault::OutOfMemory)
         } else if text.contains("] shut down completed") {
             began(Fault::Shutdown)
@@ -187,9 +278,13 @@ impl FaultEvent {
             LogsLoading
         } else if between("Loaded ", " logs in ").is_some() {
             LogsLoaded
-        } else if has_any(&RECOVERY_STEPS) && !text.contains("__cluster_metadata") {
-            // Every node recovers the metadata log at each startup, and logs no end of that.
-            began(Fault::Recovery)
+        } else if text.contains("] Kafka Server started") {
+            NodeStarted
+        } else if text.contains("Initialized snapshots with IDs") {
+            MetadataLoaded
+        } else if has_any(&RECOVERY_STEPS) {
+            // The metadata log is recovered before the others, and that recovery has an end of its own.
+            Began(Fault::Recovery, owned(if text.contains(METADATA_TOPIC) { METADATA_TOPIC } else { "" }))
         } else {
             return None;
         })

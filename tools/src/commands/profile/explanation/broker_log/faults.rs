@@ -8,13 +8,15 @@ use crate::output::text::{first_few, sanitize, utc};
 /// The number of partitions or brokers that a sentence names.
 const NAMED_MAX: usize = 5;
 
-/// The most urgent come first. The first three are *outages*: they keep a broker from serving its partitions.
+/// The most urgent come first. The first four are *outages*: they can keep a broker from serving its partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
     FatalExit,
     FailedDirectory,
     /// The broker is loading its logs at startup, which includes their recovery after a crash.
     Recovery,
+    /// One of the nodes in a file has exited, and only some of them have restarted.
+    PossibleExit,
     Shutdown,
     OutOfMemory,
     DeadCleaner,
@@ -24,13 +26,17 @@ pub(crate) enum Fault {
 #[derive(Clone, Debug)]
 pub(super) struct Occurrence {
     pub(super) broker: Option<i32>,
-    /// The directory that has failed, or the partition that is uncleanable. It is empty for the other faults.
+    /// The directory, partition or fatal error that it is about, if any.
     pub(super) name: Box<str>,
     pub(super) ms: Option<i64>,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Faults(pub(super) BTreeMap<Fault, Vec<Occurrence>>);
+pub(crate) struct Faults {
+    pub(super) in_effect: BTreeMap<Fault, Vec<Occurrence>>,
+    /// The last removal of each replica.
+    pub(super) removals: Vec<Occurrence>,
+}
 
 impl Faults {
     pub(crate) fn has(&self, fault: Fault) -> bool {
@@ -42,7 +48,7 @@ impl Faults {
     }
 
     fn of(&self, fault: Fault) -> impl Iterator<Item = &Occurrence> {
-        self.0.get(&fault).into_iter().flatten()
+        self.in_effect.get(&fault).into_iter().flatten()
     }
 
     /// The uncleanable partitions of a coordinator's topic.
@@ -54,19 +60,26 @@ impl Faults {
             .collect()
     }
 
+    /// The time at which a broker last removed its replica of a group coordinator's partition.
+    pub(super) fn removal_ms(&self, broker: Option<i32>, partition: i32) -> Option<i64> {
+        let name = format!("{}-{partition}", Coordinator::Group.topic());
+        self.removals.iter().find(|one| broker.is_some() && one.broker == broker && *one.name == name)?.ms
+    }
+
     /// The most urgent outage, with its headline.
     pub(crate) fn outage(&self) -> Option<(Fault, &'static str)> {
         let outages = [
             (Fault::FatalExit, "A broker has exited"),
             (Fault::FailedDirectory, "A log directory has failed"),
             (Fault::Recovery, "A broker is still recovering its logs"),
+            (Fault::PossibleExit, "A broker may have exited"),
         ];
         outages.into_iter().find(|(fault, _)| self.has(*fault))
     }
 
     /// A sentence for each kind of fault.
     pub(crate) fn sentences(&self) -> Vec<String> {
-        self.0.keys().filter(|fault| self.has(**fault)).map(|fault| self.sentence(*fault)).collect()
+        self.in_effect.keys().filter(|fault| self.has(**fault)).map(|fault| self.sentence(*fault)).collect()
     }
 
     fn sentence(&self, fault: Fault) -> String {
@@ -88,6 +101,10 @@ impl Faults {
             Fault::Recovery => format!(
                 "Kafka was still loading or recovering its logs ({places}), and its coordinators load only after that. \
                  If it is running, wait: a restart can begin the recovery again."
+            ),
+            Fault::PossibleExit => format!(
+                "Kafka exited after a fatal error ({places}), in a file of several nodes of which only some have restarted. \
+                 To see whether it is back, pass one file per broker or controller."
             ),
             Fault::Shutdown => format!("Kafka shut down ({places}), and has not loaded its logs since."),
             Fault::OutOfMemory => format!(

@@ -25,9 +25,11 @@
 //! | a group coordinator that answered before its load | the load is `ignored`; the verdict names the partitions and the period, and the exit status is 1 |
 //! | the end of a cleaner thread, or an uncleanable partition | always named, for any topic and also without a load; for a coordinator's log, `cleanerStalled` is the first cause; if your version writes a `log-cleaner.log`, pass that too |
 //! | a failed log directory, a fatal exit, a running recovery or a shutdown | named until that broker has started; the first two give exit status 1, and a recovery fails `--max-window` |
+//! | a fatal exit in a file of several nodes, of which only some have restarted | a warning that asks for one file per node; `--max-window` fails |
+//! | the exit of a second process that could not lock a log directory | ignored |
 //! | an `OutOfMemoryError` of any thread during a load | the error and its remedy come first, and no time left is given |
 //! | a fencing after a session timeout, which the active controller logs | it is named as the cause of that broker's next load, and of other brokers' loads within 10 s |
-//! | an error during a load | the load is `failed`: Kafka then serves the ids that it had read so far; for groups, the window lasts until a load succeeds on that broker |
+//! | an error during a load | the load is `failed`: Kafka then serves the ids that it had read so far; for groups, the window lasts until that broker loads or removes the replica |
 
 mod coverage;
 mod csv;

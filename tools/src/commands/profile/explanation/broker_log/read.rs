@@ -14,7 +14,7 @@ use super::csv::CsvReader;
 use super::early_answers::{self, EarlyAnswers};
 use super::entries::{EVENTS_MAX, LogEntry, LogFile, Message, too_many_events};
 use super::events::{Event, GroupEvent, Step};
-use super::fault_log::{FaultEvent, FaultLog};
+use super::fault_log::{FaultEvent, FaultLog, drop_refused_exits};
 use super::faults::{Fault, Faults};
 use super::incidents::{BrokerHistory, Fencing, LoggedIncident, OutOfMemory};
 use super::json::JsonReader;
@@ -185,6 +185,7 @@ impl Reader {
         let LogFile { mut entries, end, period, nodes, brokers } = read_entries(path, &mut self.pages)?;
         self.pages.end_file();
         drop_foreign_starts(&mut entries);
+        drop_refused_exits(&mut entries);
         for id in &brokers {
             self.nodes.entry(Some(*id)).or_default().is_broker = true;
         }
@@ -203,7 +204,7 @@ impl Reader {
                 self.add_entry(entry, path)?;
             }
         }
-        self.faults.end_file(path, brokers.into_iter().chain(only_node).collect());
+        self.faults.end_file(path, brokers, nodes.keys().copied().collect());
 
         if !is_shared {
             return self.end_file(only_node, period, end.order, end.time);
@@ -334,7 +335,7 @@ impl Reader {
         // An error during a load has sentences of its own.
         for error in self.logs.iter().flat_map(|log| &log.out_of_memory).filter(|it| !it.has_loaded_again) {
             let broker = error.broker.filter(|_| error.is_attributed);
-            faults.0.entry(Fault::OutOfMemory).or_default().retain(|other| other.broker != broker);
+            faults.in_effect.entry(Fault::OutOfMemory).or_default().retain(|other| other.broker != broker);
         }
         self.logs.map(|log| BrokerLog { faults: faults.clone(), ..log })
     }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use redrive::internals::ColdSort;
 use serde::Serialize;
 
+use super::faults::Faults;
 use super::loads::{Load, Outcome, elapsed_ms};
 use crate::input::coordinator::Coordinator;
 use crate::output::text::utc;
@@ -86,19 +87,21 @@ impl Window {
     }
 }
 
-/// The time from a failed load of the group coordinator to the next one that succeeds on the same broker. Another
-/// broker's load says nothing about this replica.
+/// The time from a failed load of the group coordinator to the next one that succeeds on the same broker, or until
+/// that broker removes the replica. Another broker's load says nothing about this replica.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lockout {
     pub(crate) partition: i32,
     pub(crate) broker: Option<i32>,
     /// `None` if the log shows no end.
     pub(crate) seconds: Option<f64>,
+    /// Whether it ended with the removal of the replica.
+    pub(crate) is_removed: bool,
 }
 
 impl Lockout {
     /// Returns the longest lockout. A load that fails after a resignation or a shutdown locks nothing out.
-    pub(crate) fn longest(windows: &[Window]) -> Option<Self> {
+    pub(crate) fn longest(windows: &[Window], faults: &Faults) -> Option<Self> {
         // For each replica whose last load failed: its lockout, and the start of that lockout in seconds.
         let mut open = BTreeMap::new();
         let mut ended = Vec::new();
@@ -109,14 +112,21 @@ impl Lockout {
                 }
                 let partition = load.partition;
                 let start = window.start_ms.map(|ms| ms as f64 / 1e3 + load.start_seconds);
+                let broker = window.broker;
+                let removal = faults.removal_ms(broker, partition).map(|ms| ms as f64 / 1e3);
+                let until_removal = removal.zip(start).map(|(end, start)| end - start).filter(|it| *it > 0.0);
+                let is_removed = until_removal.is_some();
+
+                // A load after the removal is that of another replica.
+                let replica = (partition, broker, is_removed);
                 if load.failed {
-                    open.entry((partition, window.broker))
-                        .or_insert((Self { partition, broker: window.broker, seconds: None }, start));
-                } else if let Some((lockout, since)) = open.remove(&(partition, window.broker)) {
+                    open.entry(replica)
+                        .or_insert((Self { partition, broker, seconds: until_removal, is_removed }, start));
+                } else if let Some((lockout, since)) = open.remove(&replica) {
                     let seconds = start
                         .zip(since)
                         .map(|(start, since)| start - since + load.wait_seconds + load.seconds);
-                    ended.push(Self { seconds, ..lockout });
+                    ended.push(Self { seconds, is_removed: false, ..lockout });
                 }
             }
         }
