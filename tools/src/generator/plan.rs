@@ -6,7 +6,7 @@
 use std::num::NonZero;
 use std::ops::ControlFlow;
 
-use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
+use redrive::transaction_log::partition_for;
 
 use super::error::GenerateError;
 use super::ids::Ids;
@@ -147,11 +147,6 @@ impl Plan {
         }
     }
 
-    pub(super) fn log_layout(&self) -> LogLayout {
-        let Self { seed, partitions, segment_bytes, threads, bytes, .. } = *self;
-        LogLayout { topic: TRANSACTION_STATE_TOPIC, seed, partitions, segment_bytes, threads, bytes }
-    }
-
     /// How the id of this number ends.
     pub(super) fn end_of(&self, number: u32) -> End {
         // The constant makes this choice independent of the others that are derived from the same number.
@@ -163,21 +158,6 @@ impl Plan {
     /// Whether the id with this number has a client that uses KIP-890, provided that the cluster supports it.
     pub(super) fn is_newer_client(&self, number: u32) -> bool {
         !mix(mix(u64::from(number)) ^ self.seed ^ 0xc11).is_multiple_of(OLDER_CLIENTS)
-    }
-
-    /// Assigns ids to partitions, polling `check_cancelled`. Takes about 40 ns per id, and much longer for
-    /// [`Scenario::HotPartition`], which skips most names.
-    pub(super) fn assign(
-        &self,
-        check_cancelled: impl FnMut() -> ControlFlow<()>,
-    ) -> Result<Assignment, GenerateError> {
-        assign_names(
-            &self.log_layout(),
-            self.scenario,
-            self.ids,
-            |number, id| self.names.write(number, id),
-            check_cancelled,
-        )
     }
 }
 
@@ -230,6 +210,7 @@ mod tests {
     use super::super::sample;
     use super::super::spec::EndShares;
     use super::*;
+    use crate::generator::workload::Workload;
 
     fn plan(change: impl FnOnce(&mut Spec)) -> Plan {
         let mut spec = Spec::new(Scenario::UpdateHeavy, 5, 1_700_000_000_000);
@@ -261,7 +242,7 @@ mod tests {
             spec.scenario = Scenario::HotPartition;
             spec.volume = Volume::Ids(20_000);
         });
-        let assignment = plan.assign(|| ControlFlow::Continue(())).expect("enough names");
+        let assignment = plan.assignment(|| ControlFlow::Continue(())).expect("enough names");
         assert_eq!(assignment.partitions.iter().map(Vec::len).sum::<usize>(), 20_000);
         let hot = assignment.partitions[0].len();
         assert!((17_500..18_500).contains(&hot), "{hot}");
@@ -271,7 +252,7 @@ mod tests {
     #[test]
     fn assigning_can_be_cancelled() {
         let plan = plan(|_| ());
-        let cancelled = plan.assign(|| ControlFlow::Break(()));
+        let cancelled = plan.assignment(|| ControlFlow::Break(()));
         assert!(matches!(cancelled, Err(GenerateError::Cancelled)));
     }
 

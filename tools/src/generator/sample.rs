@@ -12,6 +12,7 @@ use super::plan::Plan;
 use super::schedule::write_partition;
 use super::segments::LogWriter;
 use super::spec::{Scenario, Spec, Volume};
+use super::workload::Workload;
 
 /// Size of the sample that estimates bytes per transaction.
 const SAMPLE_IDS: u32 = 1000;
@@ -35,7 +36,7 @@ fn bytes_per_transaction(spec: &Spec) -> Result<f64, GenerateError> {
         Spec { partitions: NonZero::<u32>::MIN, segment_bytes: i32::MAX.unsigned_abs(), ..spec.clone() };
     let estimated_bytes = 0;
     let plan = Plan::with(&spec, u64::from(SAMPLE_IDS), transactions, estimated_bytes);
-    let assignment = plan.assign(|| ControlFlow::Continue(()))?;
+    let assignment = plan.assignment(|| ControlFlow::Continue(()))?;
 
     let partition = 0;
     let leader_epoch = 0;

@@ -4,10 +4,11 @@
 use std::ops::ControlFlow;
 
 use redrive::producer_state::ProducerEntry;
+use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 
 use super::error::GenerateError;
 use super::meter::Meter;
-use super::plan::{Assignment, LogLayout, Plan};
+use super::plan::{Assignment, LogLayout, Plan, assign_names};
 use super::schedule::write_partition;
 use super::segments::LogWriter;
 use super::summary::PartitionSummary;
@@ -35,14 +36,17 @@ pub(super) trait Workload: Sync {
 
 impl Workload for Plan {
     fn layout(&self) -> LogLayout {
-        self.log_layout()
+        let Self { seed, partitions, segment_bytes, threads, bytes, .. } = *self;
+        LogLayout { topic: TRANSACTION_STATE_TOPIC, seed, partitions, segment_bytes, threads, bytes }
     }
 
+    /// Takes about 40 ns per id, and much longer for a hot partition, which skips most names.
     fn assignment(
         &self,
         check_cancelled: impl FnMut() -> ControlFlow<()>,
     ) -> Result<Assignment, GenerateError> {
-        self.assign(check_cancelled)
+        let name = |number, id: &mut _| self.names.write(number, id);
+        assign_names(&self.layout(), self.scenario, self.ids, name, check_cancelled)
     }
 
     fn write(

@@ -46,43 +46,32 @@ pub(crate) struct PartitionView<'a> {
     pub(crate) result: Result<&'a PartitionStats, &'a Error>,
 }
 
-impl<'a> From<&'a Loaded> for LoadView<'a> {
-    fn from(loaded: &'a Loaded) -> Self {
-        Self {
-            topic: &loaded.topic,
-            partitions: loaded.partitions.iter().map(PartitionView::from).collect(),
-            threads: loaded.threads,
-            io: loaded.io,
-            cache: loaded.cache,
-            cpu: loaded.cpu,
-            peak_map_bytes: loaded.peak_map_bytes,
-            is_moving: loaded.is_moving,
-            lenient: loaded.lenient,
-            elapsed: loaded.elapsed,
-            missing_partitions: None,
-            coverage: OnceLock::new(),
+/// The results of the two loaders have the same fields, but no common type.
+macro_rules! view_of {
+    ($loaded:ty) => {
+        impl<'a> From<&'a $loaded> for LoadView<'a> {
+            fn from(loaded: &'a $loaded) -> Self {
+                Self {
+                    topic: &loaded.topic,
+                    partitions: loaded.partitions.iter().map(PartitionView::from).collect(),
+                    threads: loaded.threads,
+                    io: loaded.io,
+                    cache: loaded.cache,
+                    cpu: loaded.cpu,
+                    peak_map_bytes: loaded.peak_map_bytes,
+                    is_moving: loaded.is_moving,
+                    lenient: loaded.lenient,
+                    elapsed: loaded.elapsed,
+                    missing_partitions: None,
+                    coverage: OnceLock::new(),
+                }
+            }
         }
-    }
+    };
 }
 
-impl<'a> From<&'a LoadedOffsets> for LoadView<'a> {
-    fn from(loaded: &'a LoadedOffsets) -> Self {
-        Self {
-            topic: &loaded.topic,
-            partitions: loaded.partitions.iter().map(PartitionView::from).collect(),
-            threads: loaded.threads,
-            io: loaded.io,
-            cache: loaded.cache,
-            cpu: loaded.cpu,
-            peak_map_bytes: loaded.peak_map_bytes,
-            is_moving: loaded.is_moving,
-            lenient: loaded.lenient,
-            elapsed: loaded.elapsed,
-            missing_partitions: None,
-            coverage: OnceLock::new(),
-        }
-    }
-}
+view_of!(Loaded);
+view_of!(LoadedOffsets);
 
 impl<'a> From<&'a Arc<ReplayedPartition>> for PartitionView<'a> {
     fn from(outcome: &'a Arc<ReplayedPartition>) -> Self {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::inspect::Origin;
-use redrive::internals::{ColdSort, SalvageReport, discard_manifest, open_for_recovery, read_small};
+use redrive::internals::{ColdSort, discard_manifest, open_for_recovery, read_small};
 use redrive::io::Storage;
 use redrive::log::LogConfig;
 use redrive::log_dir::files::CleanShutdown;
@@ -80,10 +80,7 @@ pub(super) fn recover(
         was_clean: found.is_clean_shutdown() && recovery.was_clean,
         partitions: finish_partitions(storage, &root, recovery, losses)?,
         notices: root.notices().to_vec(),
-        salvage: SalvageReport::default(),
-        repairs: BTreeMap::new(),
-        files: BTreeMap::new(),
-        missing_partition: None,
+        ..Report::default()
     };
     // A broker epoch in the marker tells the controller that the broker has lost no data. It is kept only if that is
     // true.

@@ -28,7 +28,7 @@ pub(super) struct Settings {
 }
 
 /// The result for a log directory.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Report {
     pub(super) root: PathBuf,
     pub(super) is_dry_run: bool,

@@ -1,7 +1,6 @@
 //! Recovers the directory of a redrive store, and puts the result into the command's report. With
 //! `--accept-data-loss`, a damaged store is salvaged: its damaged batches are removed, and the rest is kept.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use redrive::batch::FrameError;
@@ -61,8 +60,7 @@ pub(super) fn recover(
         notices: store.notices,
         salvage,
         repairs: store.repairs,
-        files: BTreeMap::new(),
-        missing_partition: None,
+        ..Report::default()
     })
 }
 
@@ -86,11 +84,7 @@ fn refusal(found: &LogDir, settings: &Settings, error: Error) -> Result<Report, 
         is_dry_run: settings.is_dry_run,
         was_clean: found.is_clean_shutdown(),
         partitions: vec![PartitionReport { topic_partition, outcome }],
-        notices: Vec::new(),
-        salvage: Default::default(),
-        repairs: BTreeMap::new(),
-        files: BTreeMap::new(),
-        missing_partition: None,
+        ..Report::default()
     })
 }
 

@@ -120,7 +120,7 @@ impl Configuration {
             shown_path(&self.path),
             counted(partitions as u64, "partition"),
         );
-        Some(error(&path, FindingKind::MissingMetadataLog(reason)))
+        Some(error_at(&path, FindingKind::MissingMetadataLog(reason)))
     }
 }
 
@@ -146,10 +146,11 @@ fn may_have_metadata(file: &Path) -> bool {
 }
 
 fn conflict(path: &Path, reason: String) -> Finding {
-    error(path, FindingKind::NodeConflict(reason))
+    error_at(path, FindingKind::NodeConflict(reason))
 }
 
-fn error(path: &Path, kind: FindingKind) -> Finding {
+/// An error at no particular position, which a broker does not repair.
+pub(super) fn error_at(path: &Path, kind: FindingKind) -> Finding {
     Finding {
         severity: Severity::Error,
         topic_partition: None,

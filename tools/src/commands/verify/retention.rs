@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 
 use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, VerifyReport};
 
+use super::configuration::error_at;
 use crate::commands::facts::{Directories, Facts, LostStart, METADATA_TOPIC, node_id};
 use crate::commands::find_hanging::{Connection, Step};
 use crate::input::coordinator::Coordinator;
@@ -72,11 +73,7 @@ pub(super) fn check_coordinators(files: &mut VerifyReport, inputs: &Directories)
         let finding = Finding {
             severity: kind.severity(),
             topic_partition: Some(report.topic_partition.clone()),
-            path: report.path.clone(),
-            position: None,
-            offset: None,
-            is_repaired_at_start: false,
-            kind,
+            ..error_at(&report.path, kind)
         };
         report.findings.insert(0, finding);
     }

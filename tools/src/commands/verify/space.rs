@@ -4,10 +4,11 @@ use std::os::unix::fs::MetadataExt;
 
 use nix::sys::statvfs::{FsFlags, statvfs};
 use redrive::inspect::Origin;
-use redrive::inspect::verify::{Finding, FindingKind, Severity};
+use redrive::inspect::verify::{Finding, FindingKind};
 use redrive::log_dir::LogDir;
 use redrive::log_dir::files::layout::META_PROPERTIES;
 
+use super::configuration::error_at;
 use crate::input::load::shown_path;
 use crate::output::text::{counted, size};
 
@@ -44,17 +45,12 @@ impl Space {
         for dir in dirs.iter().filter(belongs_to_broker) {
             match free_space(dir) {
                 FreeSpace::Enough => {}
-                FreeSpace::Exhausted(resource) => space.findings.push(Finding {
-                    severity: Severity::Error,
-                    topic_partition: None,
-                    path: dir.root().to_owned(),
-                    position: None,
-                    offset: None,
-                    is_repaired_at_start: false,
-                    kind: FindingKind::DiskFull(format!(
+                FreeSpace::Exhausted(resource) => {
+                    let reason = format!(
                         "its file system has no free {resource}, so a broker exits or takes this directory offline"
-                    )),
-                }),
+                    );
+                    space.findings.push(error_at(dir.root(), FindingKind::DiskFull(reason)));
+                }
                 FreeSpace::Doubtful(doubt) => {
                     space.doubt = Some(format!("the file system of {} {doubt}", shown_path(dir.root())));
                 }

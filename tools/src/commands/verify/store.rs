@@ -1,9 +1,11 @@
 //! Predicts whether a redrive store can open its directory, by running the store's recovery in memory.
 
-use redrive::inspect::verify::{Finding, FindingKind, Severity};
+use redrive::inspect::verify::{Finding, FindingKind};
 use redrive::internals::{can_salvage, check_store_recovery, check_stored_partitions};
 use redrive::log_dir::LogDir;
 use redrive::{Error, StoreError};
+
+use super::configuration::error_at;
 
 /// The reason why a store would refuse a directory, unless one of the `known` findings already gives it.
 pub(super) fn refusal(dir: &LogDir, known: &[Finding]) -> Option<Finding> {
@@ -27,13 +29,6 @@ pub(super) fn refusal(dir: &LogDir, known: &[Finding]) -> Option<Finding> {
 
     let is_same =
         |finding: &Finding| matches!(&finding.kind, FindingKind::Journal(text) if reason.contains(text));
-    (!known.iter().any(is_same)).then(|| Finding {
-        severity: Severity::Error,
-        topic_partition: None,
-        path: dir.root().to_owned(),
-        position: None,
-        offset: None,
-        is_repaired_at_start: false,
-        kind: FindingKind::Journal(format!("a store does not open: {reason}")),
-    })
+    let kind = FindingKind::Journal(format!("a store does not open: {reason}"));
+    (!known.iter().any(is_same)).then(|| error_at(dir.root(), kind))
 }

@@ -281,33 +281,38 @@ mod tests {
         Calibration::new(model, &[scan], window_seconds, ObservedWindows { all: windows, open: &[] }, now_ms)
     }
 
+    /// A window in which only partition 0 is loaded.
+    fn window(broker: Option<i32>, ids: u64, wait_seconds: f64, seconds: f64) -> Window {
+        let size = Size::Ids(ids);
+        let load = ObservedLoad {
+            partition: 0,
+            size,
+            start_seconds: 0.0,
+            wait_seconds,
+            seconds,
+            failed: false,
+            outcome: Outcome::Finished,
+            is_open: false,
+        };
+        Window {
+            topic: Coordinator::Transaction,
+            broker,
+            start: None,
+            start_ms: Some(0),
+            lacks_elections: false,
+            seconds,
+            size,
+            partitions: vec![load],
+        }
+    }
+
     #[test]
     fn a_faster_broker_does_not_hide_a_slower_one() {
         let model = Model { loader: Loader::Transaction, factor: 1.0, heap: None };
         let work = Work { records: 9_000_000, ids: 1000, ..Work::default() };
         let windows = [(1, 4.0), (2, 1.0)].map(|(broker, times)| {
             let seconds = times * model.loads([work].into_iter()).sum::<f64>();
-            let ids = work.ids;
-            let load = ObservedLoad {
-                partition: 0,
-                size: Size::Ids(ids),
-                start_seconds: 0.0,
-                wait_seconds: 0.0,
-                seconds,
-                failed: false,
-                outcome: Outcome::Finished,
-                is_open: false,
-            };
-            Window {
-                topic: Coordinator::Transaction,
-                broker: Some(broker),
-                start: None,
-                start_ms: Some(0),
-                lacks_elections: false,
-                seconds,
-                size: Size::Ids(ids),
-                partitions: vec![load],
-            }
+            window(Some(broker), work.ids, 0.0, seconds)
         });
         assert_eq!(calibrate(model, Scan { work, ..Scan::default() }, &windows, 0).factor, Some(4.0));
     }
@@ -315,16 +320,7 @@ mod tests {
     #[test]
     fn a_fast_load_does_not_lower_the_estimate_of_a_log_that_may_have_grown() {
         const HOUR_MS: i64 = 3_600_000;
-        let load = ObservedLoad {
-            partition: 0,
-            size: Size::Ids(0),
-            start_seconds: 0.0,
-            wait_seconds: 0.0,
-            seconds: 1.0,
-            failed: false,
-            outcome: Outcome::Finished,
-            is_open: false,
-        };
+        let load = window(None, 0, 0.0, 1.0).partitions.remove(0);
         // A broker log's time zone is unknown, so a record from shortly before the load can be from after it.
         for (written_ms, lowers) in [(-20 * HOUR_MS, true), (-HOUR_MS, false)] {
             let mut scan = Scan::default();
@@ -351,27 +347,7 @@ mod tests {
             (1000, 0.0, 0, false, None),
         ] {
             let scan = Scan { work, stalled: is_stalled.then(Default::default), ..Scan::default() };
-            let seconds = times * modelled;
-            let partitions = vec![ObservedLoad {
-                partition: 0,
-                size: Size::Ids(ids),
-                start_seconds: 0.0,
-                wait_seconds: 9.0,
-                seconds,
-                failed: false,
-                outcome: Outcome::Finished,
-                is_open: false,
-            }];
-            let window = Window {
-                topic: Coordinator::Transaction,
-                broker: None,
-                start: None,
-                start_ms: Some(0),
-                lacks_elections: false,
-                seconds,
-                size: Size::Ids(ids),
-                partitions,
-            };
+            let window = window(None, ids, 9.0, times * modelled);
             let found = calibrate(model, scan, &[window], days * 86_400_000);
             assert_eq!(found.factor, expected, "{found:?}");
         }
