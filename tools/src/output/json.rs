@@ -4,12 +4,13 @@
 use std::ffi::OsStr;
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use redrive::Error;
 use redrive::log_dir::Notice;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::ser::{CompactFormatter, Formatter};
 
 use crate::failure::Status;
@@ -81,6 +82,16 @@ pub fn base64(bytes: &[u8]) -> String {
 /// A path as text for JSON. Bytes that are not UTF-8 become U+FFFD.
 pub fn path_text(path: &OsStr) -> String {
     String::from_utf8_lossy(path.as_bytes()).into_owned()
+}
+
+/// Serializes a duration as a number of seconds.
+pub(crate) fn seconds<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_f64(time.as_secs_f64())
+}
+
+/// Serializes named counts as a map, in their order.
+pub(crate) fn as_map<S: Serializer>(counts: &[(&str, u64)], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(counts.iter().copied())
 }
 
 /// A notice about a skipped or suspicious entry of a log directory.

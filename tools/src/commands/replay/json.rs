@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use redrive::replay::{
-    CheckpointStatus, Loaded, PartitionStats, Phases, ReplayedPartition, Skipped, Tail, UnknownKind,
+    self, CheckpointStatus, Loaded, PartitionStats, ReplayedPartition, Skipped, Tail, UnknownKind,
     UnknownRecord,
 };
 use serde::Serialize;
@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::totals::{Totals, named};
 use crate::commands::markers::PartitionMarkers;
 use crate::input::coverage::Coverage;
-use crate::output::json::{ErrorJson, NoticeJson, path_text};
+use crate::output::json::{ErrorJson, NoticeJson, as_map, path_text, seconds};
 
 /// The document of `--format json`.
 #[derive(Debug, Serialize)]
@@ -42,7 +42,9 @@ pub(super) struct ReplayJson<'a> {
     records: u64,
     ids: u64,
     tombstones: u64,
-    by_state: ByState,
+    /// The number of ids by state. It has all eight states, so that a script need not know which ones occur.
+    #[serde(serialize_with = "as_map")]
+    by_state: Vec<(&'static str, u64)>,
     pending_completion: u64,
     /// With `--markers`, the status of the pending transactions' markers in each data partition.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -80,7 +82,7 @@ impl<'a> ReplayJson<'a> {
             ids: totals.ids,
             tombstones: totals.tombstones,
             pending_completion: totals.pending_completion(),
-            by_state: ByState(totals.by_state),
+            by_state: totals.by_state,
             markers,
             coverage,
             partitions_loaded: totals.loaded,
@@ -88,16 +90,6 @@ impl<'a> ReplayJson<'a> {
             notices: loaded.notices.iter().map(NoticeJson::from).collect(),
             partitions: loaded.partitions.iter().map(|outcome| ReplayedPartitionJson::new(outcome)).collect(),
         }
-    }
-}
-
-/// The number of ids by state. It has all eight states, so that a script need not know which ones occur.
-#[derive(Debug)]
-struct ByState(Vec<(&'static str, u64)>);
-
-impl Serialize for ByState {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self.0.iter().copied())
     }
 }
 
@@ -149,14 +141,15 @@ struct LoadedJson {
     odd_values: u64,
     gaps: u64,
     gap_offsets: u64,
-    by_state: ByState,
+    #[serde(serialize_with = "as_map")]
+    by_state: Vec<(&'static str, u64)>,
     pending_completion: u64,
     /// The size of the live records, or null if the log could not be read again to measure it.
     live_bytes: Option<u64>,
     map_bytes: u64,
     wait_seconds: f64,
     seconds: f64,
-    phases: PhasesJson,
+    phases: Phases,
     /// The first few records with unknown versions.
     unknown: Vec<UnknownJson>,
     /// A tolerated torn tail.
@@ -181,20 +174,12 @@ struct CheckpointJson {
 impl CheckpointJson {
     /// Returns `None` if the load neither used nor rejected a checkpoint.
     fn new(status: CheckpointStatus) -> Option<Self> {
-        let CheckpointStatus {
-            is_used: used,
-            rejected,
-            end_offset,
-            covered_bytes,
-            is_verified: verified,
-            ..
-        } = status;
-        (used || rejected.is_some()).then_some(Self {
-            used,
-            rejected,
-            end_offset: end_offset.0,
-            covered_bytes,
-            verified,
+        (status.is_used || status.rejected.is_some()).then_some(Self {
+            used: status.is_used,
+            rejected: status.rejected,
+            end_offset: status.end_offset.0,
+            covered_bytes: status.covered_bytes,
+            verified: status.is_verified,
         })
     }
 }
@@ -216,13 +201,13 @@ impl LoadedJson {
             odd_values: stats.odd_values,
             gaps: stats.gaps,
             gap_offsets: stats.gap_offsets,
-            by_state: ByState(named(&stats.by_state)),
+            by_state: named(&stats.by_state),
             pending_completion: stats.by_state.pending_completion(),
             live_bytes: outcome.live_bytes(),
             map_bytes: stats.map_bytes,
             wait_seconds: stats.wait.as_secs_f64(),
             seconds: stats.elapsed.as_secs_f64(),
-            phases: PhasesJson::new(&stats.phases, outcome.decode_time()),
+            phases: Phases::new(&stats.phases, outcome.decode_time().unwrap_or_default()),
             unknown: stats.unknown.iter().map(UnknownJson::from).collect(),
             tail: stats.tail.as_ref().map(TailJson::from),
             skipped: SkippedJson::from(&stats.skipped),
@@ -231,29 +216,29 @@ impl LoadedJson {
     }
 }
 
-/// The seconds of each phase of one partition's load. If several threads worked on it, `scan` and `index` are sums over
+/// The time of each phase of one partition's load. If several threads worked on it, `scan` and `index` are sums over
 /// the threads.
-#[derive(Debug, Serialize)]
-struct PhasesJson {
-    open: f64,
-    scan: f64,
-    index: f64,
-    finish: f64,
-    publish: f64,
+#[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct Phases {
+    #[serde(serialize_with = "seconds")]
+    pub(crate) open: Duration,
+    #[serde(serialize_with = "seconds")]
+    pub(crate) scan: Duration,
+    #[serde(serialize_with = "seconds")]
+    pub(crate) index: Duration,
+    #[serde(serialize_with = "seconds")]
+    pub(crate) finish: Duration,
+    #[serde(serialize_with = "seconds")]
+    pub(crate) publish: Duration,
     /// The decoding that follows the publication of the map.
-    decode: f64,
+    #[serde(serialize_with = "seconds")]
+    pub(crate) decode: Duration,
 }
 
-impl PhasesJson {
-    fn new(phases: &Phases, decode: Option<Duration>) -> Self {
-        Self {
-            open: phases.open.as_secs_f64(),
-            scan: phases.scan.as_secs_f64(),
-            index: phases.index.as_secs_f64(),
-            finish: phases.finish.as_secs_f64(),
-            publish: phases.publish.as_secs_f64(),
-            decode: decode.unwrap_or_default().as_secs_f64(),
-        }
+impl Phases {
+    pub(crate) fn new(phases: &replay::Phases, decode: Duration) -> Self {
+        let &replay::Phases { open, scan, index, finish, publish, .. } = phases;
+        Self { open, scan, index, finish, publish, decode }
     }
 }
 

@@ -17,6 +17,7 @@ mod json;
 mod text;
 mod totals;
 
+pub(crate) use json::Phases;
 pub(crate) use totals::Totals;
 
 /// Options of `redrive replay`.

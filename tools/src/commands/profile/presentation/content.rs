@@ -8,7 +8,6 @@ use std::time::Duration;
 use redrive::replay::Loaded;
 use serde::Serialize;
 
-use super::partition::{by_state, seconds};
 use crate::commands::profile::statistics::commits::{BusyGroup, OpenCommit};
 use crate::commands::profile::statistics::groups::{Group, merge};
 use crate::commands::profile::statistics::ids::{BusiestId, LargestId, OpenTransaction, top};
@@ -16,6 +15,7 @@ use crate::commands::profile::statistics::latest::AGES;
 use crate::commands::profile::statistics::scan::Scan;
 use crate::commands::replay::Totals;
 use crate::load_model::Loader;
+use crate::output::json::{as_map, seconds};
 
 const PATTERNS_MAX: usize = 100;
 
@@ -38,7 +38,7 @@ pub(crate) struct Transactions {
     #[serde(rename = "decodeSeconds", serialize_with = "seconds")]
     decoding: Duration,
     /// The number of ids in each transaction state.
-    #[serde(serialize_with = "by_state")]
+    #[serde(serialize_with = "as_map")]
     pub(crate) by_state: Vec<(&'static str, u64)>,
     /// The number of transactions that are decided, and wait for their markers.
     pub(crate) pending_completion: u64,

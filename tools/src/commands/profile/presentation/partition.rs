@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use redrive::replay::PartitionStats;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 use crate::commands::profile::statistics::ids::{BusiestId, LargestId};
 use crate::commands::profile::statistics::scan::Scan;
+use crate::commands::replay::Phases;
 use crate::input::coordinator::Coordinator;
+use crate::output::json::{as_map, seconds};
 
 /// One loaded partition.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -48,48 +50,16 @@ pub(crate) struct Partition {
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Transactions {
-    #[serde(serialize_with = "by_state")]
+    #[serde(serialize_with = "as_map")]
     by_state: Vec<(&'static str, u64)>,
     pending_completion: u64,
     largest_ids: Vec<LargestId>,
     busiest_ids: Vec<BusiestId>,
 }
 
-/// The time per phase. `scan` and `index` are summed over the threads.
-#[derive(Clone, Debug, Default, Serialize)]
-pub(crate) struct Phases {
-    #[serde(serialize_with = "seconds")]
-    pub(crate) open: Duration,
-    #[serde(serialize_with = "seconds")]
-    pub(crate) scan: Duration,
-    #[serde(serialize_with = "seconds")]
-    pub(crate) index: Duration,
-    #[serde(serialize_with = "seconds")]
-    pub(crate) finish: Duration,
-    #[serde(serialize_with = "seconds")]
-    pub(crate) publish: Duration,
-    /// After publication.
-    #[serde(serialize_with = "seconds")]
-    pub(crate) decode: Duration,
-}
-
-/// Serializes a duration as a number of seconds.
-pub(crate) fn seconds<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_f64(time.as_secs_f64())
-}
-
-/// Serializes the number of ids in each transaction state as a map.
-pub(crate) fn by_state<S: Serializer>(
-    counts: &[(&'static str, u64)],
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
-    serializer.collect_map(counts.iter().copied())
-}
-
 impl Partition {
     pub(crate) fn new(of: Coordinator, topic: &str, stats: &PartitionStats, found: Scan) -> Self {
         let live_bytes = found.live_bytes.clone().and_then(Result::ok);
-        let phases = &stats.phases;
         Self {
             topic: topic.to_owned(),
             partition: found.partition,
@@ -105,14 +75,7 @@ impl Partition {
             map_bytes: stats.map_bytes,
             wait: stats.wait,
             elapsed: stats.elapsed,
-            phases: Phases {
-                open: phases.open,
-                scan: phases.scan,
-                index: phases.index,
-                finish: phases.finish,
-                publish: phases.publish,
-                decode: found.decode,
-            },
+            phases: Phases::new(&stats.phases, found.decode),
             is_damaged: stats.tail.is_some() || stats.skipped.any(),
             transactions: (of == Coordinator::Transaction).then(|| Transactions {
                 by_state: stats.by_state.iter().map(|(state, ids)| (state.name(), ids)).collect(),

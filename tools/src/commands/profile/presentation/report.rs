@@ -9,7 +9,7 @@ use redrive::internals::is_data_error_message;
 use serde::Serialize;
 
 use super::content::LogContent;
-use super::partition::{Partition, seconds};
+use super::partition::Partition;
 use crate::commands::profile::explanation::analysis::Analysis;
 use crate::commands::profile::statistics::scan::Scan;
 use crate::commands::profile::timing::last::Last;
@@ -19,6 +19,7 @@ use crate::input::coordinator::Coordinator;
 use crate::input::coverage::{Coverage, Reason};
 use crate::input::view::LoadView;
 use crate::output::json::RefusedJson;
+use crate::output::json::seconds;
 use crate::output::text::sanitize;
 
 /// The results for a log. The log is loaded several times, and the partitions' figures are from the first load.

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::commands::profile::presentation::partition::{Partition, seconds};
+use crate::commands::profile::presentation::partition::Partition;
+use crate::output::json::seconds;
 use crate::output::text::{count, counted, duration, percent, size};
 
 /// The partition whose map was published last: the end of the load window.

@@ -11,12 +11,12 @@ use redrive::log_dir::PinnedLog;
 use serde::{Serialize, Serializer};
 
 use crate::commands::profile::args::ProfileArgs;
-use crate::commands::profile::presentation::partition::seconds;
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::load::Loader;
 use crate::input::view::LoadView;
 use crate::output::console::Console;
+use crate::output::json::seconds;
 use crate::output::text::now_ms;
 
 /// The intended page cache state of a load.
