@@ -10,8 +10,14 @@ use super::client::Broker;
 use super::error::ClusterError;
 use super::topology::topic_name;
 
-/// The timestamp with which ListOffsets asks for the log start offset.
-const EARLIEST: i64 = -2;
+/// Makes ListOffsets return the end of the log: the high watermark, or for `read_committed` the last stable offset.
+pub(crate) const LATEST: i64 = -1;
+/// Makes ListOffsets return the log start offset.
+pub(crate) const EARLIEST: i64 = -2;
+/// Makes ListOffsets return the record with the largest timestamp (KIP-734).
+pub(crate) const MAX_TIMESTAMP: i64 = -3;
+/// The replica id with which a client that is not a broker asks.
+pub(crate) const CONSUMER_REPLICA_ID: i32 = ReplicaId::Consumer as i32;
 
 /// The replica id of a ListOffsets request.
 #[derive(Clone, Copy)]

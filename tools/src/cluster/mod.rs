@@ -23,7 +23,7 @@ pub(crate) use configs::Configs;
 pub(crate) use error::ClusterError;
 pub(crate) use flags::ClusterFlags;
 pub(crate) use log_dirs::StoredReplica;
-pub(crate) use log_starts::ReplicaId;
+pub(crate) use log_starts::{CONSUMER_REPLICA_ID, EARLIEST, LATEST, MAX_TIMESTAMP, ReplicaId};
 pub(crate) use redrive_security::socket::Wait;
 pub(crate) use topology::{
     BROKERS_MAX, Bootstrap, Leader, NamedTopic, Replicas, Topic, Topology, broker_addresses, topic_name,

@@ -29,7 +29,9 @@ use redrive::types::Offset;
 
 use super::gaps::Compaction;
 use super::replica::{CatchUpTarget, FetchContext, PartitionCopy};
-use crate::cluster::{Broker, Client, ClusterError, topic_name};
+use crate::cluster::{
+    Broker, CONSUMER_REPLICA_ID, Client, ClusterError, EARLIEST, LATEST, MAX_TIMESTAMP, topic_name,
+};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::output::text::now_ms;
@@ -48,15 +50,10 @@ const FETCH_VERSION: i16 = 12;
 const TOPIC_ID_FETCH_VERSION: i16 = 13;
 /// The last version that a leader must serve itself, instead of naming a preferred read replica (KIP-392).
 const LEADER_FETCH_VERSION: i16 = 10;
-/// The special timestamps of ListOffsets.
-const LATEST: i64 = -1;
-const EARLIEST: i64 = -2;
-const MAX_TIMESTAMP: i64 = -3;
+/// Makes ListOffsets return the first offset on the broker's own disks.
 const EARLIEST_LOCAL: i64 = -4;
 /// The first version of ListOffsets with [`EARLIEST_LOCAL`] (KIP-405).
 const EARLIEST_LOCAL_VERSION: i16 = 8;
-/// The replica id with which a client that is not a broker asks.
-const CONSUMER_REPLICA_ID: i32 = -1;
 
 /// The state that the threads of all leaders share.
 pub(super) struct Fetcher<'a> {

@@ -21,17 +21,11 @@ use redrive::internals::ColdCollect;
 use redrive::transaction_log::partition_for;
 
 use super::windows::Cause;
-use crate::cluster::{Broker, ClusterError, topic_name};
+use crate::cluster::{Broker, CONSUMER_REPLICA_ID, ClusterError, LATEST, MAX_TIMESTAMP, topic_name};
 use crate::input::coordinator::Coordinator;
 
 /// The start of the ids that are asked about, unless `--id-prefix` names another.
 pub(super) const DEFAULT_ID_PREFIX: &str = "redrive-probe-";
-/// The replica id with which a client asks.
-const CONSUMER: i32 = -1;
-/// Makes ListOffsets return the record with the largest timestamp (KIP-734).
-const MAX_TIMESTAMP: i64 = -3;
-/// Makes ListOffsets return the high watermark.
-const LATEST_TIMESTAMP: i64 = -1;
 /// The last version of Fetch that a leader answers itself, without naming a preferred read replica.
 const FETCH_VERSION: i16 = 10;
 pub(super) const FETCH_BYTES: i32 = 1 << 20;
@@ -93,8 +87,9 @@ pub(super) fn previous_epochs(
     let topic = OffsetForLeaderTopic::default()
         .with_topic(topic_name(Coordinator::Group.topic()))
         .with_partitions(partitions.collect());
-    let request =
-        OffsetForLeaderEpochRequest::default().with_replica_id(CONSUMER.into()).with_topics(vec![topic]);
+    let request = OffsetForLeaderEpochRequest::default()
+        .with_replica_id(CONSUMER_REPLICA_ID.into())
+        .with_topics(vec![topic]);
     let response = broker.call(&request, 3..=4)?;
     broker.throttle(response.throttle_time_ms);
     let found = response.topics.iter().flat_map(|topic| &topic.partitions).filter(|one| one.error_code == 0);
@@ -113,7 +108,8 @@ pub(super) fn last_write_ms(
     let topic = ListOffsetsTopic::default()
         .with_name(topic_name(of.topic()))
         .with_partitions(partitions.iter().map(newest).collect());
-    let request = ListOffsetsRequest::default().with_replica_id(CONSUMER.into()).with_topics(vec![topic]);
+    let request =
+        ListOffsetsRequest::default().with_replica_id(CONSUMER_REPLICA_ID.into()).with_topics(vec![topic]);
     let response = broker.call(&request, 7..=7)?;
     broker.throttle(response.throttle_time_ms);
 
@@ -126,10 +122,10 @@ pub(super) fn last_write_ms(
 /// `None` after any error, such as a missing ACL.
 pub(super) fn newest_batches(leader: &mut Broker<'_>, partition: i32, records: u64) -> Option<NewestBatches> {
     let name = topic_name(Coordinator::Group.topic());
-    let latest =
-        ListOffsetsPartition::default().with_partition_index(partition).with_timestamp(LATEST_TIMESTAMP);
+    let latest = ListOffsetsPartition::default().with_partition_index(partition).with_timestamp(LATEST);
     let topic = ListOffsetsTopic::default().with_name(name.clone()).with_partitions(vec![latest]);
-    let request = ListOffsetsRequest::default().with_replica_id(CONSUMER.into()).with_topics(vec![topic]);
+    let request =
+        ListOffsetsRequest::default().with_replica_id(CONSUMER_REPLICA_ID.into()).with_topics(vec![topic]);
     let response = leader.call(&request, 7..=7).ok()?;
     leader.throttle(response.throttle_time_ms);
     let end = response.topics.first()?.partitions.first().filter(|found| found.error_code == 0)?.offset;

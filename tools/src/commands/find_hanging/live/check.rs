@@ -23,8 +23,8 @@ use crate::commands::facts::Deadline;
 use crate::commands::find_hanging::advice::{Connection, live_advice};
 use crate::commands::find_hanging::args::FindHangingArgs;
 use crate::commands::find_hanging::report::{
-    EndOffsets, FindingKind, HangingReport, NO_OWNER, Refused, TransactionFinding, TransactionOwner,
-    coordinated_reason, shown_id,
+    FindingKind, HangingReport, NO_OWNER, Refused, TransactionFinding, TransactionOwner, coordinated_reason,
+    shown_id,
 };
 use crate::commands::find_hanging::step::Step;
 use crate::failure::Failure;
@@ -183,12 +183,9 @@ impl LiveCheck<'_> {
         let confirmed =
             self.leaders.ask(findings.iter().map(|finding| finding.partition.clone()), confirm)?;
         findings.retain_mut(|finding| match &confirmed[&finding.partition] {
-            Ok(Confirmed { open, last_stable_offset, high_watermark }) => {
+            Ok(Confirmed { open, offsets }) => {
                 let OngoingTransaction { producer_id, first_offset, .. } = finding.transaction;
-                finding.offsets = Some(EndOffsets {
-                    last_stable_offset: *last_stable_offset,
-                    high_watermark: *high_watermark,
-                });
+                finding.offsets = Some(*offsets);
                 // Look for the transaction itself, not at the last stable offset. Retention can move that offset past
                 // the start of a transaction that is still open.
                 open.iter().any(|now| (now.producer_id, now.first_offset) == (producer_id, first_offset))

@@ -10,21 +10,16 @@ use redrive::producer_state::OngoingTransaction;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
 use super::leaders::{LeaderAnswer, LeaderAnswers, LedPartitions, check_data, retriable};
-use crate::cluster::{Broker, topic_name};
+use crate::cluster::{Broker, CONSUMER_REPLICA_ID, EARLIEST, LATEST, topic_name};
+use crate::commands::find_hanging::report::EndOffsets;
 
-/// The timestamps with which ListOffsets asks for the end and the start of a log.
-const LATEST: i64 = -1;
-const EARLIEST: i64 = -2;
 const READ_UNCOMMITTED: i8 = 0;
 const READ_COMMITTED: i8 = 1;
-/// The replica id with which a client that is not a broker asks.
-const CONSUMER_REPLICA_ID: i32 = -1;
 
 /// A partition's open transactions and offsets, as its leader sees them.
 pub(super) struct Confirmed {
     pub(super) open: Vec<OngoingTransaction>,
-    pub(super) last_stable_offset: i64,
-    pub(super) high_watermark: i64,
+    pub(super) offsets: EndOffsets,
 }
 
 pub(super) fn open_transactions(
@@ -69,10 +64,10 @@ pub(super) fn confirm(
     let confirmed = open.into_iter().filter_map(|(name, open)| {
         let stable = stable.remove(&name)?;
         let end = end.remove(&name)?;
-        Some((
-            name,
-            open.and_then(|open| Ok(Confirmed { open, last_stable_offset: stable?, high_watermark: end? })),
-        ))
+        let with_offsets = |open| {
+            Ok(Confirmed { open, offsets: EndOffsets { last_stable_offset: stable?, high_watermark: end? } })
+        };
+        Some((name, open.and_then(with_offsets)))
     });
     Ok(confirmed.cold_collect())
 }
