@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::io;
+use std::path::Path;
 
 use redrive::Error;
 use redrive::internals::{is_data_error, is_data_error_message};
@@ -78,6 +79,11 @@ impl Failure {
             Ok(error) => Self::Engine(error),
             Err(source) => Self::Output { to: "to standard output".to_owned(), source },
         }
+    }
+
+    /// Converts an error from writing a file or creating a directory.
+    pub(crate) fn writing(path: &Path, source: io::Error) -> Self {
+        Self::Output { to: path.display().to_string(), source }
     }
 
     /// Classifies an error from reading one log. Corruption is a finding, with exit status 1.

@@ -50,12 +50,13 @@ pub fn man(args: &ManArgs, console: &mut Console) -> Result<Status, Failure> {
 }
 
 fn write_pages(dir: &Path, pages: &[(String, clap::Command)]) -> Result<(), Failure> {
-    let failed = |path: &Path, source: io::Error| Failure::Output { to: path.display().to_string(), source };
-    fs::create_dir_all(dir).map_err(|e| failed(dir, e))?;
+    fs::create_dir_all(dir).map_err(|e| Failure::writing(dir, e))?;
     for (name, page) in pages {
         let path = dir.join(format!("{name}.1"));
         let mut text = Vec::new();
-        render(page, &mut text).and_then(|()| fs::write(&path, text)).map_err(|e| failed(&path, e))?;
+        render(page, &mut text)
+            .and_then(|()| fs::write(&path, text))
+            .map_err(|e| Failure::writing(&path, e))?;
     }
     Ok(())
 }

@@ -27,7 +27,7 @@ use crate::input::load::Format;
 use crate::input::values::parse_size;
 use crate::output::console::{Console, Paint, Style};
 use crate::output::json::write_line;
-use crate::output::text::{count, duration, now_ms, size};
+use crate::output::text::{count, counted, duration, now_ms, size};
 use crate::parallel::threads_or_cores;
 use crate::process::signals::cancel_on_interrupt;
 use crate::progress::Bar;
@@ -382,12 +382,6 @@ impl From<GenerateError> for Failure {
     }
 }
 
-/// The number of ids in each state that occurs.
-fn states(part: &PartitionSummary) -> impl Iterator<Item = (TransactionState, u64)> {
-    let counted = TransactionState::ALL.into_iter().map(|state| (state, part.in_state(state)));
-    counted.filter(|&(_, count)| count > 0)
-}
-
 fn write_text(
     out: &mut dyn Write,
     coordinator: Coordinator,
@@ -397,15 +391,13 @@ fn write_text(
     paint: Paint,
 ) -> io::Result<()> {
     let total = summary.total();
-    let partitions = summary.partitions.len();
-    let plural = if partitions == 1 { "partition" } else { "partitions" };
     writeln!(
         out,
-        "  {}  {} · seed {} · {} {plural} · {} in {}",
+        "  {}  {} · seed {} · {} · {} in {}",
         paint.style(Style::Bold, coordinator.topic()),
         spec.scenario.name(),
         spec.seed,
-        count(partitions as u64),
+        counted(summary.partitions.len() as u64, "partition"),
         size(total.bytes),
         duration(elapsed),
     )?;
@@ -424,7 +416,9 @@ fn write_text(
     if coordinator == Coordinator::Group {
         return Ok(());
     }
-    let states: Vec<String> = states(&total).map(|(state, ids)| format!("{state} {}", count(ids))).collect();
+    let counts = TransactionState::ALL.into_iter().map(|state| (state, total.in_state(state)));
+    let states: Vec<String> =
+        counts.filter(|&(_, ids)| ids > 0).map(|(state, ids)| format!("{state} {}", count(ids))).collect();
     writeln!(out, "  states  {}", if states.is_empty() { "none".to_owned() } else { states.join(" · ") })
 }
 

@@ -200,7 +200,7 @@ fn read_file<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Failure> {
 }
 
 fn write_file(path: &Path, content: &impl Serialize) -> Result<(), Failure> {
-    let failed = |source| Failure::Output { to: path.display().to_string(), source };
+    let failed = |source| Failure::writing(path, source);
     let json = serde_json::to_vec(content).map_err(|error| failed(error.into()))?;
     if json.len() > FILE_BYTES_MAX {
         return Err(failed(io::Error::other("too many partitions; mirror fewer topics into one directory")));

@@ -48,7 +48,7 @@ pub(crate) struct PartitionView<'a> {
 
 /// The results of the two loaders have the same fields, but no common type.
 macro_rules! view_of {
-    ($loaded:ty) => {
+    ($loaded:ty, $partition:ty) => {
         impl<'a> From<&'a $loaded> for LoadView<'a> {
             fn from(loaded: &'a $loaded) -> Self {
                 Self {
@@ -67,33 +67,22 @@ macro_rules! view_of {
                 }
             }
         }
+
+        impl<'a> From<&'a $partition> for PartitionView<'a> {
+            fn from(outcome: &'a $partition) -> Self {
+                Self {
+                    name: &outcome.topic_partition,
+                    directory: &outcome.directory,
+                    notices: &outcome.notices,
+                    result: outcome.result.as_ref().map(|(_, stats)| stats),
+                }
+            }
+        }
     };
 }
 
-view_of!(Loaded);
-view_of!(LoadedOffsets);
-
-impl<'a> From<&'a Arc<ReplayedPartition>> for PartitionView<'a> {
-    fn from(outcome: &'a Arc<ReplayedPartition>) -> Self {
-        Self {
-            name: &outcome.topic_partition,
-            directory: &outcome.directory,
-            notices: &outcome.notices,
-            result: outcome.result.as_ref().map(|(_, stats)| stats),
-        }
-    }
-}
-
-impl<'a> From<&'a OffsetsPartition> for PartitionView<'a> {
-    fn from(outcome: &'a OffsetsPartition) -> Self {
-        Self {
-            name: &outcome.topic_partition,
-            directory: &outcome.directory,
-            notices: &outcome.notices,
-            result: outcome.result.as_ref().map(|(_, stats)| stats),
-        }
-    }
-}
+view_of!(Loaded, Arc<ReplayedPartition>);
+view_of!(LoadedOffsets, OffsetsPartition);
 
 impl LoadView<'_> {
     /// The coverage of each partition, which lists the offsets that the load did not see. The first call reads a few

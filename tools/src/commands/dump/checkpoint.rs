@@ -11,7 +11,7 @@ use redrive::log_dir::files::{
     CleanShutdown, LeaderEpochCheckpoint, MetaProperties, OffsetCheckpoint, PartitionMetadata,
 };
 
-use super::event::{Damage, DumpEvent, ScanError, Sink};
+use super::event::{DumpEvent, ScanError, Sink, file_problem};
 use super::input::read_whole;
 
 /// The files that are known by their whole name.
@@ -55,11 +55,10 @@ impl CheckpointFile {
 /// [`ScanError`].
 pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Result<(), ScanError> {
     let bytes = read_whole(path)?;
-    let damaged = |fault: &dyn ToString| ScanError::damaged_file(fault.to_string());
 
     match file {
         CheckpointFile::Offsets => {
-            let checkpoint = OffsetCheckpoint::parse(&bytes).map_err(|fault| damaged(&fault))?;
+            let checkpoint = OffsetCheckpoint::parse(&bytes).map_err(ScanError::damaged_file)?;
             for (partition, offset) in checkpoint.entries {
                 let fields = &[
                     ("topic", partition.topic.into()),
@@ -69,27 +68,27 @@ pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Re
                 sink.event(DumpEvent::Item("offset", fields))?;
             }
             for partition in checkpoint.repeated {
-                problem(format!("{partition} is listed more than once; the last offset is used"), sink)?;
+                file_problem(format!("{partition} is listed more than once; the last offset is used"), sink)?;
             }
         }
         CheckpointFile::LeaderEpochs => {
-            let checkpoint = LeaderEpochCheckpoint::parse(&bytes).map_err(|fault| damaged(&fault))?;
+            let checkpoint = LeaderEpochCheckpoint::parse(&bytes).map_err(ScanError::damaged_file)?;
             for entry in &checkpoint.entries {
                 let fields = &[("epoch", entry.epoch.into()), ("startOffset", entry.start_offset.0.into())];
                 sink.event(DumpEvent::Item("leaderEpoch", fields))?;
             }
             if checkpoint.dropped > 0 {
-                problem(format!("{} lines are out of order and ignored", checkpoint.dropped), sink)?;
+                file_problem(format!("{} lines are out of order and ignored", checkpoint.dropped), sink)?;
             }
         }
         CheckpointFile::PartitionMetadata => {
-            let metadata = PartitionMetadata::parse(&bytes).map_err(|fault| damaged(&fault))?;
+            let metadata = PartitionMetadata::parse(&bytes).map_err(ScanError::damaged_file)?;
             let fields =
                 &[("version", metadata.version.into()), ("topicId", metadata.topic_id.to_string().into())];
             sink.event(DumpEvent::Item("partitionMetadata", fields))?;
         }
         CheckpointFile::MetaProperties => {
-            let properties = MetaProperties::parse(&bytes).map_err(|fault| damaged(&fault))?;
+            let properties = MetaProperties::parse(&bytes).map_err(ScanError::damaged_file)?;
             let node_id = if properties.version == 0 { "brokerId" } else { "nodeId" };
             let fields = &[
                 ("version", properties.version.into()),
@@ -105,8 +104,4 @@ pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Re
         }
     }
     Ok(())
-}
-
-fn problem(reason: String, sink: &mut dyn Sink) -> Result<(), ScanError> {
-    sink.event(DumpEvent::Problem(Damage { offset: None, position: None, reason }))
 }

@@ -142,6 +142,11 @@ impl ScanError {
     }
 }
 
+/// Reports corruption of the file as a whole.
+pub(super) fn file_problem(reason: impl ToString, sink: &mut dyn Sink) -> Result<(), ScanError> {
+    sink.event(DumpEvent::Problem(Damage { offset: None, position: None, reason: reason.to_string() }))
+}
+
 /// Kafka's name for the type of a record's timestamp.
 pub(super) fn timestamp_type(magic: i8, is_log_append_time: bool) -> &'static str {
     match (magic, is_log_append_time) {

@@ -13,7 +13,7 @@ use redrive::segment::index::{
 use redrive::types::Offset;
 
 use super::args::DumpArgs;
-use super::event::{Damage, DumpEvent, ScanError, Sink};
+use super::event::{Damage, DumpEvent, ScanError, Sink, file_problem};
 use super::input::{Found, LogFile, read_whole};
 use super::log::{AnyBatch, parse_batch};
 
@@ -60,11 +60,6 @@ fn report_sanity_check(
         Err(_) if args.as_kafka() => Ok(()),
         Err(fault) => file_problem(fault, sink),
     }
-}
-
-/// Reports corruption of the index as a whole.
-fn file_problem(reason: impl ToString, sink: &mut dyn Sink) -> Result<(), ScanError> {
-    sink.event(DumpEvent::Problem(Damage { offset: None, position: None, reason: reason.to_string() }))
 }
 
 /// Reports corruption at byte `at` of the index.

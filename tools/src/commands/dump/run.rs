@@ -159,7 +159,7 @@ fn run_kafka(
         }
         Some((_, ScanError::Output(error))) => return Err(error),
     };
-    write_sentence(err, &sentence)?;
+    writeln!(err, "{}", sanitize(&sentence))?;
     Ok(status)
 }
 
@@ -214,10 +214,6 @@ fn damage_sentence(path: &str, damage: &Damage) -> String {
     let offset = damage.offset.map(|offset| format!(" at offset {offset}")).unwrap_or_default();
     let position = damage.position.map(|position| format!(" at byte {position}")).unwrap_or_default();
     format!("{path}{offset}{position}: {}", damage.reason)
-}
-
-fn write_sentence(err: &mut dyn Write, sentence: &str) -> io::Result<()> {
-    writeln!(err, "{}", sanitize(sentence))
 }
 
 /// The number in front of the first dot of a file name.

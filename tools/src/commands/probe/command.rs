@@ -534,7 +534,7 @@ fn save(dir: &Path, report: &ProbeReport) -> Result<(), Failure> {
         let mut bytes = Vec::new();
         write(&mut bytes, report)
             .and_then(|()| replace_file(&FileSystem, &path, &bytes).map_err(|error| error.source))
-            .map_err(|source| Failure::Output { to: path.display().to_string(), source })
+            .map_err(|source| Failure::writing(&path, source))
     };
     file("probe.json", write_line)?;
     file("probe.prom", formats::prometheus)?;

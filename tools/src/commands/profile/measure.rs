@@ -368,7 +368,7 @@ fn open(directories: &[PathBuf]) -> Vec<LogDir> {
 /// The node id in each directory that a running broker holds, which is unknown without `meta.properties`.
 pub(super) fn running_brokers(directories: &[PathBuf]) -> Vec<Option<i32>> {
     let held = open(directories).into_iter().filter(LogDir::is_held);
-    held.map(|dir| dir.meta_properties().and_then(|meta| meta.node_id)).collect()
+    held.map(|dir| node_id(&dir)).collect()
 }
 
 /// The sizes of a coordinator's partitions, by the replicas of `broker` where the directories have those.
@@ -386,7 +386,7 @@ pub(super) fn sizes(
 /// The node ids of the directories that no broker holds.
 pub(super) fn stopped_brokers(directories: &[PathBuf]) -> Vec<i32> {
     let unheld = open(directories).into_iter().filter(|dir| !dir.is_held());
-    unheld.filter_map(|dir| dir.meta_properties().and_then(|meta| meta.node_id)).collect()
+    unheld.filter_map(|dir| node_id(&dir)).collect()
 }
 
 /// Chooses the model for a group coordinator of unknown version. Kafka 4.0 has the new loader, but writes the same

@@ -107,7 +107,7 @@ impl SummaryText<'_> {
             out,
             "\n  {} {} in {}    ids {}    records {} ({} {dead_label})",
             self.paint.style(style, loaded_share),
-            plural(partitions as u64, "partition", "partitions"),
+            if partitions == 1 { "partition" } else { "partitions" },
             duration(loaded.elapsed),
             count(totals.ids),
             count(totals.records),
@@ -376,8 +376,4 @@ fn oldest_open(load: &Load) -> Result<Option<(i64, TransactionEntry)>, Error> {
     let searches = load.numbered_maps().into_par_iter().map(|map| load.read_map(map, oldest_of));
     let oldest_by_partition = load.pool()?.install(|| searches.collect::<Result<Vec<_>, Error>>())?;
     Ok(oldest_by_partition.into_iter().flatten().min_by_key(|(start_ms, entry)| (*start_ms, entry.offset())))
-}
-
-fn plural<'a>(number: u64, one: &'a str, many: &'a str) -> &'a str {
-    if number == 1 { one } else { many }
 }

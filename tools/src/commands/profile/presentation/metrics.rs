@@ -21,7 +21,7 @@ pub(crate) fn save(path: &Path, profile: &Profile, max_window: Option<Duration>)
     let mut bytes = Vec::new();
     write(&mut bytes, profile, max_window)
         .and_then(|()| replace_file(&FileSystem, path, &bytes).map_err(|error| error.source))
-        .map_err(|source| Failure::Output { to: path.display().to_string(), source })
+        .map_err(|source| Failure::writing(path, source))
 }
 
 fn write(out: &mut dyn Write, profile: &Profile, max_window: Option<Duration>) -> io::Result<()> {

@@ -34,7 +34,7 @@ impl Out {
     /// [`Failure::Usage`] if it resolves to a path in a log directory; [`Failure::Output`] if it already
     /// contains one of the files or cannot be created.
     pub(crate) fn prepare(dir: &Path, inputs: &[PathBuf]) -> Result<Self, Failure> {
-        let directory = resolve(dir).map_err(failed(dir))?;
+        let directory = resolve(dir).map_err(|e| Failure::writing(dir, e))?;
         // The load reports missing inputs.
         let inputs: Vec<PathBuf> = inputs.iter().filter_map(|input| fs::canonicalize(input).ok()).collect();
         check_outside_log_directories(dir, &directory, &inputs)?;
@@ -42,13 +42,13 @@ impl Out {
             let path = directory.join(name);
             // A link counts, wherever it leads.
             if fs::symlink_metadata(&path).is_ok() {
-                return Err(failed(&dir.join(name))(io::ErrorKind::AlreadyExists.into()));
+                return Err(Failure::writing(&dir.join(name), io::ErrorKind::AlreadyExists.into()));
             }
         }
         let is_new = match fs::create_dir(&directory) {
             Ok(()) => true,
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists && directory.is_dir() => false,
-            Err(e) => return Err(failed(dir)(e)),
+            Err(e) => return Err(Failure::writing(dir, e)),
         };
         Ok(Self { shown: dir.to_path_buf(), directory, is_new, created: Vec::new() })
     }
@@ -74,8 +74,8 @@ impl Out {
         fill: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> Result<(), Failure> {
         let path = self.directory.join(name);
-        let failed = failed(&self.shown.join(name));
-        let mut out = BufWriter::new(File::create_new(path).map_err(&failed)?);
+        let failed = |e| Failure::writing(&self.shown.join(name), e);
+        let mut out = BufWriter::new(File::create_new(path).map_err(failed)?);
         self.created.push(name);
         fill(&mut out).and_then(|()| out.flush()).map_err(failed)
     }
@@ -91,12 +91,6 @@ impl Drop for Out {
             let _ = fs::remove_dir(&self.directory);
         }
     }
-}
-
-/// Returns a function that turns an I/O error into a failure to write `path`.
-fn failed(path: &Path) -> impl Fn(io::Error) -> Failure + use<> {
-    let to = path.display().to_string();
-    move |source| Failure::Output { to: to.clone(), source }
 }
 
 /// Canonicalizes a path whose last component may not exist.
