@@ -251,7 +251,7 @@ fn a_partition_whose_deletion_in_place_has_failed_is_no_loss_once_its_remains_ar
     let disk = disk_with("/logs", 0);
     let directory = Path::new("/logs/stock-0");
     let overlay = hooked(Arc::new(disk.clone()), move |call, path| match call {
-        "rename" if path == directory => Err(io::ErrorKind::CrossesDevices.into()),
+        "rename" if path == directory => Err(ErrorKind::CrossesDevices.into()),
         "remove_dir" => Err(io::Error::other("a bad sector")),
         _ => Ok(()),
     });
