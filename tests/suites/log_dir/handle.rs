@@ -291,6 +291,7 @@ fn a_partition_whose_deletion_has_failed_at_a_checkpoint_is_still_compacted() ->
     is_full.store(false, Ordering::Relaxed);
 
     put(&log, "apples", b"13")?;
+    log.sync_and_publish()?;
     assert_eq!(logs.compact(&log)?, Offset(2));
     Ok(())
 }
