@@ -10,7 +10,7 @@ use std::io;
 use redrive::internals::ColdSort;
 
 use super::events::{self, Event, GroupEvent, Step, Unparsed};
-use super::fault_log::FaultEvent;
+use super::fault_events::FaultEvent;
 use super::group_events;
 use super::incidents::Incident;
 use super::time::{Period, Time};

@@ -1,64 +1,24 @@
-//! Finds the messages that begin or end a [`Fault`], and decides which faults are still in effect.
+//! Decides which [`Fault`]s are still in effect.
 //!
-//! A fault ends only on a later message of the same broker. Most of these messages name no broker, so they belong to
+//! A fault ends only on a later message of the same broker. Most such messages name no broker, so they belong to
 //! the one that their file names. A `log-cleaner.log` names none, and belongs to the broker of the `server.log` beside
 //! it. If the broker remains unknown, only the fault's own file can show its end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use self::FaultEvent::*;
 use super::entries::{LogEntry, Message};
-use super::events::says;
+use super::fault_events::FaultEvent::{self, *};
+use super::fault_events::{
+    BROKER_NOT_STARTED, FATAL_ERRORS, LOCK_REFUSED, NODE_FAULT, NODE_NOT_STARTED, began,
+};
 use super::faults::{Fault, Faults, Occurrence};
 use super::time::Time;
 use crate::commands::facts::METADATA_TOPIC;
 
-const CLEANER_THREAD: &str = "[kafka-log-cleaner-thread-";
-/// The lines with these prefixes quote the ids that clients have chosen, which can be any phrase.
-const COORDINATORS: [&str; 4] =
-    ["[GroupCoordinator", "[GroupMetadataManager", "[Transaction", "[ShareCoordinator"];
-const LOCK_REFUSED: &str = "Failed to acquire lock on file .lock";
-const BROKER_NOT_STARTED: &str = "Fatal error during broker startup";
-const NODE_NOT_STARTED: &str = "Exiting Kafka due to fatal exception";
-const NODE_FAULT: &str = "Encountered fatal fault";
-const FATAL_ERRORS: [&str; 6] = [
-    "Shutdown broker because",
-    "Halting broker because",
-    "Shutting down because couldn't communicate offline log dir",
-    BROKER_NOT_STARTED,
-    NODE_NOT_STARTED,
-    NODE_FAULT,
-];
-const RECOVERY_STEPS: [&str; 4] = [
-    "clean shutdown file was found",
-    "Attempting recovery for",
-    "Recovering unflushed segment",
-    "Completed load of Log(",
-];
 /// A broker starts its cleaner and its disk checks before its coordinators. So a fault up to this long before a
 /// coordinator's start may be that of the same process.
 const STARTUP_MS: i64 = 10_000;
-const NAME_CHARS_MAX: usize = 300;
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum FaultEvent {
-    /// A fault with its [name](Occurrence::name).
-    Began(Fault, Box<str>),
-    /// This proves no restart: a second process can write it, and then fail to lock the log directory.
-    ProcessStart,
-    MetadataLoaded,
-    LogsLoading,
-    LogsLoaded,
-    /// The end of a startup. A node that is only a controller logs no other sign of it.
-    NodeStarted,
-    /// This proves no restart either, because a changed setting also starts the cleaner's threads again.
-    CleanerStart,
-    CoordinatorStart,
-    CoordinatorLoad,
-    /// The broker has given up its replica of this partition, as after the topic's deletion.
-    Removed(Box<str>),
-}
 
 /// The writer of a line: a broker, or else the index of the line's file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -218,10 +178,6 @@ impl FaultLog {
     }
 }
 
-fn began(fault: Fault) -> FaultEvent {
-    Began(fault, Box::default())
-}
-
 /// Drops the exit of each process that could not lock a log directory, so that only the refusal stands for it. Such a
 /// process writes to the `server.log` of the broker that has the lock.
 pub(super) fn drop_refused_exits(entries: &mut Vec<LogEntry>) {
@@ -242,51 +198,4 @@ pub(super) fn drop_refused_exits(entries: &mut Vec<LogEntry>) {
         let is_its_exit = event.is_exit(&[BROKER_NOT_STARTED, NODE_NOT_STARTED]) && (follows || precedes);
         !is_its_shutdown && !is_its_exit
     });
-}
-
-impl FaultEvent {
-    fn is_exit(&self, errors: &[&str]) -> bool {
-        matches!(self, Began(Fault::FatalExit, error) if errors.contains(&&**error))
-    }
-
-    pub(super) fn parse(text: &str) -> Option<Self> {
-        let has_any = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
-        let between = |start, end| Some(text.split_once(start)?.1.split_once(end)?.0);
-        let owned = |name: &str| name.chars().take(NAME_CHARS_MAX).collect();
-        let is_out_of_memory = text.contains("java.lang.OutOfMemoryError");
-
-        Some(if has_any(&COORDINATORS) {
-            is_out_of_memory.then(|| began(Fault::OutOfMemory))?
-        } else if says(text, CLEANER_THREAD, "Starting") {
-            CleanerStart
-        } else if says(text, CLEANER_THREAD, "Error due to") {
-            began(Fault::DeadCleaner)
-        } else if let Some(partition) = between("Marking its partition (", ") as uncleanable") {
-            Began(Fault::Uncleanable, owned(partition))
-        } else if let Some(partition) = between("Log for partition ", " is renamed to ") {
-            Removed(owned(partition))
-        } else if let Some((_, rest)) = text.split_once("Stopping serving replicas in dir ") {
-            // The path is followed by " with uuid", or before Kafka 3.7 by the name of the logger.
-            Began(Fault::FailedDirectory, owned(rest.split(" with uuid ").next()?.split(" (").next()?))
-        } else if let Some(error) = [LOCK_REFUSED].iter().chain(&FATAL_ERRORS).find(|it| text.contains(*it)) {
-            Began(Fault::FatalExit, owned(error))
-        } else if is_out_of_memory {
-            began(Fault::OutOfMemory)
-        } else if text.contains("] shut down completed") {
-            began(Fault::Shutdown)
-        } else if text.contains("Loading logs from log dirs") {
-            LogsLoading
-        } else if between("Loaded ", " logs in ").is_some() {
-            LogsLoaded
-        } else if text.contains("] Kafka Server started") {
-            NodeStarted
-        } else if text.contains("Initialized snapshots with IDs") {
-            MetadataLoaded
-        } else if has_any(&RECOVERY_STEPS) {
-            // The metadata log is recovered before the others, and that recovery has an end of its own.
-            Began(Fault::Recovery, owned(if text.contains(METADATA_TOPIC) { METADATA_TOPIC } else { "" }))
-        } else {
-            return None;
-        })
-    }
 }

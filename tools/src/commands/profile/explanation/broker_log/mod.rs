@@ -3,7 +3,7 @@
 //! `read` drives these steps, which are also the order in which to read the files:
 //!
 //! 1. `lines` splits a file. `json` and `csv` pass the fields of an export to `records`, which finds the broker's lines in them.
-//! 2. `entries` keeps the lines that `events`, `group_events` and `fault_log` recognize, and sorts them by time.
+//! 2. `entries` keeps the lines that `events`, `group_events` and `fault_events` recognize, and sorts them by time.
 //! 3. `loads` and `group_loads` pair the events of each broker into loads, and `windows` joins the loads that overlap.
 //! 4. `coverage` decides what those loads prove, and `incidents` finds a fencing before them or a full heap during them.
 //! 5. `fault_log` decides which `faults` are still in effect.
@@ -36,6 +36,7 @@ mod csv;
 mod early_answers;
 mod entries;
 mod events;
+mod fault_events;
 mod fault_log;
 mod faults;
 mod group_events;
