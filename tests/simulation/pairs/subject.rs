@@ -26,7 +26,7 @@ pub(super) const CLEANER_BACKOFF_MS: u64 = 200;
 pub(super) enum Subject {
     /// The cleaner has no threads.
     Manager(Arc<LogManager>, LogCleaner),
-    Logs(Logs),
+    Logs(Box<Logs>),
     Store(Store),
 }
 
@@ -144,7 +144,7 @@ impl Subject {
             Owner::Logs => {
                 let cleaner = cleaner_config(setting.cleaner_threads());
                 let options = LogsOptions::new(log_config(setting)).storage(storage).cleaner(cleaner);
-                Ok(Self::Logs(Logs::open(DIRECTORY, options)?))
+                Ok(Self::Logs(Box::new(Logs::open(DIRECTORY, options)?)))
             }
             Owner::Store | Owner::Replica => store_options(setting, storage).open(DIRECTORY).map(Self::Store),
         }
