@@ -255,6 +255,10 @@ impl Log {
     /// Syncs the directory if it has a change that must be durable. The caller must then call `Core::notify`.
     pub(super) fn sync_directory_if_required(&self) -> Result<(), Error> {
         let _syncing = self.core.lock_syncs();
+        // A caller without the writer lock can be overtaken by a deletion.
+        if self.core.storage.is_sync_required() {
+            self.core.check_not_deleted()?;
+        }
         self.core
             .sync_directory_if_required(&self.core.view.load())
             .inspect_err(|error| self.core.fail_unless_transient(error))

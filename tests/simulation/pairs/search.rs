@@ -57,6 +57,7 @@ const REGRESSIONS: &[(&str, &str)] = &[
     ),
     ("a callback waits for the lock of a deletion", "manager-group/replace/roll/end/ok"),
     ("a pass writes to a closed log", "manager-each-append/compact/close-log/Create/ok"),
+    ("a roll syncs the directory of a deleted log", "logs-page-cache/compact/replace/Sync/ok"),
     ("a pass over deleted records counts as failed", "logs-page-cache/compact/delete-prefix/Create/ok"),
 ];
 
