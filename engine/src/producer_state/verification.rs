@@ -72,6 +72,11 @@ impl Verifications {
             }
         });
 
+        // An unused entry of version 2 can still be here when the client goes back to the older protocol. Its markers
+        // then have the entry's epoch, and must invalidate the guard. Kafka keeps the flag.
+        if epoch >= entry.epoch && !supports_epoch_bump {
+            entry.supports_epoch_bump = false;
+        }
         if epoch > entry.epoch {
             entry.epoch = epoch;
             entry.lowest_sequence = sequence;

@@ -103,6 +103,17 @@ fn a_marker_invalidates_the_guard() {
 }
 
 #[test]
+fn a_marker_invalidates_the_guard_of_a_client_that_has_left_version_2() {
+    for epoch in [1, 2] {
+        let mut partition = Partition::new();
+        partition.verify(Verify { epoch: 1, bumps_epoch: true, ..VERIFY });
+        partition.verify(Verify { epoch, ..VERIFY });
+        partition.accepts(Coordinator, Batch { epoch, version: 1, ..ABORT });
+        assert_eq!(partition.verification(1), None);
+    }
+}
+
+#[test]
 fn a_late_version_2_marker_keeps_the_guard_of_the_next_transaction() {
     let mut partition = Partition::new();
     let guard = partition.verify(Verify { epoch: 1, bumps_epoch: true, ..VERIFY });

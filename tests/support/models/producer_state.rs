@@ -286,8 +286,12 @@ impl ProducerModel {
                         Some(entry) if epoch > entry.epoch => {
                             entry.epoch = epoch;
                             entry.lowest = sequence;
+                            entry.bump &= bump;
                         }
-                        Some(entry) if epoch == entry.epoch => entry.lowest = entry.lowest.min(sequence),
+                        Some(entry) if epoch == entry.epoch => {
+                            entry.lowest = entry.lowest.min(sequence);
+                            entry.bump &= bump;
+                        }
                         Some(_) => {}
                     }
                 }
