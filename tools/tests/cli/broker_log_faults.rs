@@ -22,6 +22,8 @@ const LOADING_LOGS: &str = "Loading logs from log dirs /data";
 const RECOVERY: &str = "Recovering 900 logs from /data since no clean shutdown file was found";
 const METADATA_RECOVERY: &str =
     "[LogLoader partition=__cluster_metadata-0, dir=/data] Recovering unflushed segment 0.";
+const METADATA_LOADED: &str =
+    "[RaftLog partition=__cluster_metadata-0] Initialized snapshots with IDs [] from /data";
 const LOADED_LOGS: &str = "Loaded 900 logs in 5ms";
 
 /// Each fault, with a part of its sentence and the level of the verdict.
@@ -45,6 +47,10 @@ fn boot(minute: u32, broker: i32) -> String {
     let result = "in 0ms where 0ms was spent in the scheduler. Loaded 2 records which total to 196 bytes.";
     let messages = ["Starting up.", &format!("Scheduling {source}"), &format!("Finished {source} {result}")];
     messages.map(|message| line(minute, &format!("[GroupCoordinator id={broker}] {message}"))).concat()
+}
+
+fn load(minute: u32, broker: i32) -> String {
+    boot(minute, broker).split_inclusive('\n').skip(1).collect()
 }
 
 /// Profiles files, each given with its path and its text.
@@ -105,6 +111,7 @@ fn a_fault_of_an_unknown_broker_ends_only_if_every_candidate_in_its_file_restart
         ("one of two restarts", vec![("all", both.clone() + &fault + &boot(20, 2))], "warning"),
         ("both restart", vec![("all", both.clone() + &fault + &boot(20, 2) + &boot(20, 1))], "good"),
         ("the only recovery has ended", vec![("all", both.clone() + &starting(2) + &recovery)], "good"),
+        ("the starts were filtered out", vec![("all", both.clone() + &recovery)], "warning"),
         (
             "one of two has ended",
             vec![("all", both.clone() + &starting(1) + &starting(2) + &recovery)],
@@ -119,8 +126,6 @@ fn a_fault_of_an_unknown_broker_ends_only_if_every_candidate_in_its_file_restart
 fn without_a_restart_a_fault_ends_only_as_kafka_ends_it() {
     let deleted =
         |name| format!("Log for partition {name} is renamed to /data/x-delete and is scheduled for deletion");
-    let metadata_loaded =
-        "[RaftLog partition=__cluster_metadata-0] Initialized snapshots with IDs [] from /data";
     for (case, fault, next, level) in [
         ("new threads replace a dead one", DIED, CLEANER_START, "good"),
         ("new threads still skip the partition", GIVEN_UP, CLEANER_START, "warning"),
@@ -131,11 +136,21 @@ fn without_a_restart_a_fault_ends_only_as_kafka_ends_it() {
         ("the next process is still loading its logs", EXIT, LOADING_LOGS, "warning"),
         ("the logs are loaded", LOADING_LOGS, LOADED_LOGS, "good"),
         ("the metadata log is being recovered", LOADED_LOGS, METADATA_RECOVERY, "warning"),
-        ("the metadata log has been recovered", METADATA_RECOVERY, metadata_loaded, "good"),
-        ("that ends no other recovery", RECOVERY, metadata_loaded, "warning"),
+        ("the metadata log has been recovered", METADATA_RECOVERY, METADATA_LOADED, "good"),
+        ("that ends no other recovery", RECOVERY, METADATA_LOADED, "warning"),
     ] {
         let log = boot(0, 1) + &line(10, fault) + &line(11, next);
         assert_eq!(verdict(&[("server.log", log)])["level"], level, "{case}");
+    }
+}
+
+#[test]
+fn a_log_that_ends_between_two_steps_of_a_startup_is_not_good() {
+    let start = boot(0, 1) + &line(9, "[BrokerServer id=1] Transition from SHUTDOWN to STARTING");
+    for (step, its_end) in [(METADATA_RECOVERY, METADATA_LOADED), (LOADING_LOGS, LOADED_LOGS)] {
+        let log = start.clone() + &line(10, step) + &line(11, its_end);
+        assert_eq!(verdict(&[("server.log", log.clone())])["level"], "warning", "{step}");
+        assert_eq!(verdict(&[("server.log", log + &boot(12, 1))])["level"], "good", "{step}");
     }
 }
 
@@ -178,10 +193,9 @@ fn an_outage_before_any_load_is_the_verdict_and_asks_for_no_other_log() {
 #[test]
 fn an_exit_of_an_unknown_broker_is_only_a_warning_once_some_candidate_has_restarted() {
     let exit = boot(0, 1) + &boot(0, 2) + &line(10, EXIT);
-    let failover: String = boot(11, 2).split_inclusive('\n').skip(1).collect();
     for (case, next, level, sentence) in [
         ("no restart", String::new(), "bad", "has not loaded its logs since"),
-        ("the other broker takes over", failover, "bad", "has not loaded its logs since"),
+        ("the other broker takes over", load(11, 2), "bad", "has not loaded its logs since"),
         ("one restart", boot(20, 1), "warning", "pass one file per broker"),
         ("both restart", boot(20, 1) + &boot(20, 2), "good", ""),
     ] {
@@ -199,6 +213,7 @@ fn a_fatal_fault_of_a_controller_ends_when_that_node_has_started() {
     let merged = |next: String| vec![("all", boot(0, 1) + &fault + &next)];
     for (case, files, level) in [
         ("no start", apart(String::new()), "bad"),
+        ("the end of the same startup", apart(started(10, 9)), "bad"),
         ("its own start", apart(started(20, 9)), "good"),
         ("its own start, or that of the wrong node", merged(started(20, 9)), "warning"),
         ("only the broker's start", merged(boot(20, 1)), "warning"),
@@ -209,15 +224,26 @@ fn a_fatal_fault_of_a_controller_ends_when_that_node_has_started() {
 }
 
 #[test]
-fn the_exit_of_a_process_that_is_refused_the_lock_neither_begins_nor_ends_a_fault() {
+fn the_exit_of_a_process_that_is_refused_the_lock_is_a_warning_and_ends_no_fault() {
     let exiting = |minute| line(minute, "Exiting Kafka due to fatal exception");
     let refused = format!("{}{LOCK_REFUSED}\n", exiting(10));
     let broker_error = line(10, "[BrokerServer id=1] Fatal error during broker startup. Prepare to shutdown");
     let with_shutdown = format!("{broker_error}{LOCK_REFUSED}\n{}{refused}", line(10, SHUTDOWN));
     for (case, lines, level) in [
-        ("the refusal is in the stack trace", refused.clone(), "good"),
-        ("the refusal comes first", line(10, LOCK_REFUSED) + &exiting(10), "good"),
-        ("the second process shuts down", with_shutdown, "good"),
+        ("the refusal is in the stack trace", refused.clone(), "warning"),
+        ("the refusal comes first", line(10, LOCK_REFUSED) + &exiting(10), "warning"),
+        ("the second process shuts down", with_shutdown.clone(), "warning"),
+        ("the broker then loads a partition", with_shutdown + &load(11, 1), "good"),
+        (
+            "the broker shuts down between two refusals",
+            refused.clone() + &line(10, SHUTDOWN) + &refused,
+            "warning",
+        ),
+        (
+            "another broker fails to start",
+            broker_error.replace("id=1", "id=2") + &broker_error + LOCK_REFUSED,
+            "bad",
+        ),
         ("the broker is recovering", line(9, RECOVERY) + &refused, "warning"),
         ("the broker then shuts down", refused.clone() + &line(11, SHUTDOWN), "warning"),
         ("the broker has just exited", line(10, EXIT) + &refused, "bad"),

@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use super::entries::{LogEntry, Message};
 use super::fault_events::FaultEvent::{self, *};
 use super::fault_events::{
     BROKER_NOT_STARTED, FATAL_ERRORS, LOCK_REFUSED, NODE_FAULT, NODE_NOT_STARTED, began,
@@ -100,7 +99,9 @@ impl FaultLog {
         }
 
         // One exit can log several fatal errors.
-        faults.in_effect.entry(Fault::FatalExit).or_default().dedup_by_key(|exit| exit.broker);
+        for fault in [Fault::FatalExit, Fault::PossibleExit] {
+            faults.in_effect.entry(fault).or_default().dedup_by_key(|exit| exit.broker);
+        }
         faults
     }
 
@@ -115,6 +116,8 @@ impl FaultLog {
     /// What remains of a fault that was last seen at `position`, or `None` if it has ended.
     fn lasting(&self, writer: Writer, fault: Fault, name: &str, position: Position) -> Option<Fault> {
         let has_own_end = self.has_ended(writer, fault, name, position);
+        let fault =
+            if self.may_be_of_second_process(writer, name, position) { Fault::PossibleExit } else { fault };
         let Writer::File(index) = writer else { return (!has_own_end).then_some(fault) };
 
         // Any candidate of the file may have logged it.
@@ -123,10 +126,10 @@ impl FaultLog {
         let has_ended = match fault {
             _ if candidates.is_empty() => has_own_end,
             // Only a broker that is in its startup can be the one that recovers.
-            Fault::Recovery if has_own_end => writers().all(|writer| {
-                let start = self.last.get(&(writer, ProcessStart));
-                start.is_none_or(|start| self.has_ended(writer, fault, name, *start))
-            }),
+            Fault::Recovery if has_own_end => {
+                let shows_starts = writers().any(|writer| self.last.contains_key(&(writer, ProcessStart)));
+                (shows_starts || name == METADATA_TOPIC) && !writers().any(|writer| self.is_starting(writer))
+            }
             _ => writers().all(|writer| self.has_ended(writer, fault, name, position)),
         };
 
@@ -136,6 +139,16 @@ impl FaultLog {
         };
         let is_in_doubt = fault == Fault::FatalExit && writers().any(has_started);
         (!has_ended).then_some(if is_in_doubt { Fault::PossibleExit } else { fault })
+    }
+
+    /// Whether a failed startup may be that of a process that could not lock a log directory. Such a process writes to the
+    /// `server.log` of the broker that has the lock, so the log cannot tell whether that broker still runs.
+    fn may_be_of_second_process(&self, writer: Writer, error: &str, position: Position) -> bool {
+        let refusal = Began(Fault::FatalExit, LOCK_REFUSED.into());
+        let signs_of_first = [LogsLoading, CoordinatorStart, CoordinatorLoad, NodeStarted];
+        [LOCK_REFUSED, BROKER_NOT_STARTED, NODE_NOT_STARTED].contains(&error)
+            && self.follows_by(writer, refusal, -STARTUP_MS, position)
+            && signs_of_first.into_iter().any(|event| self.last.contains_key(&(writer, event)))
     }
 
     /// Whether `writer` has logged `event` more than `delay_ms` after `position`.
@@ -149,53 +162,41 @@ impl FaultLog {
             || self.follows_by(writer, CoordinatorStart, STARTUP_MS, position)
     }
 
+    /// Whether a startup that was under way at `position` has succeeded or failed.
+    fn has_startup_ended(&self, writer: Writer, position: Position) -> bool {
+        let exits = FATAL_ERRORS.map(|error| Began(Fault::FatalExit, error.into()));
+        let others = [CoordinatorStart, CoordinatorLoad, NodeStarted, began(Fault::Shutdown)];
+        exits.into_iter().chain(others).any(|event| self.follows_by(writer, event, 0, position))
+    }
+
+    fn is_starting(&self, writer: Writer) -> bool {
+        self.last.get(&(writer, ProcessStart)).is_some_and(|start| !self.has_startup_ended(writer, *start))
+    }
+
     /// Whether `writer` has logged the end of a fault that was last seen at `position`.
     fn has_ended(&self, writer: Writer, fault: Fault, name: &str, position: Position) -> bool {
         let follows_by = |event, delay_ms| self.follows_by(writer, event, delay_ms, position);
         let follows = |event| follows_by(event, 0);
         let has_restarted = self.has_restarted(writer, position);
         let is_up = follows(CoordinatorStart) || follows(CoordinatorLoad) || follows(NodeStarted);
-        let has_exited = FATAL_ERRORS.into_iter().any(|error| follows(Began(Fault::FatalExit, error.into())));
-        let has_stopped = has_exited || follows(began(Fault::Shutdown));
 
         match fault {
-            // The process that was refused is a second one, if the logs show any other.
-            Fault::FatalExit if name == LOCK_REFUSED => {
-                [LogsLoading, CoordinatorStart, CoordinatorLoad, NodeStarted]
-                    .into_iter()
-                    .any(|event| self.last.contains_key(&(writer, event)))
-            }
             Fault::FatalExit | Fault::PossibleExit => {
-                has_restarted || follows(NodeStarted) || follows_by(CoordinatorLoad, STARTUP_MS)
+                // A process that meets a fatal error late in its startup can still log the end of that startup.
+                let is_new_process = follows(ProcessStart) || follows_by(NodeStarted, STARTUP_MS);
+                has_restarted
+                    || (is_new_process && follows(NodeStarted))
+                    || follows_by(CoordinatorLoad, STARTUP_MS)
             }
             Fault::FailedDirectory | Fault::OutOfMemory => has_restarted,
-            Fault::Recovery if name == METADATA_TOPIC && (follows(MetadataLoaded) || has_restarted) => true,
-            Fault::Recovery => follows(LogsLoaded) || is_up || has_stopped,
+            Fault::Recovery => {
+                let has_metadata = name == METADATA_TOPIC && (follows(MetadataLoaded) || has_restarted);
+                let has_logs = has_metadata || follows(LogsLoaded);
+                self.has_startup_ended(writer, position) || (has_logs && !self.is_starting(writer))
+            }
             Fault::Shutdown => has_restarted || is_up,
             Fault::DeadCleaner => has_restarted || follows(CleanerStart),
             Fault::Uncleanable => has_restarted || follows(Removed(name.into())),
         }
     }
-}
-
-/// Drops the exit of each process that could not lock a log directory, so that only the refusal stands for it. Such a
-/// process writes to the `server.log` of the broker that has the lock.
-pub(super) fn drop_refused_exits(entries: &mut Vec<LogEntry>) {
-    let refusals_ms: BTreeSet<_> = entries
-        .iter()
-        .filter(|entry| matches!(&entry.message, Message::Fault(event) if event.is_exit(&[LOCK_REFUSED])))
-        .filter_map(|entry| Some(entry.stamp.order?.ms))
-        .collect();
-
-    entries.retain(|entry| {
-        let (Message::Fault(event), Some(Time { ms, .. })) = (&entry.message, entry.stamp.order) else {
-            return true;
-        };
-        let follows = refusals_ms.range(ms - STARTUP_MS..=ms).next().is_some();
-        let precedes = refusals_ms.range(ms..=ms + STARTUP_MS).next().is_some();
-        // The refused process shuts down between two reports of its error. Any other shutdown is the broker's.
-        let is_its_shutdown = *event == began(Fault::Shutdown) && follows && precedes;
-        let is_its_exit = event.is_exit(&[BROKER_NOT_STARTED, NODE_NOT_STARTED]) && (follows || precedes);
-        !is_its_shutdown && !is_its_exit
-    });
 }

@@ -15,7 +15,7 @@ pub(crate) enum Fault {
     FailedDirectory,
     /// The broker is loading its logs at startup, which includes their recovery after a crash.
     Recovery,
-    /// One of the nodes in a file has exited, and only some of them have restarted.
+    /// The process that has exited may be a second one, or one of those nodes in a file that have restarted.
     PossibleExit,
     Shutdown,
     OutOfMemory,
@@ -99,12 +99,12 @@ impl Faults {
                  First check the disk, and run redrive verify on its server.properties."
             ),
             Fault::Recovery => format!(
-                "Kafka was still loading or recovering its logs ({places}), and its coordinators load only after that. \
+                "Kafka was still starting, or recovering its logs ({places}), and its coordinators load only after that. \
                  If it is running, wait: a restart can begin the recovery again."
             ),
             Fault::PossibleExit => format!(
-                "Kafka exited after a fatal error ({places}), in a file of several nodes of which only some have restarted. \
-                 To see whether it is back, pass one file per broker or controller."
+                "Kafka exited after a fatal error ({places}). That may have been a second process, which found the directory \
+                 locked, or a node that has restarted. Check that the broker runs, and pass one file per broker or controller."
             ),
             Fault::Shutdown => format!("Kafka shut down ({places}), and has not loaded its logs since."),
             Fault::OutOfMemory => format!(

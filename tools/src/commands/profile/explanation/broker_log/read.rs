@@ -15,7 +15,7 @@ use super::early_answers::{self, EarlyAnswers};
 use super::entries::{EVENTS_MAX, LogEntry, LogFile, Message, too_many_events};
 use super::events::{Event, GroupEvent, Step};
 use super::fault_events::FaultEvent;
-use super::fault_log::{FaultLog, drop_refused_exits};
+use super::fault_log::FaultLog;
 use super::faults::{Fault, Faults};
 use super::incidents::{BrokerHistory, Fencing, LoggedIncident, OutOfMemory};
 use super::json::JsonReader;
@@ -186,7 +186,6 @@ impl Reader {
         let LogFile { mut entries, end, period, nodes, brokers } = read_entries(path, &mut self.pages)?;
         self.pages.end_file();
         drop_foreign_starts(&mut entries);
-        drop_refused_exits(&mut entries);
         for id in &brokers {
             self.nodes.entry(Some(*id)).or_default().is_broker = true;
         }
