@@ -22,19 +22,20 @@ pub(super) fn unwritable_files(dirs: &[&LogDir]) -> Option<String> {
 
     let mut unwritable = all_files().filter(|(path, file)| {
         // A volume's top directory often belongs to root, and lets the broker write through its group.
-        let write_bit = match (file.uid() == user, file.gid() == group) {
-            (true, _) => 0o200,
-            (false, true) => 0o020,
-            (false, false) => 0o002,
+        let permissions = match (file.uid() == user, file.gid() == group) {
+            (true, _) => file.mode() >> 6,
+            (false, true) => file.mode() >> 3,
+            (false, false) => file.mode(),
         };
+        let needed = if file.is_dir() { 0o7 } else { 0o6 };
         // KRaft makes its snapshots read-only.
-        file.mode() & write_bit == 0 && path.extension().is_none_or(|extension| extension != "checkpoint")
+        permissions & needed != needed && path.extension().is_none_or(|extension| extension != "checkpoint")
     });
     let (path, file) = unwritable.next()?;
     Some(format!(
         "uid {user} owns most files, but cannot write some ({} in total, such as {}, with uid {} and mode {:o}), so a broker \
          may exit or take the directory offline; unless it is a copy, give it to the broker's user with chown -R and \
-         chmod -R u+w",
+         chmod -R u+rwX",
         unwritable.count() + 1,
         shown_path(&path),
         file.uid(),

@@ -40,9 +40,12 @@ fn a_healthy_node_gets_a_plain_yes_and_names_what_was_not_given() {
 #[test]
 fn a_file_that_its_owner_cannot_write_withholds_the_prediction_but_is_no_error() {
     let segment = "disk2/orders-1/00000000000000000000.log";
-    for (path, mode, startup) in
-        [(segment, 0o444, "unknown"), ("disk2", 0o555, "unknown"), (SNAPSHOT, 0o444, "ok")]
-    {
+    for (path, mode, startup) in [
+        (segment, 0o444, "unknown"),
+        ("disk2", 0o555, "unknown"),
+        (segment, 0o200, "unknown"),
+        (SNAPSHOT, 0o444, "ok"),
+    ] {
         let node = Node::healthy();
         fs::set_permissions(node.path(path), Permissions::from_mode(mode)).unwrap();
         let report = node.run("verify --format json").expect(0).json();
