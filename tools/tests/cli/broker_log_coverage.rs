@@ -196,7 +196,8 @@ fn assert_agrees(part: &[String], excerpt: Excerpt, whole: &Value, case: &str) -
         return 3;
     }
     let found = run.json();
-    assert!(detail(&found).contains("The broker log covers broker"), "{case}");
+    let is_starting = detail(&found).contains("Kafka was still starting");
+    assert!(detail(&found).contains("The broker log covers broker") || is_starting, "{case}");
     if run.code == Some(0) {
         assert_pass_has_evidence(part, excerpt, &found, whole, case);
     }

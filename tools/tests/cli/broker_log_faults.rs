@@ -111,7 +111,8 @@ fn a_fault_of_an_unknown_broker_ends_only_if_every_candidate_in_its_file_restart
         ("one of two restarts", vec![("all", both.clone() + &fault + &boot(20, 2))], "warning"),
         ("both restart", vec![("all", both.clone() + &fault + &boot(20, 2) + &boot(20, 1))], "good"),
         ("the only recovery has ended", vec![("all", both.clone() + &starting(2) + &recovery)], "good"),
-        ("the starts were filtered out", vec![("all", both.clone() + &recovery)], "warning"),
+        ("no start names its broker", vec![("all", both.clone() + &recovery)], "warning"),
+        ("and both brokers come up", vec![("all", both.clone() + &recovery + &boot(12, 1))], "good"),
         (
             "one of two has ended",
             vec![("all", both.clone() + &starting(1) + &starting(2) + &recovery)],
@@ -147,7 +148,7 @@ fn without_a_restart_a_fault_ends_only_as_kafka_ends_it() {
 #[test]
 fn a_log_that_ends_between_two_steps_of_a_startup_is_not_good() {
     let start = boot(0, 1) + &line(9, "[BrokerServer id=1] Transition from SHUTDOWN to STARTING");
-    for (step, its_end) in [(METADATA_RECOVERY, METADATA_LOADED), (LOADING_LOGS, LOADED_LOGS)] {
+    for (step, its_end) in [("", ""), (METADATA_RECOVERY, METADATA_LOADED), (LOADING_LOGS, LOADED_LOGS)] {
         let log = start.clone() + &line(10, step) + &line(11, its_end);
         assert_eq!(verdict(&[("server.log", log.clone())])["level"], "warning", "{step}");
         assert_eq!(verdict(&[("server.log", log + &boot(12, 1))])["level"], "good", "{step}");

@@ -21,7 +21,8 @@ pub(super) const FATAL_ERRORS: [&str; 6] = [
     NODE_NOT_STARTED,
     NODE_FAULT,
 ];
-const RECOVERY_STEPS: [&str; 4] = [
+const STARTUP_STEPS: [&str; 5] = [
+    "] Transition from SHUTDOWN to STARTING",
     "clean shutdown file was found",
     "Attempting recovery for",
     "Recovering unflushed segment",
@@ -90,7 +91,7 @@ impl FaultEvent {
             NodeStarted
         } else if text.contains("Initialized snapshots with IDs") {
             MetadataLoaded
-        } else if has_any(&RECOVERY_STEPS) {
+        } else if has_any(&STARTUP_STEPS) {
             // The metadata log is recovered before the others, and that recovery has an end of its own.
             Began(Fault::Recovery, owned(if text.contains(METADATA_TOPIC) { METADATA_TOPIC } else { "" }))
         } else {

@@ -123,12 +123,12 @@ impl FaultLog {
         // Any candidate of the file may have logged it.
         let candidates = self.files[index].candidates(&Began(fault, name.into()));
         let writers = || candidates.iter().map(|id| Writer::Broker(*id));
+        let shows_starts = writers().any(|writer| self.last.contains_key(&(writer, ProcessStart)));
         let has_ended = match fault {
             _ if candidates.is_empty() => has_own_end,
             // Only a broker that is in its startup can be the one that recovers.
-            Fault::Recovery if has_own_end => {
-                let shows_starts = writers().any(|writer| self.last.contains_key(&(writer, ProcessStart)));
-                (shows_starts || name == METADATA_TOPIC) && !writers().any(|writer| self.is_starting(writer))
+            Fault::Recovery if has_own_end && (shows_starts || name == METADATA_TOPIC) => {
+                !writers().any(|writer| self.is_starting(writer))
             }
             _ => writers().all(|writer| self.has_ended(writer, fault, name, position)),
         };
@@ -194,7 +194,10 @@ impl FaultLog {
                 let has_logs = has_metadata || follows(LogsLoaded);
                 self.has_startup_ended(writer, position) || (has_logs && !self.is_starting(writer))
             }
-            Fault::Shutdown => has_restarted || is_up,
+            // A process that is refused the lock shuts down too. The refusal remains, as a fault that leaves this open.
+            Fault::Shutdown => {
+                has_restarted || is_up || follows(Began(Fault::FatalExit, LOCK_REFUSED.into()))
+            }
             Fault::DeadCleaner => has_restarted || follows(CleanerStart),
             Fault::Uncleanable => has_restarted || follows(Removed(name.into())),
         }
