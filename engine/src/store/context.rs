@@ -60,7 +60,7 @@ use crate::io::{FileCache, Freeing};
 use crate::journal::Journal;
 use crate::log::Log;
 use crate::machine::fork::Process;
-use crate::machine::sync::{AtomicBool, AtomicUsize, Event, Mutex, OnceLock, RwLock};
+use crate::machine::sync::{AtomicBool, AtomicI64, AtomicUsize, Event, Mutex, OnceLock, RwLock};
 use crate::scheduler::{Due, Scheduler, WallClock};
 use crate::throttle::Throttle;
 use crate::upkeep::next_tick;
@@ -123,6 +123,8 @@ pub(crate) struct Context {
     pub(crate) checkpoint_throttle: Throttle,
     /// The time from writing markers until they are acknowledged, for the metrics.
     pub(crate) marker_appends: Mutex<Durations>,
+    /// When a request for markers last ended its wait for replication in vain, on the store's clock.
+    pub(crate) marker_timeout_ms: AtomicI64,
     /// The time from a request until its `__transaction_state` record is acknowledged, for the metrics.
     pub(crate) state_appends: Mutex<Durations>,
 }
@@ -197,6 +199,7 @@ impl Context {
             has_completed_recovered_commits: AtomicBool::new(false),
             open_phases: OnceLock::new(),
             marker_appends: Mutex::default(),
+            marker_timeout_ms: AtomicI64::new(i64::MIN),
             state_appends: Mutex::default(),
         }
     }

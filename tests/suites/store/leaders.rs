@@ -111,7 +111,7 @@ fn a_request_waits_for_its_repetitions_only_if_it_has_no_new_marker() -> Outcome
     for _first_copy_and_repetition in 0..2 {
         let mut request = pin!(broker.write_markers(&only_stalled));
         assert!(poll_once(request.as_mut()).is_pending());
-        clock.advance(80);
+        clock.advance(115);
         assert_eq!(block_on(request), [[REQUEST_TIMED_OUT]]);
     }
     assert_eq!(store.metrics().marker_append.count(), 0, "no marker is acknowledged");

@@ -203,7 +203,7 @@ impl Broker {
     /// Handles WriteTxnMarkers. Once the high watermarks have passed the markers, it returns Kafka's error code for
     /// each partition of each transaction.
     ///
-    /// A replicated store waits at most 80 ms. A marker that is not replicated by then gets REQUEST_TIMED_OUT (7), and stays
+    /// A replicated store waits at most 115 ms. A marker that is not replicated by then gets REQUEST_TIMED_OUT (7), and stays
     /// in the log. Repeat it, as a coordinator does: the repetition is not appended, and succeeds once the first copy is
     /// replicated. A request waits for its repetitions only if it has no new marker.
     ///

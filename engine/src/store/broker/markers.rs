@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::future::{pending, ready};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use crate::durability::{Durability, Ticket};
@@ -22,9 +23,12 @@ use crate::store::topic::moment::Marking;
 use crate::store::topic::partition::{Partition, Role};
 use crate::types::{Offset, TopicPartition};
 
-/// The longest time in ms for which a request waits for replication. A marker can be delayed by the request before it and
-/// then by its own, and the two together must stay below 200 ms.
-const REPLICATION_WAIT_MS: i64 = 80;
+/// The longest time in ms for which a request waits for replication. It covers a follower's round trip of 100 ms, because a
+/// repetition costs the coordinator a round trip of its own.
+const REPLICATION_WAIT_MS: i64 = 115;
+/// The same, just after a request has waited in vain. A marker can be delayed by that request and then by its own, and the two
+/// together must stay below 200 ms.
+const SECOND_WAIT_MS: i64 = 75;
 
 /// The place of one marker's error code in the result of `write_markers`.
 struct CodePosition {
@@ -96,7 +100,17 @@ pub(crate) fn write_markers(
         let appended = Vec::from_iter(appends.iter().filter_map(|(_, appended)| appended.as_ref().ok()));
         let limit = async {
             match waits_since_ms {
-                Some(since_ms) => context.sleep_on_clock(since_ms, REPLICATION_WAIT_MS).await,
+                Some(since_ms) => {
+                    let is_second =
+                        since_ms.abs_diff(context.marker_timeout_ms.load(Ordering::Relaxed)) < 200;
+                    context
+                        .sleep_on_clock(
+                            since_ms,
+                            if is_second { SECOND_WAIT_MS } else { REPLICATION_WAIT_MS },
+                        )
+                        .await;
+                    context.marker_timeout_ms.store(context.now_ms(), Ordering::Relaxed);
+                }
                 None => pending().await,
             }
         };
