@@ -23,6 +23,10 @@ use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
 
 const QUEUE_BYTES_MAX: Threshold<usize> = Threshold::new(1 << 20, &[300]);
+/// The largest table of logs with which a file keeps its configured size.
+const TABLE_BYTES_MAX: u64 = 64 << 10;
+/// A quarter of the largest file that recovery reads.
+const GROWN_BYTES_MAX: u64 = 256 << 20;
 
 /// A segment as the journal sees it.
 pub(crate) trait SegmentSink: Debug + Send + Sync {
@@ -370,8 +374,12 @@ impl Journal {
         writer.files.start(file, (origin, writer.next_number), table, self.next_producer_id())?;
         writer.next_number += 1;
         self.used.store(file.position, Ordering::Relaxed);
-        // With very many partitions, the table alone would fill a file.
-        self.limit.store(self.file_bytes.max(4 * file.position), Ordering::Relaxed);
+        // A switch syncs each log that was written to, and must end before the next one is overdue. So the file grows with its
+        // table of logs: by default to 64 times the table's size, from about 650 partitions on.
+        let grown = (self.file_bytes / TABLE_BYTES_MAX).min(64) * file.position;
+        // The table alone must never fill a file.
+        let limit = self.file_bytes.max(grown.min(GROWN_BYTES_MAX)).max(4 * file.position);
+        self.limit.store(limit, Ordering::Relaxed);
         Ok(())
     }
 
