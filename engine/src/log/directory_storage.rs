@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use nix::libc;
 
 use crate::error::Error;
-use crate::io::{Changes, Entry, Storage, StorageFile, WritableFile, clone_error};
+use crate::io::{Changes, Entry, FileId, Storage, StorageFile, WritableFile, clone_error};
 use crate::machine::sync::{AtomicBool, Mutex};
 
 /// The storage through which an open log and its segments reach their directory. Do not use it for another directory.
@@ -152,6 +152,10 @@ impl Storage for DirectoryStorage {
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
         self.inner.open(path)
+    }
+
+    fn file_id(&self, path: &Path) -> io::Result<Option<FileId>> {
+        self.inner.file_id(path)
     }
 
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {

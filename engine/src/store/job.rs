@@ -17,7 +17,7 @@
 //! | `serve` | `Serve`, `WakeRequests` | a request, a rising high watermark, a timeout | appends coordinator records, sends responses and markers |
 //! | `load` | `LoadIds` | an election | loads `__transaction_state`, a partition on each core |
 //! | `offsets` | `LoadOffsets` | an election | loads `__consumer_offsets`, a partition on each core |
-//! | `follow` | `Follow` | any change of a log, within 100 ms | applies new records to ids, offsets and tables, and schedules the jobs below |
+//! | `follow` | `Follow`, `WatchDirectory` | any change of a log, within 100 ms | applies new records to ids, offsets and tables, and schedules the jobs below |
 //! | `ids` | `RebuildIds` | compaction, truncation | loads the index of transactional ids again |
 //! | `index` | `RebuildTables`, `MergeTables`, `CheckPlacement`, `CheckpointTables` | compaction, truncation, growth | the work that grows with a table |
 //! | `standby` | `VerifyIds`, `CheckpointIds` | a load from a checkpoint, growth | throttled CRC checks and index checkpoints; replaces an index that started from the id offsets |
@@ -73,6 +73,8 @@ pub(crate) enum Job {
     RemoveTopics,
     /// Frees the segments and indexes that readers no longer use, and the disk space of deleted files.
     Free,
+    /// Checks that the store's directory is still in place, once for all the `Follow` jobs of a tick.
+    WatchDirectory,
     /// Fails everything that still waits, once the store has stopped.
     Stop,
     #[cfg(feature = "metrics")]
@@ -145,6 +147,7 @@ impl Job {
                 every(settings.retention_interval_ms, policy("removing deleted topics", Lane::Free, Duty))
             }
             Self::Free => policy("free", Lane::Free, Duty),
+            Self::WatchDirectory => policy("watching the directory", Lane::Follow, Duty),
             Self::Stop => policy("stop", Lane::Stop, Duty),
             #[cfg(feature = "metrics")]
             Self::PublishMetrics => policy("metrics", Lane::Metrics, Cache),

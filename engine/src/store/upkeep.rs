@@ -67,9 +67,8 @@ impl Runner<Job> for Upkeep {
         }
 
         let result = self.run_job(job, occasion);
-        // Check that the store's directory still exists. If it is gone, that may be why the job has failed. Commits
-        // cannot notice it, because they write to open files. So also check in `Follow`, which runs after each commit.
-        if result.is_err() || matches!(job, Job::Partition(Work::Follow, _)) {
+        // If the store's directory is gone, that may be why the job has failed.
+        if result.is_err() {
             context.watch_directory();
         }
         match result {
@@ -146,6 +145,7 @@ impl Upkeep {
                 let next_look = context.garbage.collect();
                 return Ok(next_look.into_iter().chain(context.freeing.work()).min().map(Due::At));
             }
+            Job::WatchDirectory => context.watch_directory(),
             Job::Stop => {
                 release_waiters(&self.requests);
                 self.requests.offsets.stop(context);
@@ -248,6 +248,8 @@ impl Upkeep {
         partition.log().arm_listener();
         context.stop_if_poisoned(partition.log());
         context.watch_log(partition.log());
+        // Commits cannot notice that the directory is gone, because they write to open files.
+        context.scheduler.schedule(&Job::WatchDirectory, Due::Now);
         if context.check().is_err() {
             return;
         }
