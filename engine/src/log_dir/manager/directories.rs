@@ -153,7 +153,10 @@ pub(super) fn unlink_tree(
                 unlink_tree(storage, &path, freeing)?;
                 continue;
             }
-            (EntryKind::File { len }, Some(freeing)) => freeing.remove(storage, &path, len),
+            // An index can be long too, but it is mostly a hole.
+            (EntryKind::File { len }, Some(freeing)) if entry.name.to_string_lossy().contains(".log") => {
+                freeing.remove(storage, &path, len)
+            }
             _ => remove_if_there(storage, &path).map(drop),
         };
         if let Err(error) = removed
