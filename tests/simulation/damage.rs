@@ -294,11 +294,15 @@ impl Image {
                 has_crashed
                     && self.model.names.iter().any(|(topic, possible)| is_own(topic) && possible.len() > 1)
             }
-            // The journal learns of a new topic with its next frame. Before that, only a malformed id shows damage.
+            // The journal learns of a new topic with its next frame. Before that, and once a deletion has begun, only a
+            // malformed id shows damage.
             (
                 StoreFileKind::TopicId,
                 Damage::FlippedBit { position: TOPIC_ID_AT.., .. } | Damage::Older { .. },
-            ) => has_crashed && !self.has_records_beside(name),
+            ) => {
+                has_crashed
+                    && (!self.has_records_beside(name) || self.kinds().contains(&StoreFileKind::TopicChanges))
+            }
             // The loss of the last frames looks like a torn write.
             (
                 StoreFileKind::Journal,

@@ -39,7 +39,7 @@ pub(crate) fn check(world: &World, directory: &Path, salvaged: &Path, has_damage
         return Ok(());
     };
     check_recover(world, &found, has_damaged_batches)?;
-    check_salvage(world, salvaged)
+    check_salvage(world, salvaged, has_damaged_batches)
 }
 
 /// `recover` accepts what an open accepts, and leaves what that open shows.
@@ -66,7 +66,7 @@ fn check_recover(world: &World, found: &LogDir, has_damaged_batches: bool) -> Ch
 }
 
 /// A salvaged store opens, and a second salvage finds nothing and changes nothing.
-fn check_salvage(world: &World, directory: &Path) -> Checked {
+fn check_salvage(world: &World, directory: &Path, has_damaged_batches: bool) -> Checked {
     if let Err(error) = run_after_dry_run(world, directory, Route::Salvage)? {
         // A flipped bit can raise a file's version.
         let is_newer = error.to_string().contains("needs a newer release");
@@ -76,7 +76,13 @@ fn check_salvage(world: &World, directory: &Path) -> Checked {
 
     let (second, changes) = run(world, world.disk.mount(), directory, Route::Salvage);
     let finds_nothing = second.as_ref().is_ok_and(|report| *report == SalvageReport::default());
-    Invariant::Routes.require(finds_nothing && changes.is_empty(), || {
+    // A raised leader epoch in a log's last batch shows only once the first salvage has appended to that log.
+    let only_repairs = |report: &SalvageReport| {
+        report.logs.values().all(|log| log.lost_offsets.is_empty() && log.repaired_batches == 1)
+    };
+    let has_changed_epochs = changes.keys().any(|path| path.ends_with("leader-epoch-checkpoint"));
+    let finds_epoch = has_damaged_batches && has_changed_epochs && second.as_ref().is_ok_and(only_repairs);
+    Invariant::Routes.require((finds_nothing && changes.is_empty()) || finds_epoch, || {
         format!("a second salvage returns {second:?}, and changes {changes:?}")
     })?;
 

@@ -119,8 +119,10 @@ pub(super) fn check_logs(
             let other = &ledger.writes[*other];
             other.handle == write.handle && other.last_offset() > write.last_offset()
         };
+        let is_aborted = reading.found.iter().any(|found| serial_of(found.timestamp) == Some(serial));
         // Only the manifest tells a sealed segment that a power loss has shortened from a compacted one.
-        let is_hole = write.offsets.is_some() && present.iter().any(is_later) && !ledger.was_full;
+        let is_hole =
+            write.offsets.is_some() && !is_aborted && present.iter().any(is_later) && !ledger.was_full;
         Invariant::Durability.require(!is_hole, || missing("the log has a hole"))?;
 
         let is_partial =
