@@ -19,6 +19,8 @@ use crate::world::{DIRECTORY, World};
 
 /// The most segments of one log that are damaged after one process.
 const SEGMENTS_MAX: usize = 3;
+/// The position of that offset in a manifest: after the prefix, two tags and two offsets.
+const DELETING_BELOW_AT: usize = 20 + 8 + 16;
 const MANIFEST: &str = "redrive-manifest";
 const MANIFEST_WITNESS: &str = "09223372036854775805.index.deleted";
 
@@ -138,13 +140,10 @@ fn is_being_removed(
         size_after_swap(&manifest, log.segments[number].base_offset.0) == Some(loss.kept_bytes);
     let by_swap = files.iter().any(is_temporary) || is_announced;
 
-    // A deletion first raises the log start offset, and with it the start of the first leader epoch.
-    let epochs =
-        world.disk.storage.content(partition.path.join("leader-epoch-checkpoint")).unwrap_or_default();
-    let first_epoch = String::from_utf8_lossy(&epochs).lines().nth(2).map(str::to_owned);
-    let epoch_start = first_epoch.and_then(|line| line.split_once(' ')?.1.parse().ok());
-    let log_start = log.log_start_offset().0.max(epoch_start.unwrap_or(0));
-    let by_deletion = number == 0 && log.segments[1].base_offset.0 <= log_start;
+    // A deletion is announced first, and a segment below the checkpointed log start offset has no record to lose.
+    let deleting_below = i64::from_be_bytes(*manifest[DELETING_BELOW_AT..].first_chunk().expect("an offset"));
+    let end = log.segments[number + 1].base_offset;
+    let by_deletion = (number == 0 && end.0 <= deleting_below) || Some(end) <= log.log_start_checkpoint;
 
     // A reset creates its empty segment first, and then deletes the old ones from the end. With `preallocate`, the file of
     // that segment is full of zeros.

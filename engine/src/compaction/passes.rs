@@ -175,8 +175,10 @@ impl PassRunner {
 
     /// Runs one pass, advances the cleaner checkpoint, and records the success or failure.
     pub(super) fn clean(&self, chosen: &Chosen<'_>, clean: &mut Clean<'_>) -> Result<CleaningReport, Error> {
-        let Chosen { log, range, claim, .. } = *chosen;
+        let Chosen { root, log, range, claim, .. } = *chosen;
         let result = catch_panic(log, || {
+            // Otherwise a crash could hide a key's new record, after this pass has removed its old one.
+            root.checkpoint_high_watermark(log, range.first_uncleanable_offset)?;
             let now_ms = (self.clock)();
             if let Some(before_pass) = &self.before_pass {
                 before_pass(log, now_ms);

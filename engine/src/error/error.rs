@@ -217,17 +217,13 @@ pub enum Error {
     /// Other files in the log directory show that a partition has lost records.
     #[error(transparent)]
     MissingRecords(Box<MissingRecords>),
-    /// A [`Store`](crate::Store)'s directory lacks acknowledged data, or its files are from different points in time.
-    /// No file was changed, unless the reason says that recovery could not keep the records.
-    #[error(
-        "{} does not match the rest of the store: {reason}; restore the whole directory, or accept the loss with \
-         StoreOptions::accept_data_loss or `redrive recover --in-place --accept-data-loss`",
-        path.display()
-    )]
+    /// A directory lacks acknowledged data, or its files are from different points in time. No file was changed, unless
+    /// the reason says that recovery could not keep the records.
+    #[error("{} does not match the rest of its directory: {reason}", path.display())]
     Inconsistent {
-        /// The partition directory or journal file.
+        /// The partition directory, segment or journal file.
         path: PathBuf,
-        /// The mismatch.
+        /// The mismatch, and the remedy.
         reason: String,
     },
     /// The log ends before its log start offset, so records are missing. A broker would empty the log.
@@ -305,8 +301,8 @@ pub enum Error {
 /// Offsets that are absent from a log although another file shows that they existed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{} is incomplete: records from offset {} up to {} are missing, according to {}; {remedy}",
-    directory.display(), offsets.start, offsets.end, evidence.display()
+    "{} is incomplete: records from offset {} up to {} are missing, according to {}; {remedy}{}",
+    directory.display(), offsets.start, offsets.end, evidence.display(), copy_advice(evidence, *may_be_unflushed)
 )]
 #[non_exhaustive]
 pub struct MissingRecords {
@@ -328,14 +324,16 @@ impl MissingRecords {
         evidence: PathBuf,
         may_be_unflushed: bool,
     ) -> Self {
-        let remedy = if evidence.ends_with("redrive-manifest") {
-            "restore the missing segments or use another replica; if this directory was copied over an older copy, copy it \
-             again to an empty one"
-        } else {
-            "restore the missing segments or use another replica"
-        };
+        let remedy = "restore the missing segments or use another replica";
         Self { directory, offsets, evidence, may_be_unflushed, remedy }
     }
+}
+
+fn copy_advice(evidence: &std::path::Path, may_be_unflushed: bool) -> &'static str {
+    if may_be_unflushed || !evidence.ends_with("redrive-manifest") {
+        return "";
+    }
+    "; if this is a copy of a running directory, or over an older copy, copy the stopped directory into an empty one"
 }
 
 /// The `operation` of an [`Error::Io`] from a failed sync.

@@ -467,8 +467,12 @@ impl Log {
         &self,
         append: impl FnOnce(&mut Writer) -> Result<Option<AppendInfo>, AppendError>,
     ) -> Result<Option<Appended>, AppendError> {
-        let appended = self.change(|writer| append(writer).map(|info| self.with_ticket(info)))?;
-        self.finish_append(appended)
+        let try_append = |writer: &mut Writer| (!writer.refuses_appends).then(|| append(writer)).transpose();
+        let appended =
+            self.change(|writer| try_append(writer).map(|tried| tried.map(|info| self.with_ticket(info))))?;
+        // This error arises outside the change, so it does not poison the log.
+        let no_space = || Error::io("append to", self.directory())(ErrorKind::StorageFull.into());
+        self.finish_append(appended.ok_or_else(no_space)?)
     }
 
     /// Adds the ticket to the result of an append. The caller must still hold the writer lock, so that no truncation

@@ -112,7 +112,7 @@ pub struct LogConfig {
     /// `min.compaction.lag.ms`: minimum age of a record before it can be compacted. Default 0.
     pub min_compaction_lag_ms: i64,
     /// `max.compaction.lag.ms`: the age at which a record's segment is compacted regardless of the dirty ratio, at
-    /// least 1. Default 2^63 − 1.
+    /// least 1. The active segment needs an append to roll first. Default 2^63 − 1.
     pub max_compaction_lag_ms: i64,
     /// `min.cleanable.dirty.ratio`: the fraction of the log, 0 to 1, that must be dirty before it is compacted.
     /// Default 0.5.
@@ -130,7 +130,7 @@ pub struct LogConfig {
     /// `message.timestamp.after.max.ms`: how far in the future a record's timestamp may be. Default 1 hour.
     pub message_timestamp_after_max_ms: i64,
     /// `file.delete.delay.ms`: ms between the renaming of a file to `.deleted` and its removal. Default 60 000.
-    /// At that default, [`Logs`](crate::Logs#upkeep) does not wait.
+    /// At that default, [`Logs`](crate::Logs#upkeep) waits only for a deleted partition.
     pub file_delete_delay_ms: i64,
     /// `producer.id.expiration.ms` (a broker setting): idle time after which a producer expires, at least 1. Default
     /// 1 day.

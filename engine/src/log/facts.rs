@@ -18,6 +18,10 @@ use crate::journal::{AbortDigest, Fact};
 use crate::segment::segment::Segment;
 
 impl Log {
+    pub(crate) fn has_journal(&self) -> bool {
+        self.core.journal.get().is_some()
+    }
+
     /// Queues a fact for the journal's next frame, and returns whether it is new.
     pub(crate) fn queue_fact(&self, fact: Fact) -> bool {
         self.core.journal.get().is_some_and(|log| log.queue_fact(fact))

@@ -697,6 +697,8 @@ impl Log {
         let verifies = from.lock().producers.verifies_transactions;
         self.set_transaction_verification(verifies);
         self.set_limits(from.limits());
+        self.set_reclaim(from.reclaim_settings());
+        self.refuse_appends(from.lock().refuses_appends);
         self.set_write_coalescing(from.lock().coalesces);
         self.set_durability(from.durability(), from.core.syncer())
     }

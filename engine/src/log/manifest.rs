@@ -128,13 +128,29 @@ impl Manifest {
         self.truncating_to.is_none().then_some(self.active)
     }
 
-    /// Applies the rule to the segments that were `found` on disk, which are sorted by base offset. An earlier segment
-    /// that is not recorded is ignored.
-    pub(crate) fn compare(&self, found: &[SegmentSize]) -> ManifestVerdict {
-        let mut differences = self.differences(&self.sealed, found);
+    /// Whether the segment at `base_offset` is the active one or later, or is in one of the lists.
+    pub(crate) fn explains(&self, base_offset: Offset) -> bool {
+        let has =
+            |list: &[SegmentSize]| list.binary_search_by_key(&base_offset, |one| one.base_offset).is_ok();
+        base_offset >= self.active || has(&self.sealed) || has(self.swapped_in())
+    }
+
+    pub(crate) fn is_swapped_out(&self, base_offset: Offset) -> bool {
+        self.swap.as_ref().is_some_and(|swap| swap.offsets.contains(&base_offset))
+    }
+
+    /// The new segments of the swap.
+    pub(crate) fn swapped_in(&self) -> &[SegmentSize] {
+        self.swap.as_ref().map_or(&[], |swap| &swap.new)
+    }
+
+    /// Applies the rule to the segments that were `found` on disk, which are sorted by base offset. It ignores a segment
+    /// that it does not [explain](Self::explains), and the removal of one below the checkpointed `log_start`.
+    pub(crate) fn compare(&self, found: &[SegmentSize], log_start: Option<Offset>) -> ManifestVerdict {
+        let mut differences = self.differences(&self.sealed, found, log_start);
         if let Some(swap) = &self.swap {
             // Recovery completes or undoes a swap, so the log has all the old segments or all the new ones.
-            let after_swap = self.differences(&self.sealed_after_swap(), found);
+            let after_swap = self.differences(&self.sealed_after_swap(), found, log_start);
             let is_replaced =
                 |difference: &Difference| swap.offsets.contains(&difference.recorded.base_offset);
             if !after_swap.iter().any(is_replaced) {
@@ -171,7 +187,12 @@ impl Manifest {
     }
 
     /// The segments of `sealed` that were not `found` with their size, unless a change that has begun explains that.
-    fn differences(&self, sealed: &[SegmentSize], found: &[SegmentSize]) -> Vec<Difference> {
+    fn differences(
+        &self,
+        sealed: &[SegmentSize],
+        found: &[SegmentSize],
+        log_start: Option<Offset>,
+    ) -> Vec<Difference> {
         let bytes_at = |base_offset: Offset| {
             let number = found.binary_search_by_key(&base_offset, |segment| segment.base_offset).ok()?;
             Some(found[number].bytes)
@@ -190,6 +211,7 @@ impl Manifest {
 
             let found_bytes = bytes_at(base);
             let is_explained = match found_bytes {
+                None if Some(end) <= log_start => true,
                 None => is_truncated_below(base) || (end <= self.deleting_below && !has_earlier),
                 Some(bytes) if bytes < recorded.bytes => is_truncated_below(end),
                 // If a roll has failed after it wrote the manifest, the segment has stayed active.

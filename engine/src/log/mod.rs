@@ -109,7 +109,9 @@ pub(crate) use changes::{LogChange, LogVersion};
 pub(crate) use compaction_gate::KeptTombstones;
 pub(crate) use compaction_marker::{compacting_below, marker_path, raise_marker};
 pub(crate) use journaled::{BYPASS_BYTES_MIN, Verified};
-pub(crate) use recovery::{Opener, RECOVERY_CHECKPOINT, resume_point};
+pub(crate) use recovery::{
+    Action, Damage, Keeps, LogPlan, Opener, RECOVERY_CHECKPOINT, resume_point, without_remedy,
+};
 pub(crate) use replace::LastRecords;
 pub(crate) use state_files::{list_snapshots, note_if_failed_sync, read_epochs};
 pub(crate) use view::OffsetsWatch;

@@ -138,4 +138,9 @@ impl Log {
     pub(crate) fn set_reclaim(&self, reclaim: Reclaim) {
         *self.core.reclaim.lock() = reclaim;
     }
+
+    /// Makes appends fail as on a full disk, or ends that. It waits for the append in progress.
+    pub(crate) fn refuse_appends(&self, refuses: bool) {
+        self.lock().refuses_appends = refuses;
+    }
 }

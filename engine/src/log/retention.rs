@@ -172,7 +172,7 @@ impl Log {
         let retention_ms = writer.config.retention_ms;
         if retention_ms >= 0 {
             while let Some(segment) = deletable(first_kept) {
-                let age_ms = now_ms.saturating_sub(segment.largest_timestamp()?);
+                let age_ms = now_ms.saturating_sub(self.retention_timestamp(segment)?);
                 if age_ms <= retention_ms {
                     break;
                 }
@@ -186,6 +186,14 @@ impl Log {
         }
         self.raise_log_start(writer, base_of(first_kept))?;
         Ok(passes)
+    }
+
+    /// The time from which retention counts a segment's age.
+    pub(super) fn retention_timestamp(&self, segment: &Segment) -> Result<i64, Error> {
+        match segment.largest_timestamp()? {
+            0 if self.reclaim_settings().ignores_zero_timestamp => segment.modified_ms(),
+            timestamp => Ok(timestamp),
+        }
     }
 
     /// Deletes the first segment, if all of it is below the log start.

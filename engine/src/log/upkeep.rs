@@ -101,7 +101,9 @@ impl Log {
         if !has_limit || is_kept || self.topic_partition().topic == TRANSACTION_STATE_TOPIC {
             return Ok(None);
         }
-        Ok(Some(segments[0].largest_timestamp()?.saturating_add(config.retention_ms).saturating_add(1)))
+        Ok(Some(
+            self.retention_timestamp(&segments[0])?.saturating_add(config.retention_ms).saturating_add(1),
+        ))
     }
 
     /// A Unix time in ms before which no producer expires, unless a change comes first.

@@ -95,6 +95,8 @@ pub(super) struct Writer {
     pub(super) truncations: u64,
     /// Whether an open or a close reuses a recent producer snapshot instead of taking a new one.
     pub(super) keeps_recent_snapshot: bool,
+    /// Whether the free disk space is needed to free more.
+    pub(super) refuses_appends: bool,
 }
 
 /// Loads the indexes before their files are deleted, for readers that still hold the segment. Errors are ignored.

@@ -21,14 +21,15 @@ mod view;
 
 pub use crate::error::MissingRecords;
 pub use files::directory_name::{DirectoryName, DirectoryState};
-pub(crate) use files::settings_file::SETTINGS_HEADER;
+pub(crate) use files::settings_file::{SETTINGS_HEADER, belongs_to_store};
 pub use journal_recovery::JournalStatus;
 pub(crate) use journal_recovery::{
     AcknowledgedEnds, FileFault, JournalRecovery, expirations, policy_checksum, restore_witness,
 };
 pub use manager::{AddedMarkers, LogDirRecovery, LogManager, OpenOptions, StoppedLog, check_duplicates};
 pub(crate) use manager::{
-    OpenPlan, create_directory, discard_partition, refuse_foreign_directory, remove_tree, sync_parent,
+    Admission, OpenPlan, create_directory, discard_partition, refuse_foreign_directory, remove_tree, reserve,
+    sync_parent, take_over,
 };
 pub use txn_markers::{EndedResult, EndedTransaction, LedLog, MarkerError, WrittenMarker, end_transactions};
 pub use view::{

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crate::compaction::{Cleaner, Interest, LogCleanerConfig, StoreCleaner};
@@ -12,7 +13,7 @@ use crate::io::Freeing;
 use crate::log::core::Reclaim;
 use crate::log::{Log, LogConfig};
 use crate::log_dir::LogManager;
-use crate::machine::sync::OnceLock;
+use crate::machine::sync::{AtomicBool, Mutex, OnceLock};
 use crate::scheduler::{Due, Failure, Occasion, Policy, Role, Runner, Scheduler, WallClock};
 use crate::types::{Offset, TopicPartition};
 use crate::upkeep;
@@ -21,7 +22,7 @@ use crate::upkeep;
 const TICK: Duration = Duration::from_millis(100);
 // The least times between two runs of a job.
 const RETENTION_INTERVAL_MS: i64 = 1000;
-const CHECKPOINT_INTERVAL_MS: i64 = 5000;
+pub(super) const CHECKPOINT_INTERVAL_MS: i64 = 5000;
 const PRODUCER_EXPIRATION_INTERVAL_MS: i64 = 300_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,6 +34,7 @@ enum Job {
     RemovePartitions,
     /// Frees the disk space of deleted files.
     Free,
+    FillReserve,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,6 +62,7 @@ impl Job {
             Self::Partition(Work::RemoveSegments, _) => ("removing deleted segments", "free", None),
             Self::RemovePartitions => ("removing deleted partitions", "free", None),
             Self::Free => ("free", "free", None),
+            Self::FillReserve => ("filling the reserve", "free", None),
         };
         let threads = if matches!(self, Self::Partition(Work::Compact, _)) { cleaner_threads } else { 1 };
         Policy { name, lane, threads, role: Role::Duty, interval_ms }
@@ -73,12 +76,16 @@ pub(super) struct Jobs {
     /// The time from a change of a log until Kafka's rules are applied to it (`log.cleaner.backoff.ms`).
     cleaner_backoff: Duration,
     scheduler: Scheduler<Job>,
-    freeing: Freeing,
+    pub(super) freeing: Freeing,
+    /// Locked while the reserve is written.
+    pub(super) is_reserve_released: Mutex<bool>,
+    /// Whether the reserve lacks space for a new log, or has not fitted on the disk.
+    pub(super) is_reserve_short: AtomicBool,
     opened: Instant,
     /// The high watermarks at the open, if the previous lifetime has ended in a crash.
     published_before_crash: BTreeMap<TopicPartition, Offset>,
-    /// The name of the first job that has panicked, and the message.
-    panic: OnceLock<(&'static str, String)>,
+    /// The name of the first job that has panicked or accepted a loss, and the message.
+    pub(super) lasting_failure: OnceLock<(&'static str, String)>,
 }
 
 impl Jobs {
@@ -108,7 +115,9 @@ impl Jobs {
             freeing: Freeing::default(),
             opened: Instant::now(),
             published_before_crash: crashed.iter().map(published).collect(),
-            panic: OnceLock::new(),
+            is_reserve_released: Mutex::new(false),
+            is_reserve_short: AtomicBool::new(false),
+            lasting_failure: OnceLock::new(),
         });
 
         jobs.cleaner.add_root(Arc::clone(&jobs.root));
@@ -123,7 +132,6 @@ impl Jobs {
     /// Starts the upkeep of a log that was opened, created or reopened.
     pub(super) fn watch(&self, log: &Log) {
         log.set_reclaim(reclaim(&log.config()));
-        self.forget(log.topic_partition());
 
         let follow = Job::Partition(Work::Follow, Arc::new(log.topic_partition().clone()));
         let scheduler = self.scheduler.clone();
@@ -131,6 +139,18 @@ impl Jobs {
         log.listen(move || scheduler.schedule(&follow, upkeep::next_tick(opened, TICK)));
         // The job arms the listener, so it must not run before there is one.
         self.schedule(Work::Follow, log, self.next_tick());
+    }
+
+    /// Starts the upkeep of a partition's log, and returns it, unless that is still the `old` one.
+    pub(super) fn watch_successor(&self, name: &TopicPartition, old: Option<&Arc<Log>>) -> Option<Arc<Log>> {
+        let new = self.root.log(name).filter(|new| old.is_none_or(|old| !Arc::ptr_eq(old, new)))?;
+        match old {
+            // This visits the jobs of all logs.
+            Some(_) => self.forget(name),
+            None => self.is_reserve_short.store(true, Ordering::Release),
+        }
+        self.watch(&new);
+        Some(new)
     }
 
     /// Drops the jobs and failures of a log that was deleted or replaced.
@@ -152,7 +172,7 @@ impl Jobs {
         }
         let uncleanable = self.cleaner.metrics().uncleanable.pop_first();
         let compaction = uncleanable.map(|(name, why)| ("compaction", format!("{name}: {}", why.reason)));
-        match self.panic.get().cloned().or(self.scheduler.failure()).or(compaction) {
+        match self.lasting_failure.get().cloned().or(self.scheduler.failure()).or(compaction) {
             Some((task, reason)) => Err(Error::Background { task, reason }),
             None => Ok(()),
         }
@@ -186,7 +206,7 @@ impl Jobs {
         health.and(removed.map(drop))
     }
 
-    fn next_tick(&self) -> Due {
+    pub(super) fn next_tick(&self) -> Due {
         upkeep::next_tick(self.opened, TICK)
     }
 
@@ -251,7 +271,14 @@ impl Jobs {
         // compact only below the stored high watermark.
         let before_crash = self.published_before_crash.get(log.topic_partition());
         let is_urgent = before_crash.is_some_and(|published| log.high_watermark() > *published);
-        let delay_ms = if is_urgent { 0 } else { CHECKPOINT_INTERVAL_MS };
+        self.schedule_checkpoint(if is_urgent { 0 } else { CHECKPOINT_INTERVAL_MS });
+        if self.is_reserve_short.load(Ordering::Acquire) {
+            self.scheduler.schedule(&Job::FillReserve, Due::Now);
+        }
+    }
+
+    /// Schedules the checkpoint, but not within `delay_ms` of the open.
+    pub(super) fn schedule_checkpoint(&self, delay_ms: i64) {
         let first_checkpoint = self.opened + Duration::from_millis(delay_ms.unsigned_abs());
         self.scheduler.schedule(&Job::CheckpointDirectory, Due::At(first_checkpoint));
     }
@@ -269,7 +296,18 @@ impl Runner<Job> for Jobs {
                     result => Ok(result?),
                 }
             }
-            Job::CheckpointDirectory => Ok(self.root.checkpoint().map(|()| None)?),
+            Job::CheckpointDirectory => {
+                // An open cuts damage after the recovery point, so that must cover the synced records. A failed sync
+                // poisons the log, which `check` reports.
+                for log in self.root.logs().iter().filter(|log| log.durable_offset() > log.recovery_point()) {
+                    let _ = log.flush(log.durable_offset());
+                }
+                Ok(self.root.checkpoint().map(|()| None)?)
+            }
+            Job::FillReserve => {
+                self.fill_reserve();
+                Ok(None)
+            }
             Job::RemovePartitions => {
                 let now_ms = SystemClock.now_ms();
                 let removed = self.root.unlink_deleted(now_ms, &self.freeing);
@@ -285,7 +323,7 @@ impl Runner<Job> for Jobs {
 
     fn panicked(&self, name: &'static str, reason: String) {
         tracing::error!(job = name, reason, "a background job has panicked");
-        let _ = self.panic.set((name, reason));
+        let _ = self.lasting_failure.set((name, reason));
     }
 }
 
@@ -304,6 +342,8 @@ fn reclaim(config: &LogConfig) -> Reclaim {
         compacts_dead_data: upkeep::may_compact_early(config) && !has_own_schedule,
         // The caller may have replicas, which must not miss a marker.
         drops_markers: false,
+        // A record has timestamp 0 by default.
+        ignores_zero_timestamp: true,
         skips_delete_delay: config.file_delete_delay_ms == default.file_delete_delay_ms,
     }
 }

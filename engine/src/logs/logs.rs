@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
-use super::jobs::{Jobs, active_base_offset};
+use super::jobs::{CHECKPOINT_INTERVAL_MS, Jobs, active_base_offset};
 use super::options::{LogsOptions, cores};
 use crate::coordinator::{Clock, SystemClock};
 use crate::error::{Error, MissingRecords};
+use crate::io::{FileCache, FileSystem};
 use crate::log::Log;
-use crate::log_dir::DirectoryName;
+use crate::log_dir::{DirectoryName, LogManager, reserve};
 use crate::replay::{Loaded, Replay, ReplayedPartition};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
@@ -56,7 +57,7 @@ const NO_BROKER_EPOCH: i64 = -1;
 /// | compaction | once most of a log is dead, and that is 1 MiB and its equal share of 16 MiB; or by Kafka's rules |
 /// | retention | within about a second of a segment exceeding a limit |
 /// | freeing the files that those two have replaced | at once, or when their last reader or [map](Self::replay) is dropped |
-/// | a flush | after a roll |
+/// | a flush | after a roll, and of the synced records before each checkpoint |
 /// | the checkpoint files | within five seconds of a change |
 /// | expiring producers | at most every five minutes |
 ///
@@ -76,6 +77,8 @@ pub struct Logs {
     /// `None` only during a close.
     jobs: Option<Arc<Jobs>>,
     options: LogsOptions,
+    /// The default storage. It is unused if the options have one.
+    files: FileCache,
     suspected_losses: Vec<MissingRecords>,
 }
 
@@ -90,12 +93,13 @@ impl Logs {
     /// lost [flushed](Log::flush) records, and starts the upkeep. `options` is a [`LogConfig`](crate::log::LogConfig) for all topics, or
     /// [`LogsOptions`].
     ///
-    /// **Retention starts at once, and Kafka's default is to delete records after seven days.**
+    /// **Retention starts at once, and Kafka's default is to delete records after seven days.** A segment whose
+    /// timestamps are all 0 is as old as its file.
     ///
     /// # Errors
     /// - [`Error::MissingRecords`], [`Error::Inconsistent`] or [`Error::Corrupt`] for a refused log, unless the options
     ///   [skip those](LogsOptions::skip_refused).
-    /// - [`Error::Config`] for an invalid setting, or the directory of a [`Store`](crate::Store).
+    /// - [`Error::Config`] for an invalid setting, or a directory in which a [`Store`](crate::Store) has stored a topic.
     /// - [`Error::HeldByBroker`] if the directory is open, and the other errors of
     ///   [`LogManager::open`](crate::log_dir::LogManager::open).
     pub fn open(path: impl AsRef<Path>, options: impl Into<LogsOptions>) -> Result<Self, Error> {
@@ -104,9 +108,30 @@ impl Logs {
 
     fn open_with(path: &Path, options: LogsOptions) -> Result<Self, Error> {
         let cleaner = Jobs::new_cleaner(&options.cleaner)?;
-        let (root, suspected_losses) = options.open_root(path)?;
-        let jobs = Jobs::start(root, cleaner, &options.cleaner)?;
-        Ok(Self { jobs: Some(jobs), options, suspected_losses })
+        let files = FileCache::new(Arc::new(FileSystem), FileCache::default_limit());
+        let storage = options.storage.clone().unwrap_or_else(|| Arc::new(files.clone()));
+
+        let mut suspected_losses = Vec::new();
+        let mut opened = options.open_root(&storage, path, &mut suspected_losses);
+        let has_failed_log = |root: &LogManager| root.failed().values().any(Error::is_disk_full);
+        let was_full = opened.as_ref().map_or_else(Error::is_disk_full, has_failed_log);
+        if was_full && reserve::release(&*storage, path)? {
+            drop(opened);
+            opened = options.open_root(&storage, path, &mut suspected_losses);
+        }
+
+        let jobs = Jobs::start(opened?, cleaner, &options.cleaner)?;
+        let logs = Self { jobs: Some(jobs), options, files, suspected_losses };
+        logs.jobs().despite_full_disk(was_full, || Ok(()))?;
+        logs.jobs().fill_reserve();
+        logs.warn_of_small_cache();
+        Ok(logs)
+    }
+
+    fn warn_of_small_cache(&self) {
+        if self.options.storage.is_none() {
+            self.files.warn_if_outgrown(self.jobs().root.log_count());
+        }
     }
 
     fn jobs(&self) -> &Jobs {
@@ -119,20 +144,32 @@ impl Logs {
     /// After a crash, the high watermark is that of the last checkpoint. Without replicas, raise it with
     /// [`Log::sync_and_publish`].
     ///
+    /// After a full disk, this also recovers the other logs that it has poisoned, applies retention, and removes all deleted
+    /// files. Appends fail meanwhile. Drop each old handle, because it keeps the space of its segments in use.
+    ///
     /// # Errors
-    /// [`Error::NotRead`] for an illegal name or a refused log; [`Error::Io`].
+    /// [`Error::NotRead`] for an illegal name or a refused log; [`Error::Io`]; those of
+    /// [`LogManager::reopen`](crate::log_dir::LogManager::reopen).
     pub fn log(&self, topic: &str, partition: i32) -> Result<Arc<Log>, Error> {
         let jobs = self.jobs();
         let name = TopicPartition::new(topic, partition);
         jobs.root.check_process()?;
-        if let Some(log) = jobs.root.log(&name).filter(|log| !log.is_poisoned()) {
-            return Ok(log);
-        }
+        let old = match jobs.root.log(&name) {
+            Some(log) if !log.is_poisoned() => return Ok(log),
+            old => old,
+        };
 
+        let was_full = old.as_ref().is_some_and(|log| log.is_disk_full());
         let topic_id = None;
-        let log = jobs.root.create(&name, topic_id, self.options.config_of(topic), SystemClock.now_ms())?;
-        jobs.watch(&log);
-        Ok(log)
+        let log = jobs.despite_full_disk(was_full, || {
+            let created =
+                jobs.root.create(&name, topic_id, self.options.config_of(topic), SystemClock.now_ms());
+            // A reopen that reports a loss has replaced the log too.
+            jobs.watch_successor(&name, old.as_ref());
+            created
+        });
+        self.warn_of_small_cache();
+        log
     }
 
     /// All open logs, by topic and partition.
@@ -193,7 +230,7 @@ impl Logs {
     /// A load that overlaps a truncation may mix two versions of a log, and is repeated.
     fn replay_between_truncations(&self, logs: &[Arc<Log>]) -> Result<Loaded, Error> {
         let truncations = || logs.iter().map(|log| log.truncations()).collect::<Result<Vec<_>, _>>();
-        let replay = Replay::open(Arc::clone(&self.options.storage), Vec::<PathBuf>::new())?;
+        let replay = Replay::open(Arc::clone(&self.jobs().root.storage), Vec::<PathBuf>::new())?;
         loop {
             let before = truncations()?;
             let loaded = replay.clone().limits(logs[0].limits()).of_logs(logs).run()?;
@@ -207,7 +244,8 @@ impl Logs {
     /// so that offset is usually the log end offset at the time of the call.
     ///
     /// A pass leaves out each segment with an unpublished record or an open transaction, and all later ones. The call waits up
-    /// to a second for other threads to finish those. The old files are freed in the background.
+    /// to a second for other threads to finish those. The old files are freed in the background. Without new records, the
+    /// call does nothing, and so removes no expired tombstone.
     ///
     /// # Errors
     /// [`Error::Config`] if the log's policy is not `compact`, or it is not one of these logs; otherwise as
@@ -247,7 +285,12 @@ impl Logs {
         let name = TopicPartition::new(topic, partition);
         jobs.root.check_process()?;
         jobs.forget(&name);
-        let deleted = jobs.root.delete_after_recovery_point(&name, SystemClock.now_ms());
+        let was_full = jobs.root.log(&name).map(|log| log.is_disk_full());
+        let delete = || jobs.root.delete_after_recovery_point(&name, SystemClock.now_ms());
+        // A first attempt that meets a full disk may already have renamed the directory.
+        let deleted = jobs
+            .despite_full_disk(was_full == Some(true), delete)
+            .map(|existed| existed || was_full.is_some());
 
         // After an error, the log may still be open, or already renamed.
         if let Some(log) = jobs.root.log(&name) {
@@ -255,6 +298,7 @@ impl Logs {
         }
         jobs.cleaner.prune(topic);
         jobs.schedule_removal_of_partitions();
+        jobs.schedule_checkpoint(CHECKPOINT_INTERVAL_MS);
         deleted
     }
 

@@ -6,15 +6,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 
-use crate::checkpoint::StoreFileKind;
 use crate::compaction::LogCleanerConfig;
 use crate::coordinator::{Clock, SystemClock};
 use crate::error::{Error, MissingRecords};
-use crate::io::{FileSystem, Storage};
-use crate::log::{CleanupPolicy, Log, LogConfig, Opener};
+use crate::io::Storage;
+use crate::log::{CleanupPolicy, Damage, LogConfig, Opener};
 use crate::log_dir::files::layout::{HIGH_WATERMARKS, RECOVERY_POINTS};
-use crate::log_dir::{DirectoryName, DirectoryState, LogDir, LogManager, OpenOptions, PartitionDir};
-use crate::machine::sync::Mutex;
+use crate::log_dir::{
+    Admission, DirectoryName, DirectoryState, LogDir, LogManager, OpenOptions, OpenPlan, belongs_to_store,
+    take_over,
+};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
@@ -37,7 +38,7 @@ pub struct LogsOptions {
     config: LogConfig,
     topics: BTreeMap<String, LogConfig>,
     pub(super) cleaner: LogCleanerConfig,
-    pub(super) storage: Arc<dyn Storage>,
+    pub(super) storage: Option<Arc<dyn Storage>>,
     pub(super) skips_refused: bool,
 }
 
@@ -56,7 +57,7 @@ impl LogsOptions {
             config,
             topics: BTreeMap::new(),
             cleaner: LogCleanerConfig::default(),
-            storage: Arc::new(FileSystem),
+            storage: None,
             skips_refused: false,
         }
     }
@@ -76,10 +77,11 @@ impl LogsOptions {
         self
     }
 
-    /// Sets the storage. Default [`FileSystem`]. A [`FileCache`](crate::io::FileCache) bounds the open files.
+    /// Sets the storage. The default is the file system behind a [`FileCache`](crate::io::FileCache), which keeps the
+    /// logs within half of the descriptor limit. Yours is used as it is.
     #[must_use]
     pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
-        self.storage = storage;
+        self.storage = Some(storage);
         self
     }
 
@@ -99,23 +101,17 @@ impl LogsOptions {
         config
     }
 
-    /// Opens the directory with all checks. Also returns the losses that did not refuse it.
-    pub(super) fn open_root(&self, path: &Path) -> Result<(LogManager, Vec<MissingRecords>), Error> {
+    /// Opens the directory with all checks. It adds each loss that it accepts to `losses`, also if it then fails, because
+    /// recovery replaces the evidence.
+    pub(super) fn open_root(
+        &self,
+        storage: &Arc<dyn Storage>,
+        path: &Path,
+        losses: &mut Vec<MissingRecords>,
+    ) -> Result<LogManager, Error> {
         for config in self.topics.values().chain([&self.config]) {
             config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
         }
-        let found = LogDir::open_or_create(Arc::clone(&self.storage), path)?;
-        if found.has_file(StoreFileKind::Settings.facts().name)? {
-            // Retention with other settings than the store's could delete its records.
-            let reason = format!("{} belongs to a Store; open it with Store::open", found.root().display());
-            return Err(Error::Config { reason });
-        }
-
-        let mut losses = lost_partitions(&found);
-        if !self.skips_refused && !losses.is_empty() {
-            return Err(Error::MissingRecords(Box::new(losses.remove(0))));
-        }
-
         let options = OpenOptions {
             threads: cores(),
             config: &|name| self.config_of(&name.topic),
@@ -123,39 +119,44 @@ impl LogsOptions {
             now_ms: SystemClock.now_ms(),
             progress: None,
         };
-        let storage = Arc::clone(&self.storage);
-        let opener = Opener::Manager { resumes: false, keeps_flushed: true };
-        let unflushed = Mutex::new(Vec::new());
-        let check = |log: &PartitionDir| match found.check_complete(log) {
-            // A power loss may take records that were never flushed, so this log can be healthy.
-            Err(Error::MissingRecords(loss)) if loss.may_be_unflushed => {
-                unflushed.lock().push(*loss);
-                Ok(())
-            }
-            result => result,
-        };
-        let (root, _) = LogManager::open_as(opener, storage, path, &options, &check)?;
 
-        // Recovery has replaced the evidence of these losses, so warn of them even if the open now fails.
-        let mut unflushed = unflushed.into_inner();
-        for loss in root.logs().iter().filter_map(|log| lost_end(&found, log)) {
-            if !unflushed.iter().any(|known| known.directory == loss.directory) {
-                unflushed.push(loss);
+        let mut prepare = |dir: &LogDir| {
+            if belongs_to_store(&**storage, dir.root())? {
+                // Retention with other settings than the store's could delete its records.
+                let reason = format!("{} belongs to a Store; open it with Store::open", dir.root().display());
+                return Err(Error::Config { reason });
             }
-        }
-        for loss in &unflushed {
-            tracing::warn!(directory = ?loss.directory, offsets = ?loss.offsets, "unflushed records are missing");
-        }
+            take_over(dir)
+        };
+        let mut absent = Vec::new();
+        let mut admit = |dir: &LogDir, plan: &mut OpenPlan| {
+            absent = lost_partitions(dir);
+            let admission = Admission::new(dir, Opener::Logs);
+            plan.admit_all(dir.partitions(), options.threads.get(), |partition| admission.admit(partition));
+            match absent.first() {
+                _ if self.skips_refused => Ok(()),
+                Some(loss) => Err(Error::MissingRecords(Box::new(loss.clone()))),
+                None => plan.require_all(),
+            }
+        };
+        let (root, _) = LogManager::open_with(
+            Arc::clone(storage),
+            path,
+            &options,
+            Opener::Logs,
+            &mut prepare,
+            &mut admit,
+        )?;
+        absent.retain(|loss| !losses.contains(loss));
+        losses.extend(absent);
+        losses.extend_from_slice(root.suspected_losses());
         let root = if self.skips_refused { root } else { root.into_complete()? };
 
         // A crash during `LogManager::delete` leaves the partition's checkpoint entries. Once its `-delete` directory is
         // removed, they would look like a lost partition.
-        let deleted = deleted_partitions(&found);
+        let deleted = deleted_partitions(&root);
         root.forget_deleted(|name| deleted.contains(name) && !root.failed().contains_key(name))?;
-
-        losses.extend(unflushed);
-        losses.extend_from_slice(root.suspected_losses());
-        Ok((root, losses))
+        Ok(root)
     }
 }
 
@@ -172,28 +173,15 @@ fn lost_partitions(dir: &LogDir) -> Vec<MissingRecords> {
         let directory = dir.root().join(name.to_string());
         // The name of a log's directory is synced when it is created.
         let may_be_unflushed = false;
-        (end.0 > 0).then(|| {
-            MissingRecords::new(directory, Offset(0)..end, dir.root().join(evidence), may_be_unflushed)
-        })
+        let loss =
+            MissingRecords::new(directory, Offset(0)..end, dir.root().join(evidence), may_be_unflushed);
+        (end.0 > 0).then(|| Opener::Logs.advise(Damage::NoDirectory, loss))
     };
     dir.absent_recovery_points().into_iter().filter_map(loss).collect()
 }
 
-/// The published records that recovery has cut from a log, because they were damaged or gone. `before` is the directory as
-/// it was before that recovery.
-fn lost_end(before: &LogDir, log: &Log) -> Option<MissingRecords> {
-    // A broker does not lower its checkpoint before it truncates a log.
-    let is_from_broker = before.meta_properties().is_some();
-    let published = before.high_watermarks.get(log.topic_partition()).filter(|_| !is_from_broker)?;
-    let offsets = log.log_end_offset()..published;
-    // The files do not tell whether the caller had synced them before it raised the high watermark.
-    let may_be_unflushed = true;
-    let evidence = before.root().join(HIGH_WATERMARKS);
-    (!offsets.is_empty()).then(|| MissingRecords::new(log.directory(), offsets, evidence, may_be_unflushed))
-}
-
 /// The partitions that have a `-delete` directory.
-fn deleted_partitions(dir: &LogDir) -> Vec<TopicPartition> {
+fn deleted_partitions(dir: &LogManager) -> Vec<TopicPartition> {
     let names =
         dir.notices().iter().filter_map(|notice| DirectoryName::parse(notice.path.file_name()?.to_str()?));
     names.filter(|name| name.state == DirectoryState::Delete).map(|name| name.topic_partition).collect()

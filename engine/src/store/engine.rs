@@ -348,6 +348,8 @@ impl Engine {
         }
         // Empty the syncer's queue, because a log that is still in it would never be freed.
         syncer.sync_waiting();
+        // Nor must they keep the space of the files that the next store deletes.
+        context.files.close_idle();
         health.and(closed.map_err(StoreError::from))
     }
 

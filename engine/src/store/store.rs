@@ -173,7 +173,7 @@ impl Store {
         Metrics::collect(&self.0.requests, &self.0.cleaner)
     }
 
-    /// The offset gaps that the open has accepted, although they may be lost segments; see
+    /// The losses that the open has accepted, such as the end of a replica's log; see
     /// [`LogManager::suspected_losses`](crate::log_dir::LogManager::suspected_losses).
     ///
     /// # Errors
@@ -219,7 +219,7 @@ impl Store {
     pub fn release_reserve(&self) -> Result<()> {
         let mut directory = self.writable_directory()?;
         directory.is_reserve_released = true;
-        reserve::release(&*self.0.context().options.storage, directory.root.path())
+        Ok(reserve::release(&*self.0.context().options.storage, directory.root.path()).map(drop)?)
     }
 
     /// Writes `redrive-reserve` again, as far as the disk allows.

@@ -19,6 +19,7 @@ use self::Step::{
 };
 use super::settings::Owner::{self, Logs, Manager, Replica, Store};
 use super::settings::{Feature, Setting};
+use crate::faults::FaultKind;
 
 /// One call, or a few that belong together. The steps of an operation go on after an error, as an application may.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,8 +42,8 @@ pub(super) enum Step {
     End(i64),
     /// Commits a record with a value of this length, and a short one in the other partition.
     Commit(usize),
-    /// Makes an append fail, which poisons the log.
-    FailWrite,
+    /// Makes an append fail in this way, which poisons the log.
+    FailWrite(FaultKind),
     Sync,
     Flush,
     Roll,
@@ -156,7 +157,8 @@ static OPERATIONS: &[Operation] = &[
     Operation::new("close-log", &[Manager], &[CloseLog]),
     Operation::new("replace-other", &[Manager], &[On(1), Delete, RemoveDeleted, Create]),
     Operation::new("replace", ALL, &[Delete, Create, Append(SHORT), Sync]),
-    Operation::new("reopen", BARE, &[FailWrite, Create, Append(SHORT), Sync]),
+    Operation::new("reopen", BARE, &[FailWrite(FaultKind::Io), Create, Append(SHORT), Sync]),
+    Operation::new("use-reserve", &[Logs], &[FailWrite(FaultKind::DiskFull), Create, Append(SHORT), Sync]),
     Operation::new("restart", ALL, &[Close, Open, Append(SHORT), Sync]),
 ];
 

@@ -110,9 +110,10 @@ impl Session {
             Step::End(producer) if is_journaled => self.end_through_coordinator(producer, partition),
             Step::End(producer) => self.append(partition, NewBatch::of(Content::Marker { producer })),
             Step::Commit(value_len) => self.commit(value_len),
-            Step::FailWrite => {
+            Step::FailWrite(kind) => {
+                self.ledger().was_full |= kind == FaultKind::DiskFull;
                 self.has_fault.store(true, Relaxed);
-                self.disk.arm(Some(Fault::next(FaultKind::Io, Call::Write)));
+                self.disk.arm(Some(Fault::next(kind, Call::Write)));
                 let failed = self.run(&[Step::On(partition), Step::Append(SHORT), Step::Sync]);
                 self.disk.arm(None);
                 failed

@@ -45,6 +45,7 @@ fn write(root: &LogManager, segments: std::ops::Range<usize>) {
         NotationWriter::default().append(&log, &format!("{unique}n hot; n hot; n hot |"));
     }
     log.flush(log.log_end_offset()).expect("flushed");
+    root.checkpoint().expect("written");
 }
 
 fn prepared() -> (CrashStorage, Arc<LogManager>) {

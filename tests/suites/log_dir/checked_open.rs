@@ -470,9 +470,9 @@ fn a_high_watermark_without_a_recovery_point_shows_a_loss_at_every_open() {
     std::fs::write(dir.path().join("replication-offset-checkpoint"), "0\n1\nt 0 100\n").unwrap();
     std::fs::remove_file(dir.path().join("recovery-point-offset-checkpoint")).unwrap();
 
-    for _ in 0..2 {
-        assert_refused(&open_checked(&file_system(), dir.path()), 80..100);
-    }
+    assert_refused(&open_checked(&file_system(), dir.path()), 80..100);
+    // That open has removed the clean shutdown marker, so a power loss may now explain the files.
+    assert_eq!(offsets_of(open_checked(&file_system(), dir.path()).suspected_losses()), [(80, 100)]);
 }
 
 #[test]

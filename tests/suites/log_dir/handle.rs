@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::compaction::LogCleanerConfig;
+use redrive::internals::{Crash, crashed_copy};
 use redrive::io::{FileSystem, Storage};
 use redrive::log::{AppendError, CleanupPolicy, Log, LogConfig, MarkerRequest};
 use redrive::replay::Loaded;
@@ -16,6 +17,7 @@ use redrive::testing::{CrashFault, CrashStorage};
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionMetadata};
 use redrive::{
     Clock, Durability, Error, Isolation, Logs, LogsOptions, Offset, ProducerId, Store, SystemClock,
+    TopicConfig,
 };
 use redrive_tests::harness::faults::{Ending, Sweep, disk_with};
 use redrive_tests::harness::hooked::hooked;
@@ -192,7 +194,7 @@ fn publish_and_crash(disk: &CrashStorage, logs: Logs, values: &[&[u8]]) -> Outco
 }
 
 #[test]
-fn a_loss_of_published_records_that_were_never_flushed_is_reported() -> Outcome {
+fn after_a_checkpoint_and_a_kill_damage_in_synced_records_is_refused_and_so_is_a_lost_directory() -> Outcome {
     for loses_directory in [false, true] {
         let disk = disk_with("/logs", 0);
         publish_and_crash(&disk, open_on(&disk)?, &[b"12", b"11"])?;
@@ -203,9 +205,64 @@ fn a_loss_of_published_records_that_were_never_flushed_is_reported() -> Outcome 
             assert!(matches!(open_on(&disk), Err(Error::MissingRecords(_))));
         } else {
             disk.open_writable(&directory.join(log_name(0)))?.write_at(70, b"damage")?;
-            assert_eq!(open_on(&disk)?.suspected_losses()[0].offsets, Offset(0)..Offset(2));
+            assert!(matches!(open_on(&disk), Err(Error::Inconsistent { .. })));
         }
     }
+    Ok(())
+}
+
+#[test]
+fn after_a_pass_and_a_kill_a_key_has_its_new_value() -> Outcome {
+    let disk = disk_with("/logs", 0);
+    let logs = open_on(&disk)?;
+    let log = logs.log("stock", 0)?;
+    put(&log, "apples", b"12")?;
+    put(&log, "apples", b"11")?;
+    log.sync_and_publish()?;
+    logs.compact(&log)?;
+
+    let killed = crashed_copy(&disk, Crash::Kill);
+
+    assert_eq!(values(&*open_on(&killed)?.log("stock", 0)?)?, [b"11"]);
+    Ok(())
+}
+
+#[test]
+fn a_poisoned_log_that_has_lost_flushed_records_stays_poisoned_and_one_that_has_lost_others_says_so_once()
+-> Outcome {
+    for (lost, is_flushed) in [
+        ("stock-0", true),
+        ("stock-0/00000000000000000000.log", true),
+        ("stock-0/00000000000000000000.log", false),
+    ] {
+        let disk = disk_with("/logs", 0);
+        let logs = open_on(&disk)?;
+        let log = logs.log("stock", 0)?;
+        put(&log, "apples", b"12")?;
+        log.update_high_watermark(Offset(1))?;
+        is_flushed.then(|| log.flush(Offset(1))).transpose()?;
+        disk.set_fault(disk.operations(), CrashFault::IoFromHere);
+        assert!(put(&log, "apples", b"11").is_err());
+        disk.clear_fault();
+        disk.rename(&Path::new("/logs").join(lost), Path::new("/elsewhere"))?;
+
+        assert!(logs.log("stock", 0).is_err(), "{lost}");
+        assert_eq!([logs.log("stock", 0).is_err(), logs.check().is_err()], [is_flushed; 2], "{lost}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_record_with_the_default_timestamp_is_as_old_as_its_file() -> Outcome {
+    let dir = tempfile::tempdir()?;
+    let logs = Logs::open(&dir, LogConfig::default())?;
+    let log = logs.log("clicks", 0)?;
+    log.append_batch(BatchBuilder::new(Offset(0)).push(&NewRecord::default())?, 0, 0)?;
+    log.sync_and_publish()?;
+
+    let eight_days_ms = 8 * 86_400_000;
+    assert_eq!(log.delete_old_segments(SystemClock.now_ms())?.count(), 0);
+    assert_eq!(log.delete_old_segments(SystemClock.now_ms() + eight_days_ms)?.count(), 1);
     Ok(())
 }
 
@@ -311,9 +368,11 @@ fn a_corrupt_record_fails_a_replay_unless_the_options_skip_refused_logs() -> Out
 }
 
 #[test]
-fn the_directory_of_a_store_is_refused() -> Outcome {
+fn the_directory_of_a_store_is_refused_once_that_has_stored_a_topic() -> Outcome {
     let dir = tempfile::tempdir()?;
     Store::open(&dir)?.close()?;
+    Logs::open(&dir, LogConfig::default())?.close()?;
+    Store::open(&dir)?.topic("orders", TopicConfig::partitions(1))?;
 
     let error = Logs::open(&dir, LogConfig::default()).unwrap_err();
 
@@ -417,9 +476,8 @@ fn lifetime(disk: &CrashStorage, published: &mut Option<i16>) -> Outcome {
         log.sync_and_publish()?;
         log.flush(log.log_end_offset())?;
     }
-    // A deletion writes the checkpoints, so the second partition has entries there when its own turn comes.
-    logs.log("empty", 0)?;
-    logs.delete("empty", 0)?;
+    // A pass writes the checkpoints, so the partition has entries there when it is deleted.
+    logs.compact(&logs.log("deleted", 0)?)?;
     logs.delete("deleted", 0)?;
     Ok(logs.close()?)
 }

@@ -230,7 +230,10 @@ fn a_recovery_point_or_high_watermark_after_the_log_end_is_no_loss() -> Outcome 
     for ending in [Ending::Closed, Ending::Killed] {
         let image = directory(ending)?;
         for name in [RECOVERY_POINTS, HIGH_WATERMARKS] {
-            open_whole(&restore(&replaced(&image, name, "events 0 12", "events 0 92")), name)?;
+            open_whole(
+                &restore(&changed(&image, name, |bytes| *bytes = b"0\n1\nevents 0 92\n".to_vec())),
+                name,
+            )?;
         }
     }
     Ok(())

@@ -71,7 +71,7 @@ fn a_copy_that_began_before_a_commit_does_not_open_with_half_of_it() -> Outcome 
             let mut copy = before.clone();
             newer.iter().for_each(|directory| take_from(&mut copy, &after, directory));
             let error = refusal(&copy).map_err(|error| format!("{id}, {newer:?}: {error}"))?;
-            assert!(error.contains("does not match the rest of the store"), "{error}");
+            assert!(error.contains("does not match the rest of its directory"), "{error}");
         }
     }
     Ok(())

@@ -460,7 +460,7 @@ fn a_follower_whose_recovery_would_cut_a_sealed_segment_is_refused_until_its_end
 
     let options = options(&follower.storage).clock(follower.clock.clone());
     let error = options.clone().open(DIR).err().ok_or("the replica opens")?.to_string();
-    assert!(error.contains("delete this segment and the later ones"), "{error}");
+    assert!(error.contains("cannot fetch the middle of a log"), "{error}");
 
     for base in &bases[1..] {
         follower.storage.remove_file(path(*base, "log").as_ref())?;

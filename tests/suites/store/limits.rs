@@ -1,19 +1,23 @@
-//! A store with little disk space or address space, and with a slow disk.
+//! A store and `Logs` with little disk space, address space or descriptors, and with a slow disk.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::process::Command;
 use std::sync::{Arc, Barrier};
 
+use redrive::batch::BatchBuilder;
 use redrive::io::{Entry, EntryKind, FileCache, FileSystem, Storage, WritableFile};
+use redrive::log::{Log, LogConfig};
 use redrive::store::{Store, StoreError, TopicConfig};
 use redrive::testing::CrashStorage;
+use redrive::{Clock, Logs, LogsOptions, NewRecord, Offset, SystemClock};
 use redrive_tests::harness::hooked::{Hooks, with_hooks};
+use redrive_tests::harness::log::fill;
 
 use super::support::{DIR, Outcome, commit, eager, eventually, values};
 
 const BLOCK: u64 = 4096;
-const CHILD: &str = "REDRIVE_ADDRESS_SPACE_CHILD";
+const CHILD: &str = "REDRIVE_LIMITED_CHILD";
 
 /// A disk with a capacity in bytes. Creating the directory `slow-1` waits twice for the barrier.
 #[derive(Clone, Debug)]
@@ -179,17 +183,90 @@ fn commits_continue_while_a_topic_is_created() -> Outcome {
 }
 
 #[test]
+fn on_a_full_disk_logs_recover_once_records_have_expired_or_a_partition_is_deleted() -> Outcome {
+    for call in ["log", "delete", "open"] {
+        let disk = Disk::new(2 << 20);
+        let config = LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
+        let options =
+            LogsOptions::new(config).storage(with_hooks(Arc::new(disk.files.clone()), disk.clone()));
+        let mut logs = Logs::open("/data", options.clone())?;
+        let append = |log: &Log, timestamp| -> Outcome {
+            let record = NewRecord { timestamp, value: Some(&[7; 20_000]), ..NewRecord::default() };
+            log.append_batch(BatchBuilder::new(Offset(0)).push(&record)?, 0, timestamp)?;
+            Ok(())
+        };
+
+        // Retention leaves the records alone until they are published.
+        let [old, new] = [logs.log("old", 0)?, logs.log("new", 0)?];
+        let long_ago_ms = 1;
+        (0..60).try_for_each(|_| append(&old, long_ago_ms))?;
+        while append(&new, SystemClock.now_ms()).is_ok() {}
+        disk.fill("foreign")?;
+        let kept = new.log_end_offset();
+        if call != "delete" {
+            old.sync_and_publish()?;
+        }
+
+        match call {
+            "log" => {}
+            "delete" => assert!(logs.delete("old", 0)?),
+            _ => {
+                assert!(logs.close().is_err());
+                logs = Logs::open("/data", options)?;
+                logs.log("old", 0)?.sync_and_publish()?;
+                eventually(|| logs.log("old", 0).is_ok_and(|log| log.size() == 0) && disk.free() > 1 << 20);
+            }
+        }
+        let new = logs.log("new", 0)?;
+        assert_eq!(new.log_end_offset(), kept, "{call}");
+        (0..30).try_for_each(|_| append(&new, SystemClock.now_ms()))?;
+        logs.close()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn logs_reopen_more_partitions_than_there_are_descriptors_and_a_closed_store_keeps_none() -> Outcome {
+    if !is_under_limit("-n 128")? {
+        return Ok(());
+    }
+    let dir = redrive_tests::scale::scratch_dir()?;
+    for _ in 0..2 {
+        let logs = Logs::open(&dir, LogConfig::default())?;
+        (0..200).try_for_each(|partition| logs.log("clicks", partition).map(|log| _ = fill(&log, 1)))?;
+        logs.close()?;
+    }
+
+    let store = Store::open(&dir)?;
+    let orders = store.topic("orders", TopicConfig::partitions(1))?;
+    commit(&store.producer("p")?, &orders, "value")?;
+    assert_eq!(values(&orders, 0).len(), 1);
+    store.close()?;
+    let open = std::fs::read_dir("/proc/self/fd")?.flatten().flat_map(|entry| entry.path().read_link());
+    assert_eq!(Vec::from_iter(open.filter(|path| path.starts_with(&dir))), [Path::new(""); 0]);
+    let maps = std::fs::read_to_string("/proc/self/maps")?;
+    assert!(!maps.contains(&*dir.path().to_string_lossy()), "{maps}");
+    Ok(())
+}
+
+/// Returns true in a child process. Otherwise runs the test again in one, under this option of `ulimit`.
+fn is_under_limit(limit: &str) -> Outcome<bool> {
+    if std::env::var_os(CHILD).is_some() {
+        return Ok(true);
+    }
+    let output = Command::new("sh")
+        .args(["-c", &format!(r#"ulimit {limit} && exec "$@""#), "sh"])
+        .arg(std::env::current_exe()?)
+        .args(["--exact", std::thread::current().name().ok_or("a test has a name")?])
+        .envs([(CHILD, "1"), ("MALLOC_ARENA_MAX", "4")])
+        .output()?;
+    assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");
+    Ok(false)
+}
+
+#[test]
 fn many_partitions_and_large_files_are_read_in_4_gib_of_address_space() -> Outcome {
-    // The test runs itself again under the limit.
-    if std::env::var_os(CHILD).is_none() {
-        let name = "limits::many_partitions_and_large_files_are_read_in_4_gib_of_address_space";
-        let output = Command::new("sh")
-            .args(["-c", r#"ulimit -v 4194304 && exec "$@""#, "sh"])
-            .arg(std::env::current_exe()?)
-            .args(["--exact", name])
-            .envs([(CHILD, "1"), ("MALLOC_ARENA_MAX", "4")])
-            .output()?;
-        assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");
+    if !is_under_limit("-v 4194304")? {
         return Ok(());
     }
 

@@ -301,7 +301,7 @@ fn compaction_just_before_a_snapshot_is_no_error() {
 
     // Compaction removes the aborted batch, after recovery has written the snapshots.
     // A broker that does this leaves no valid manifest.
-    fs::remove_file(path.with_file_name("redrive-manifest")).unwrap();
+    fs::remove_file(path.with_file_name("09223372036854775805.index.deleted")).unwrap();
     fs::write(path, log[0].encode()).unwrap();
     run("verify", &[&root]).expect(0);
 }

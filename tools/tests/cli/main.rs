@@ -58,6 +58,7 @@ mod offsets_past;
 mod offsets_ranges;
 mod offsets_topic_ids;
 mod open_files;
+mod openers;
 mod out_volume;
 mod process;
 mod producers;

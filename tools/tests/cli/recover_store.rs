@@ -424,26 +424,3 @@ fn a_torn_write_and_a_refused_partition_exit_with_1() -> Outcome {
     }
     Ok(())
 }
-
-#[test]
-fn accepting_a_hole_in_a_replica_is_refused_because_it_would_never_fetch_those_records() -> Outcome {
-    let dir = scratch_dir()?;
-    let store = Store::options().replicated().open(&dir)?;
-    let partition =
-        store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 1024))?.partition(0)?;
-    partition.become_leader(1)?;
-    while partition.log().segments_count() < 3 {
-        let mut batch = BatchSpec::single(0, b"key".to_vec(), Some(vec![7; 300])).encode();
-        let _synced_at_close = partition.append(&mut batch, None)?;
-    }
-    store.close()?;
-    fs::remove_file(dir.path().join("orders-0").join(SEGMENT))?;
-
-    let output =
-        command().arg("recover").arg(dir.path()).args(["--in-place", "--accept-data-loss"]).output()?;
-
-    assert!(!output.status.success());
-    assert_contains(&String::from_utf8([output.stdout, output.stderr].concat())?, "ISR");
-    assert!(Store::options().replicated().open(&dir).is_err());
-    Ok(())
-}

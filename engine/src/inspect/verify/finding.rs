@@ -500,6 +500,9 @@ pub enum FindingKind {
     /// A log lacks records that are in a crashed store's journal, or does not match that journal.
     #[error("{0}")]
     Journal(String),
+    /// A log's `redrive-manifest` is damaged, so that a lost segment would go unnoticed, or does not list a segment with records.
+    #[error("{0}")]
+    Manifest(String),
 
     // ---- the group coordinator ----
     /// Kafka 4.4's load of a `__consumer_offsets` partition fails at this record.
@@ -695,6 +698,7 @@ impl FindingKind {
             Self::ReplicaLags(_) => "replica-lags",
             Self::ReplicaDiverges(_) => "replica-diverges",
             Self::Journal(_) => "journal",
+            Self::Manifest(_) => "manifest",
             Self::GroupLoad(_) => "group-load",
             Self::MisplacedGroup { .. } => "misplaced-group",
             Self::PreviewRecords => "preview-records",

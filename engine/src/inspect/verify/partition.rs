@@ -24,10 +24,11 @@ use crate::inspect::assignment::METADATA_LOG;
 use crate::inspect::inspector::RETRY_PAUSES;
 use crate::inspect::scan::Scan;
 use crate::inspect::server_nodes::is_installing_snapshot;
+use crate::io::storage::file_exists;
 use crate::io::storage::read_small;
 use crate::io::{EntryKind, Storage};
 use crate::journal::WITNESS;
-use crate::log::manifest::MANIFEST_WITNESS;
+use crate::log::manifest::{MANIFEST, MANIFEST_WITNESS, Manifest};
 use crate::log::{
     LeaderEpochCheckpoint, LeaderEpochFileCache, LogListing, RecoveryPoint, RecoveryState, SegmentInfo,
 };
@@ -196,6 +197,8 @@ fn check_for_lost_records(
         return;
     }
 
+    check_manifest(dir, partition, findings);
+
     // A search returns only one loss. If the end is explained, search only before it, so that an apparent loss at the
     // end cannot hide a real one.
     let is_end_explained = is_end_confirmed || is_end_uncertain;
@@ -206,6 +209,29 @@ fn check_for_lost_records(
     let is_loss_explained = is_end_explained && missing.offsets.start >= end;
     if !is_loss_explained {
         findings.push_missing(missing, end);
+    }
+}
+
+/// Checks the manifest of a stopped log, unless another program has removed its witness.
+fn check_manifest(dir: &LogDir, partition: &PartitionDir, findings: &mut Findings) {
+    let storage = &**dir.storage();
+    if dir.is_held() || !file_exists(storage, &partition.path.join(MANIFEST_WITNESS)).unwrap_or(false) {
+        return;
+    }
+    let checks_end = false;
+    if let Ok(None) = Manifest::read(storage, &partition.path) {
+        // A crash during the first write of a manifest leaves the same files.
+        let severity = if dir.is_clean_shutdown() { Severity::Error } else { Severity::Note };
+        let text = "it is missing or damaged, so a lost segment may go unnoticed; the next open records the segments that it finds";
+        findings.push_as(
+            severity,
+            Location::file(&partition.path.join(MANIFEST)),
+            FindingKind::Manifest(text.to_owned()),
+        );
+    } else if let Some(cause) =
+        dir.examine_before_open(partition, checks_end).ok().and_then(|found| found.describe_unrecorded())
+    {
+        findings.push(Location::file(&partition.path), FindingKind::Manifest(cause));
     }
 }
 

@@ -14,6 +14,7 @@ use crate::inspect::origin::ORIGIN_FILES;
 use crate::inspect::server_nodes::RAFT_SNAPSHOT;
 use crate::io::Storage;
 use crate::io::storage::read_small;
+use crate::log::without_remedy;
 use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, META_PROPERTIES, RECOVERY_POINTS,
 };
@@ -282,7 +283,7 @@ fn check_journal(dir: &LogDir, findings: &mut Findings) {
             }
         }
         Ok(JournalStatus::Inconsistent(Error::Inconsistent { path, reason })) => {
-            findings.push(Location::file(&path), FindingKind::Journal(reason));
+            findings.push(Location::file(&path), FindingKind::Journal(without_remedy(&reason).to_owned()));
         }
         Err(Error::Io { path, source, .. }) if is_store_file(dir, &path) => {
             findings.push_io(Location::file(&path), &source);

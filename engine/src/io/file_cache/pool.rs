@@ -32,6 +32,7 @@ pub(super) struct Pool {
     pub(super) storage: Arc<dyn Storage>,
     /// The maximum number of open files. It is exceeded only while no open file can be closed.
     pub(super) limit: usize,
+    pub(super) has_warned: AtomicBool,
     /// The limit on mapped bytes: a third of the address space limit, if there is one. That leaves enough for the heap,
     /// the stacks and one more segment.
     mapped_bytes_max: Option<u64>,
@@ -124,6 +125,7 @@ impl Pool {
         Self {
             storage,
             limit,
+            has_warned: AtomicBool::new(false),
             mapped_bytes_max: address_space_limit.map(|bytes| bytes / 3),
             mapped: Mutex::default(),
             next_number: AtomicU64::default(),
@@ -380,6 +382,11 @@ impl Pool {
                 self.mapped.lock().push_back(Arc::downgrade(&slot));
             }
         }
+    }
+
+    pub(super) fn close_idle(&self) {
+        let open = self.clock.lock().open.clone();
+        open.values().for_each(|slot| _ = self.try_close(slot));
     }
 
     /// Closes files until one more fits within the limit, or until all that remain are in use.

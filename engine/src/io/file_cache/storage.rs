@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::{fmt, io};
 
 use nix::sys::resource::{Resource, getrlimit};
@@ -60,6 +61,23 @@ impl FileCache {
     /// The number of writable files that are open now.
     pub fn open_files(&self) -> usize {
         self.pool.open_files()
+    }
+
+    /// Closes all files that are not in use. Their handles open them again on demand.
+    pub(crate) fn close_idle(&self) {
+        self.pool.close_idle();
+    }
+
+    /// Warns, once, if so many partitions are open that an append usually has to close another one's file, and so to sync it.
+    pub(crate) fn warn_if_outgrown(&self, partitions: usize) {
+        let limit = self.pool.limit;
+        if partitions > limit && !self.pool.has_warned.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                partitions,
+                limit,
+                "the partitions outgrow the file cache, so an append may cost a sync; raise `ulimit -n`, or the cache's limit"
+            );
+        }
     }
 
     /// The size of the files that were removed or replaced through this cache, but are still open or mapped. Files of

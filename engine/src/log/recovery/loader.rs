@@ -26,7 +26,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::checkpoint_source::RecoveryCheckpointHealth;
-use super::log_state::{LogState, Opener};
+use super::log_state::LogState;
+use super::opener::{Damage, Keeps, LogPlan, Opener};
 use super::overlap::{self, OverlapRepair};
 use super::recovery_checkpoint::{self, CheckpointFile, RecoveryCheckpoint};
 use super::report::{LogRecovery, RecoveryReason};
@@ -40,7 +41,6 @@ use crate::log::LogConfig;
 use crate::log::abort_counts::AbortCounts;
 use crate::log::directory_storage::DirectoryStorage;
 use crate::log::manifest::{MANIFEST_WITNESS, Manifest};
-use crate::log::manifest_file::Recording;
 use crate::log::state_files::{is_failed_sync_noted, read_epochs, remove_snapshot, snapshot_crc};
 use crate::log::validate::leader::LogValidator;
 use crate::log::writer::{DeferredSnapshot, Writer, can_rebuild_snapshot, jitter, segment_config};
@@ -62,9 +62,18 @@ enum SegmentOutcome {
     NeedsSplit,
 }
 
+/// The removal of the end of a segment.
+#[derive(Clone, Copy)]
+struct Cut {
+    /// The first offset that is removed.
+    offset: Offset,
+    /// Whether later segments stay.
+    leaves_hole: bool,
+}
+
 /// The state of a log while it is being opened.
 pub(super) struct LogLoader {
-    opener: Opener,
+    plan: LogPlan,
     storage: Arc<dyn Storage>,
     /// The same storage, with the state of the directory's syncs.
     directory_storage: Arc<DirectoryStorage>,
@@ -86,7 +95,6 @@ pub(super) struct LogLoader {
     ends: BTreeMap<Offset, Offset>,
     /// The recorded number of entries in each segment's transaction index, which reveals lost entries.
     abort_counts: AbortCounts,
-    recording: Recording,
     /// The valid manifest that the directory has.
     manifest: Option<Manifest>,
     has_manifest_witness: bool,
@@ -123,12 +131,12 @@ impl LogLoader {
         state: LogState,
         may_be_tiered: bool,
         witnesses: &[&str],
-        opener: Opener,
+        plan: LogPlan,
     ) -> Result<Self, Error> {
         let sync_had_failed = is_failed_sync_noted(&*storage, directory)?;
         // A failed sync rules out a clean shutdown.
         let state = LogState { clean_shutdown: state.clean_shutdown && !sync_had_failed, ..state };
-        let is_managed = !matches!(opener, Opener::Standalone);
+        let is_managed = plan.opener != Opener::Standalone;
 
         let directory_storage = Arc::new(DirectoryStorage::new(storage));
         let storage: Arc<dyn Storage> = directory_storage.clone();
@@ -159,14 +167,15 @@ impl LogLoader {
             deleted: Vec::new(),
             newest_snapshot: None,
             truncations: 0,
-            keeps_recent_snapshot: matches!(opener, Opener::Store { .. }),
+            keeps_recent_snapshot: plan.opener.is_store(),
+            refuses_appends: false,
         };
 
         let segment_config = segment_config(&config, jitter(config.segment_jitter_ms));
         let abort_counts = AbortCounts::read(&*storage, directory)?;
         let directory = directory.to_path_buf();
         Ok(Self {
-            opener,
+            plan,
             storage,
             directory_storage,
             is_found_synced: is_managed && state.clean_shutdown,
@@ -180,7 +189,6 @@ impl LogLoader {
             needs_recovery: BTreeMap::new(),
             ends: BTreeMap::new(),
             abort_counts,
-            recording: Recording::Never,
             manifest: None,
             has_manifest_witness: false,
             may_be_tiered,
@@ -195,8 +203,7 @@ impl LogLoader {
     }
 
     /// Opens the segments for the first time, and compares them with the manifest.
-    pub(super) fn load_first(&mut self, recording: Recording) -> Result<(), Error> {
-        self.recording = recording;
+    pub(super) fn load_first(&mut self) -> Result<(), Error> {
         let orphans = self.load_segments()?;
         // The orphans show a loss too, so they stay until it has been dealt with.
         self.compare_with_manifest()?;
@@ -268,7 +275,7 @@ impl LogLoader {
         let need = match segment.check(expected_aborts) {
             // The transaction index has an entry of an unknown version. A broker refuses to start then, but a store
             // rebuilds the index.
-            Err(error @ Error::Index { .. }) if matches!(self.opener, Opener::Store { .. }) => {
+            Err(error @ Error::Index { .. }) if self.plan.opener.is_store() => {
                 tracing::warn!(%error, "rebuilding a damaged transaction index");
                 Some(NeedsRecovery::AbortsMissing { found: 0, expected: expected_aborts })
             }
@@ -401,7 +408,12 @@ impl LogLoader {
             };
             let first_byte = 0;
             let fault = format!("it ends at offset {end}, inside the next segment");
-            self.check_may_change(earlier, first_byte, &fault)?;
+            // Kafka can leave an overlap. Among recorded segments, only damage can.
+            let cut = self.manifest.as_ref().map(|_| Cut {
+                offset: Offset(later.base_offset().0 - 1),
+                leaves_hole: later.base_offset() <= self.state.recovery_point,
+            });
+            self.check_may_change(earlier, first_byte, cut, &fault)?;
             self.prepare_change_from(earlier.base_offset())?;
             match overlap::repair(&*self.storage, &self.directory, earlier, end, later)? {
                 OverlapRepair::Done => {
@@ -474,8 +486,7 @@ impl LogLoader {
         // After a clean shutdown the log ends at the recovery point, so any other end may mean a damaged last batch. A
         // store skips this check, because it compares the log end with its journal. So does a caller that accepts lost
         // records as a broker does (`may_reset`).
-        let is_store = matches!(self.opener, Opener::Store { .. });
-        let needs_check = is_active && !may_reset && !is_store;
+        let needs_check = is_active && !may_reset && !self.plan.opener.is_store();
         let ends_at_recovery_point = checked == IndexCheck::Consistent { end: recovery_point };
         if needs_check && recovery_point > segment.base_offset() && !ends_at_recovery_point {
             segment.check_last_batch(recovery_point)?;
@@ -486,19 +497,38 @@ impl LogLoader {
         })
     }
 
-    /// Fails if a store has acknowledged records at or after byte `position` of the segment. `fault` is the damage that
-    /// recovery was about to repair.
-    fn check_may_change(&self, segment: &Segment, position: u64, fault: &str) -> Result<(), Error> {
-        let Opener::Store { acknowledged: Some(end), .. } = self.opener else { return Ok(()) };
-        if (segment.base_offset(), position) >= (end.segment, end.position) {
-            return Ok(());
-        }
-        Err(Error::Inconsistent {
-            path: segment.path(SegmentFileKind::Log),
-            reason: format!(
-                "{fault}, so recovery could not keep its acknowledged records and has left it unchanged"
-            ),
-        })
+    /// Fails if the repair of a `fault` would change batches that the opener [keeps](Keeps). The repair changes the segment
+    /// from byte `position` on. It has no `cut` if it only moves batches, as a healthy log of Kafka's can require.
+    fn check_may_change(
+        &self,
+        segment: &Segment,
+        position: u64,
+        cut: Option<Cut>,
+        fault: &str,
+    ) -> Result<(), Error> {
+        let (keeper, objection) = match (self.plan.keeps, cut) {
+            (Keeps::Acknowledged(end), _)
+                if (segment.base_offset(), position) < (end.segment, end.position) =>
+            {
+                (
+                    Opener::Store,
+                    "so recovery could not keep its acknowledged records and has left it unchanged"
+                        .to_owned(),
+                )
+            }
+            (Keeps::Flushed(flushed), Some(cut)) if cut.offset < flushed => {
+                (Opener::Logs, format!("but the log was flushed up to offset {flushed}"))
+            }
+            (Keeps::NoHole, Some(cut)) if cut.leaves_hole => {
+                (Opener::Replica, "and a replica cannot fetch the middle of a log again".to_owned())
+            }
+            _ => return Ok(()),
+        };
+        Err(keeper.inconsistent(
+            Damage::BadBatch,
+            segment.path(SegmentFileKind::Log),
+            &format!("{fault}, {objection}"),
+        ))
     }
 
     fn high_watermark(&self) -> Offset {

@@ -15,6 +15,7 @@ mod first_epochs;
 mod loader;
 mod log_state;
 mod open;
+mod opener;
 mod overlap;
 mod producer_state;
 mod recovery_checkpoint;
@@ -28,7 +29,7 @@ pub(super) use cleaned_transactions::{
     drop_compacted_transactions, drop_compacted_transactions_in_snapshots,
 };
 pub use log_state::LogState;
-pub(crate) use log_state::Opener;
+pub(crate) use opener::{Action, Damage, Keeps, LogPlan, Opener, without_remedy};
 pub use producer_state::ProducerReport;
 pub(super) use producer_state::{
     Extent, check_transaction_indexes, producers_at, rebuild_producers, remove_stray_snapshots,

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use super::checkpoint_source::RecoveryCheckpointHealth;
 use super::loader::LogLoader;
-use super::log_state::{LogState, Opener};
+use super::log_state::LogState;
+use super::opener::{LogPlan, Opener};
 use super::report::LogRecovery;
 use crate::error::Error;
 use crate::io::Storage;
@@ -61,21 +62,26 @@ impl Log {
             Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
             Err(e) => return Err(Error::io("create", directory)(e)),
         }
-        Self::open_as(Opener::Standalone, recording, storage, directory, topic_partition, config, state)
+        Self::open_as(
+            LogPlan::new(Opener::Standalone, recording),
+            storage,
+            directory,
+            topic_partition,
+            config,
+            state,
+        )
     }
 
     /// Like [`open_recording`](Self::open_recording), but for any [`Opener`], and the directory must exist.
     pub(crate) fn open_as(
-        opener: Opener,
-        recording: Recording,
+        plan: LogPlan,
         storage: Arc<dyn Storage>,
         directory: &Path,
         topic_partition: TopicPartition,
         config: LogConfig,
         state: &LogState,
     ) -> Result<(Self, LogRecovery), Error> {
-        let resumes =
-            matches!(opener, Opener::Manager { resumes: true, .. } | Opener::Store { resumes: true, .. });
+        let LogPlan { opener, recording, resumes, .. } = plan;
         config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
         // Kafka checkpoints the log start offset of every tiered partition.
         let may_be_tiered =
@@ -84,11 +90,11 @@ impl Log {
         // a deleted segment, but the store's own open must keep it, and has already removed the outdated ones. In any
         // other partition, a witness file is left from a topic's deletion, and is removed. The manifest has a witness
         // file of its own, which stays if this log is going to keep the manifest up to date.
-        let witnesses: &[&str] = match opener {
-            Opener::Store { .. } if topic_partition.topic == TRANSACTION_STATE_TOPIC => {
+        let witnesses: &[&str] = match recording {
+            _ if opener.is_store() && topic_partition.topic == TRANSACTION_STATE_TOPIC => {
                 &[MANIFEST_WITNESS, OPENING_WITNESS, WITNESS]
             }
-            _ if recording == Recording::Never => &[],
+            Recording::Never => &[],
             _ => &[MANIFEST_WITNESS],
         };
 
@@ -104,10 +110,10 @@ impl Log {
                 *state,
                 may_be_tiered,
                 witnesses,
-                opener,
+                plan,
             )
             .map_err(note_failed_sync)?;
-            loader.load_first(recording).map_err(note_failed_sync)?;
+            loader.load_first().map_err(note_failed_sync)?;
 
             // The partition directory's name must be durable before its first segment is created. The name may be
             // unsynced in two cases. A directory without a segment is new, or an earlier open has failed at this sync.

@@ -13,6 +13,8 @@ use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::io::Storage;
 use crate::io::storage::read_small;
+use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 
 /// The first line of the file.
@@ -30,6 +32,13 @@ pub(crate) fn read(storage: &dyn Storage, root: &Path) -> Result<String, Error> 
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(format!("{SETTINGS_HEADER}\n")),
         read => Ok(String::from_utf8_lossy(&read.map_err(Error::io("read", &path))?).into_owned()),
     }
+}
+
+/// Whether a store has topics of its own in the directory. A store that has only visited it stores just the internal ones.
+pub(crate) fn belongs_to_store(storage: &dyn Storage, root: &Path) -> Result<bool, Error> {
+    let text = read(storage, root)?;
+    let is_own = |(topic, _)| !matches!(topic, TRANSACTION_STATE_TOPIC | CONSUMER_OFFSETS_TOPIC);
+    Ok(!text.starts_with(SETTINGS_HEADER) || sections(&text).any(is_own))
 }
 
 /// The name and the lines of each topic. A topic's section starts with its name in square brackets.

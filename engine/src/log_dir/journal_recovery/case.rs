@@ -17,6 +17,7 @@ use super::witness::{SwappedSizes, Witness};
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::journal::{Contents, LogEnd, LogEntry, StoredJournal};
+use crate::log::{Damage, Opener};
 use crate::log_dir::files::change_file::{self, Action, Change};
 use crate::log_dir::view::LogDir;
 use crate::pool::map_on_threads;
@@ -303,7 +304,8 @@ impl Findings {
     }
 
     fn refuse(&mut self, path: impl Into<PathBuf>, reason: impl Into<String>) {
-        self.refusal.get_or_insert_with(|| Error::Inconsistent { path: path.into(), reason: reason.into() });
+        self.refusal
+            .get_or_insert_with(|| Opener::Store.inconsistent(Damage::Hole, path.into(), &reason.into()));
     }
 }
 

@@ -27,6 +27,7 @@ use crate::error::Error;
 use crate::io::Storage;
 use crate::journal::{Contents, JournalFiles, StoredJournal};
 use crate::log::manifest_file::discard_manifest;
+use crate::log::{Damage, Opener};
 use crate::log::{RECOVERY_CHECKPOINT, note_if_failed_sync};
 use crate::log_dir::files::layout::{CLEAN_SHUTDOWN, CLEANER_OFFSETS, LEADER_EPOCHS, RECOVERY_POINTS};
 use crate::log_dir::view::{LogDir, RootOwner, lock_root, refuse_symlink};
@@ -299,8 +300,8 @@ impl JournalRecovery {
         accepts_loss: bool,
     ) -> Result<(), Error> {
         if dir.has_file(StoreFileKind::Salvaging.facts().name)? {
-            let reason = "its salvage was interrupted".to_owned();
-            return Err(Error::Inconsistent { path: dir.root().to_owned(), reason });
+            let cause = "its salvage was interrupted";
+            return Err(Opener::Store.inconsistent(Damage::Hole, dir.root().to_owned(), cause));
         }
 
         let resumes = false;
@@ -407,13 +408,17 @@ impl JournalRecovery {
     ) -> Result<(), Error> {
         match self.findings.ends.iter().find(|(partition, end)| end_of(partition) < Some(end.offset)) {
             None => Ok(()),
-            Some((partition, end)) => Err(Error::Inconsistent {
-                path: self.root.join(partition.to_string()),
-                reason: format!(
+            Some((partition, end)) => {
+                let cause = format!(
                     "records up to offset {} were acknowledged, but recovery could not keep them",
                     end.offset
-                ),
-            }),
+                );
+                Err(Opener::Store.inconsistent(
+                    Damage::LostEnd,
+                    self.root.join(partition.to_string()),
+                    &cause,
+                ))
+            }
         }
     }
 

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::admission::{Admitted, OpenPlan};
 use super::directories::create_log_directory;
 use super::inactive::InactiveLog;
 use super::offset_checkpoints::{
@@ -23,9 +24,7 @@ use crate::io::Storage;
 use crate::io::storage::{list_names, read_small, remove_if_there, replace_file};
 use crate::journal::Fact;
 use crate::log::manifest_file::Recording;
-use crate::log::owner::LogOwner;
-use crate::log::{Log, LogConfig, LogRecovery, LogState, Opener};
-use crate::log_dir::AcknowledgedEnds;
+use crate::log::{Log, LogConfig, LogPlan, LogRecovery, LogState, Opener};
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
 use crate::log_dir::files::layout::{
     CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
@@ -96,7 +95,8 @@ pub struct LogManager {
     failed: BTreeMap<TopicPartition, Error>,
     notices: Vec<Notice>,
     suspected_losses: Vec<MissingRecords>,
-    recording: Recording,
+    pub(crate) opener: Opener,
+    pub(super) recording: Recording,
     /// The recovery points, log start offsets and high watermarks of partitions that are not open, which are written
     /// back unchanged.
     unopened_entries: Mutex<CheckpointedOffsets>,
@@ -150,21 +150,6 @@ pub struct LogDirRecovery {
     pub partitions: BTreeMap<TopicPartition, LogRecovery>,
 }
 
-/// What was found out about a directory before its logs are opened.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct OpenPlan {
-    /// The ends below which crash recovery may change no log.
-    pub(crate) acknowledged: AcknowledgedEnds,
-    /// The offset from which a replica has to fetch each of its damaged logs again.
-    pub(crate) accepted_losses: BTreeMap<TopicPartition, Offset>,
-    pub(crate) suspected_losses: Vec<MissingRecords>,
-}
-
-/// The decision about one partition. An error refuses it. Otherwise it is opened, even if it has this suspect gap.
-pub(crate) type Admission = Result<Option<MissingRecords>, Error>;
-/// Makes that decision, from a view of the directory that was read under its lock.
-pub(crate) type PartitionCheck<'a> = dyn Fn(&LogDir, &PartitionDir) -> Admission + Sync + 'a;
-
 /// Size limit for `partition.metadata`, which normally has 43 bytes.
 const PARTITION_METADATA_BYTES_MAX: usize = 4096;
 /// The thread count of a checkpoint while the directory is open. Only a close writes the files in parallel.
@@ -172,43 +157,45 @@ const ONE_THREAD: usize = 1;
 
 impl LogManager {
     /// Opens the directory. `prepare` runs under the lock, before anything is changed, and must repair or refuse a
-    /// malformed checkpoint. `check` then decides about each partition.
+    /// malformed checkpoint. `admit` then adds the decision about each partition to its plan.
     pub(crate) fn open_with(
         storage: Arc<dyn Storage>,
         path: &Path,
         options: &OpenOptions<'_>,
-        check: Option<&PartitionCheck<'_>>,
         opener: Opener,
         prepare: &mut dyn FnMut(&LogDir) -> Result<OpenPlan, Error>,
+        admit: &mut dyn FnMut(&LogDir, &mut OpenPlan) -> Result<(), Error>,
     ) -> Result<(Self, LogDirRecovery), Error> {
         let path = create_log_directory(&*storage, path)?;
         let lock = lock_root(&*storage, &path)?;
 
         let read = |name| read_checkpoint(&*storage, &path.join(name));
-        let list = || match opener {
-            Opener::Store { .. } => LogDir::open_root(Arc::clone(&storage), &path, RootOwner::Store),
-            _ => LogDir::open_root(Arc::clone(&storage), &path, RootOwner::Detect),
-        };
+        let owner = if opener.is_store() { RootOwner::Store } else { RootOwner::Detect };
+        let list = || LogDir::open_root(Arc::clone(&storage), &path, owner);
         let mut plan = prepare(&list()?)?;
         let recovery_points = read(RECOVERY_POINTS)?;
         let log_starts = read(LOG_STARTS)?;
         let high_watermarks = read(HIGH_WATERMARKS)?;
         let cleaner_offsets = read(CLEANER_OFFSETS)?;
         // `prepare` may have removed partitions or the clean shutdown marker.
-        let found = list()?;
+        let found = list()?.into_own();
 
-        // The checks come first, because one that reads the directory itself must still find the marker.
-        let refused = check.map(|check| check_all(&found, options, check, &mut plan)).unwrap_or_default();
-        for gap in &plan.suspected_losses {
-            tracing::warn!(directory = ?gap.directory, offsets = ?gap.offsets, "an offset gap may be a lost segment");
-        }
+        // The admission comes first, because a check that reads the directory itself must still find the marker.
+        admit(&found, &mut plan)?;
 
         let was_clean = found.is_clean_shutdown();
         remove_clean_shutdown_marker(&*storage, &path)?;
 
         let mut offsets = CheckpointedOffsets { recovery_points, log_starts, high_watermarks };
         let OpenedLogs { logs, reports, failed, remote_starts } =
-            Self::open_partitions(&storage, &found, options, refused, opener, &plan, &offsets);
+            Self::open_partitions(&storage, &found, options, opener, &mut plan, &offsets);
+        let mut suspected_losses = Vec::new();
+        for (name, log) in &logs {
+            suspected_losses.extend(plan.take_losses(&found, log, &reports[name])?);
+        }
+        for loss in &suspected_losses {
+            tracing::warn!(directory = ?loss.directory, offsets = ?loss.offsets, "records may be missing");
+        }
 
         // Only the entries of partitions that are not open are kept. The open logs supply their own.
         for entries in offsets.files_mut() {
@@ -239,7 +226,8 @@ impl LogManager {
             deleted: Mutex::new(deleted),
             failed,
             notices,
-            suspected_losses: plan.suspected_losses,
+            suspected_losses,
+            opener,
             recording: recording_in(&found, opener),
             remote_starts: Mutex::new(remote_starts),
             reopening: ReentrantMutex::default(),
@@ -259,14 +247,13 @@ impl LogManager {
         Ok((manager, LogDirRecovery { was_clean, partitions: reports }))
     }
 
-    /// Opens and recovers each partition of `found` that was not `refused`, starting from its checkpointed `offsets`.
+    /// Opens and recovers each partition of `found` that was not refused, starting from its checkpointed `offsets`.
     fn open_partitions(
         storage: &Arc<dyn Storage>,
         found: &LogDir,
         options: &OpenOptions<'_>,
-        refused: BTreeMap<TopicPartition, Error>,
         opener: Opener,
-        plan: &OpenPlan,
+        plan: &mut OpenPlan,
         offsets: &CheckpointedOffsets,
     ) -> OpenedLogs {
         let was_clean = found.is_clean_shutdown();
@@ -278,18 +265,31 @@ impl LogManager {
             may_reset: options.may_reset,
             now_ms: options.now_ms,
         };
-        let refused = Mutex::new(refused);
+        let refused = Mutex::new(std::mem::take(&mut plan.refused));
+        // A store's journal may have brought a partition back since the admission.
+        let unexamined = Admitted::default();
         let results = open_all(found.partitions(), options, |partition| {
             let PartitionDir { topic_partition: name, path } = partition;
             if let Some(error) = refused.lock().remove(name) {
                 return Err(error);
             }
             refuse_symlink(&**storage, path)?;
-            let recording = recording_in(found, opener);
-            let opener =
-                opener.knowing(plan.acknowledged.get(name).copied(), plan.accepted_losses.get(name).copied());
-            let config = (options.config)(name);
-            Log::open_as(opener, recording, Arc::clone(storage), path, name.clone(), config, &state_of(name))
+            let &Admitted { keeps, end_at, .. } = plan.admitted.get(name).unwrap_or(&unexamined);
+            let plan = LogPlan {
+                opener,
+                recording: recording_in(found, opener),
+                resumes: plan.resumes,
+                keeps,
+                end_at,
+            };
+            Log::open_as(
+                plan,
+                Arc::clone(storage),
+                path,
+                name.clone(),
+                (options.config)(name),
+                &state_of(name),
+            )
         });
         OpenedLogs::new(results, &state_of)
     }
@@ -339,9 +339,9 @@ impl LogManager {
         &self.notices
     }
 
-    /// The offset gaps that the open has accepted, although they may be lost segments. Compaction on a leader or a
-    /// truncation can leave the same gap. Only a log without a manifest has such doubts, and the open usually writes one,
-    /// so a gap is reported once.
+    /// The losses that the open has accepted: records that a checkpoint or a manifest shows, but that were gone or have been
+    /// cut. It also lists the offset gaps that may be lost segments, although compaction on a leader or a truncation can
+    /// leave the same gap. The open replaces the evidence, so each is reported once.
     pub fn suspected_losses(&self) -> &[MissingRecords] {
         &self.suspected_losses
     }
@@ -388,7 +388,9 @@ impl LogManager {
         self.checkpoints.forget_cleaner_offsets(std::slice::from_ref(partition))?;
 
         let state = LogState { clean_shutdown: true, now_ms, ..LogState::default() };
-        let (log, _) = self.open_log(&path, partition, config, &state)?;
+        let storage = Arc::clone(&self.storage);
+        let (log, _) =
+            Log::open_recording(self.recording, storage, &path, partition.clone(), config, &state)?;
         if let Some(topic_id) = topic_id {
             self.keep_topic_id(&log, topic_id)?;
         }
@@ -408,71 +410,6 @@ impl LogManager {
         }
         let is_stale = self.stale.lock().contains(partition);
         if is_stale { self.checkpoint() } else { Ok(()) }
-    }
-
-    /// Recovers a [poisoned](Log::is_poisoned) log from its files and returns the new log. Returns a healthy log as it
-    /// is, and `None` for a partition that is not open. Other partitions stay available.
-    ///
-    /// The new log keeps the old one's settings, durability and syncer. The old handle stays poisoned, and its pending
-    /// tickets fail. A coordinator must be elected again with the new log.
-    ///
-    /// # Errors
-    /// As [`Log::open`], and [`Error::Checkpoint`] for a malformed checkpoint of log start offsets. The log then stays
-    /// poisoned, and the call can be repeated.
-    pub fn reopen(&self, partition: &TopicPartition, now_ms: i64) -> Result<Option<Arc<Log>>, Error> {
-        self.check_process()?;
-        let old = match self.log(partition) {
-            Some(log) if log.is_poisoned() => log,
-            other => return Ok(other),
-        };
-
-        old.retire();
-        let _reopening = self.reopening.lock();
-        // Another thread may have reopened or deleted the log while this thread waited for the lock.
-        match self.log(partition) {
-            Some(log) if Arc::ptr_eq(&log, &old) => {}
-            other => return Ok(other),
-        }
-
-        // The log is opened at the log start offset that a crash would leave, so that its producer state is rebuilt
-        // from there. It is raised to `start` afterwards, which is capped because records after the recovery point may
-        // be lost.
-        let start = old.log_start_offset().min(old.recovery_point());
-        let durable_start = old.durable_log_start(Some(&*self.checkpoints))?.min(start);
-        let state = LogState {
-            recovery_point: old.recovery_point(),
-            log_start_offset: (durable_start > old.first_stored_offset()).then_some(durable_start),
-            high_watermark: Some(old.high_watermark()),
-            now_ms,
-            ..LogState::default()
-        };
-        let (log, _) = self.open_log(&old.directory(), partition, old.config(), &state)?;
-        let end = log.log_end_offset();
-        if end < start {
-            return Err(Error::EndsBelowLogStart { partition: partition.clone(), end, log_start: start });
-        }
-
-        log.increment_log_start_offset(start)?;
-        log.inherit_settings(&old)?;
-        log.set_checkpoint_owner(Arc::clone(&self.checkpoints) as _);
-        self.checkpoints.lower_recovery_point(partition, log.recovery_point())?;
-        self.checkpoints.lower_cleaner_offset(partition, log.log_end_offset())?;
-        tracing::info!(%partition, end = %log.log_end_offset(), "reopened poisoned log");
-
-        let log = Arc::new(log);
-        self.logs.write().insert(partition.clone(), Arc::clone(&log));
-        Ok(Some(log))
-    }
-
-    /// Opens or creates one log while the directory is open.
-    fn open_log(
-        &self,
-        path: &Path,
-        name: &TopicPartition,
-        config: LogConfig,
-        state: &LogState,
-    ) -> LogOrError {
-        Log::open_recording(self.recording, Arc::clone(&self.storage), path, name.clone(), config, state)
     }
 
     /// Writes `partition.metadata`, or checks the existing one.
@@ -508,6 +445,31 @@ impl LogManager {
         let _reopening = self.reopening.lock();
         let logs = self.logs.read().clone();
         self.write_checkpoints(&logs, ONE_THREAD)
+    }
+
+    /// Checkpoints only the log start offset of one log, which must be flushed up to that offset.
+    pub(crate) fn checkpoint_log_start(&self, log: &Arc<Log>) -> Result<(), Error> {
+        let partition = log.topic_partition();
+        let _reopening = self.reopening.lock();
+        if !self.log(partition).is_some_and(|open| Arc::ptr_eq(&open, log)) {
+            return Ok(());
+        }
+        // A truncation lowers the stored offset under this lock, so the offset is read under it too.
+        let _writing = self.checkpoints.recovery_points.lock();
+        let start = self.log_start_entry(log, log.log_start_offset().min(log.recovery_point()));
+        // The journal must have the new offset before the file does.
+        if start.is_some() && log.queue_fact(Fact::LogStart(start)) {
+            log.sync_facts()?;
+        }
+        self.checkpoints.set_log_start(partition, start)
+    }
+
+    /// Makes sure that a crash leaves a log's high watermark at `offset` or above, if it is that high now.
+    pub(crate) fn checkpoint_high_watermark(&self, log: &Log, offset: Offset) -> Result<(), Error> {
+        // With a journal, the high watermark after a crash is the log end offset.
+        let is_safe = log.has_journal()
+            || self.checkpoints.stored_high_watermark(log.topic_partition()) >= Some(offset);
+        if is_safe { Ok(()) } else { self.checkpoint() }
     }
 
     /// Drops the checkpoint entries of deleted partitions that are not open. An entry without a directory would look
@@ -567,7 +529,7 @@ impl LogManager {
 
     /// The checkpoint entry of a log that starts at `log_start`. There is none if the first segment's name tells that
     /// offset.
-    fn log_start_entry(&self, log: &Log, log_start: Offset) -> Option<Offset> {
+    pub(super) fn log_start_entry(&self, log: &Log, log_start: Offset) -> Option<Offset> {
         if log_start > log.first_stored_offset() {
             return Some(log_start);
         }
@@ -663,10 +625,6 @@ impl OpenedLogs {
             };
 
             let state = state_of(&partition);
-            let end = log.log_end_offset();
-            if state.recovery_point > end {
-                tracing::warn!(%partition, %end, recovery_point = %state.recovery_point, "flushed records are missing");
-            }
             if let Some(checkpointed) = state.log_start_offset
                 && checkpointed <= log.first_stored_offset()
             {
@@ -687,32 +645,9 @@ fn remove_clean_shutdown_marker(storage: &dyn Storage, root: &Path) -> Result<()
     storage.sync_directory(root).map_err(Error::sync(root))
 }
 
-/// Checks the partitions in parallel. Returns the errors of those that are refused, and adds the suspect gaps to `plan`.
-fn check_all(
-    found: &LogDir,
-    options: &OpenOptions<'_>,
-    check: &PartitionCheck<'_>,
-    plan: &mut OpenPlan,
-) -> BTreeMap<TopicPartition, Error> {
-    let locked = found.under_own_lock();
-    let admissions = map_on_threads(found.partitions(), options.threads.get(), |partition| {
-        refuse_symlink(&**found.storage(), &partition.path)?;
-        check(&locked, partition)
-    });
-
-    let mut refused = BTreeMap::new();
-    for (partition, admission) in found.partitions().iter().zip(admissions) {
-        match admission {
-            Ok(gap) => plan.suspected_losses.extend(gap),
-            Err(error) => _ = refused.insert(partition.topic_partition.clone(), error),
-        }
-    }
-    refused
-}
-
 /// Decides when the logs of a directory get their manifests.
 fn recording_in(dir: &LogDir, opener: Opener) -> Recording {
-    let is_brokers = dir.meta_properties().is_some() && !matches!(opener, Opener::Store { .. });
+    let is_brokers = dir.meta_properties().is_some() && !opener.is_store();
     if is_brokers { Recording::FromFirstChange } else { Recording::FromOpen }
 }
 
@@ -758,7 +693,7 @@ fn recover_inactive(
     let mut postponed = Vec::new();
     for notice in notices {
         match InactiveLog::new(&notice.path, offsets, options.config, state) {
-            Some(log) if log.is_deleted() && matches!(opener, Opener::Store { .. }) => postponed.push(log),
+            Some(log) if log.is_deleted() && opener.is_store() => postponed.push(log),
             Some(log) => to_recover.push((log, notice)),
             None => {}
         }

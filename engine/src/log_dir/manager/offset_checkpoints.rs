@@ -67,6 +67,8 @@ pub(crate) struct OffsetCheckpoints {
     path: PathBuf,
     /// Also held while the log start offsets and high watermarks are written.
     pub(super) recovery_points: Mutex<CheckpointFile>,
+    /// Taken after `recovery_points`.
+    high_watermarks: Mutex<CheckpointFile>,
     /// The first dirty offset of each partition, open or not.
     pub(super) cleaner_offsets: Mutex<CheckpointFile>,
     /// Whether a write has failed since the last [`write_offsets`](Self::write_offsets). A file may then have the right
@@ -94,6 +96,7 @@ impl OffsetCheckpoints {
             storage,
             path,
             recovery_points: Mutex::default(),
+            high_watermarks: Mutex::default(),
             cleaner_offsets: Mutex::new(cleaner_offsets),
             has_failed_write: AtomicBool::new(false),
             _lock: lock,
@@ -126,12 +129,36 @@ impl OffsetCheckpoints {
         }
 
         *recovery_file = CheckpointFile { entries: offsets.recovery_points, is_outdated: true };
+        let mut high_watermarks = self.high_watermarks.lock();
+        *high_watermarks = CheckpointFile { entries: offsets.high_watermarks, is_outdated: true };
         if !changed.is_empty() {
             self.replace_all(&changed, threads)
                 .inspect_err(|_| self.has_failed_write.store(true, Ordering::Release))?;
         }
         recovery_file.is_outdated = false;
+        high_watermarks.is_outdated = false;
         Ok(())
+    }
+
+    /// The durable entry of a partition, if that is known.
+    pub(super) fn stored_high_watermark(&self, partition: &TopicPartition) -> Option<Offset> {
+        let file = self.high_watermarks.lock();
+        file.entries.get(partition).copied().filter(|_| !file.is_outdated)
+    }
+
+    /// Replaces or removes one log start offset. The caller must lock `self.recovery_points`.
+    pub(super) fn set_log_start(
+        &self,
+        partition: &TopicPartition,
+        start: Option<Offset>,
+    ) -> Result<(), Error> {
+        let mut entries = read_checkpoint(&*self.storage, &self.path.join(LOG_STARTS))?;
+        let old = match start {
+            Some(start) => entries.insert(partition.clone(), start),
+            None => entries.remove(partition),
+        };
+        let is_stored = old == start && !self.has_failed_write.load(Ordering::Acquire);
+        if is_stored { Ok(()) } else { self.write(LOG_STARTS, &entries) }
     }
 
     fn replace_all(&self, files: &[(PathBuf, Vec<u8>)], threads: usize) -> Result<(), Error> {
@@ -184,14 +211,9 @@ impl LogOwner for OffsetCheckpoints {
 
     fn lower_high_watermark(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
         let _writing = self.recovery_points.lock();
-        let mut entries = match read_checkpoint(&*self.storage, &self.path.join(HIGH_WATERMARKS)) {
-            // A malformed file claims no offset, and the next checkpoint replaces it.
-            Err(Error::Checkpoint { .. }) => return Ok(()),
-            read => read?,
-        };
-        let is_lowered = lower(&mut entries, partition, offset);
-        let may_be_unsynced = self.has_failed_write.load(Ordering::Acquire);
-        if is_lowered || may_be_unsynced { self.write(HIGH_WATERMARKS, &entries) } else { Ok(()) }
+        let mut file = self.high_watermarks.lock();
+        file.is_outdated |= lower(&mut file.entries, partition, offset);
+        self.update(HIGH_WATERMARKS, &mut file)
     }
 
     fn lower_cleaner_offset(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {

@@ -3,14 +3,15 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::log_manager::{Admission, LogDirRecovery, LogManager, OpenOptions, OpenPlan};
+use super::admission::{Admission, Admitted, OpenPlan};
+use super::log_manager::{LogDirRecovery, LogManager, OpenOptions};
+use crate::checkpoint::StoreFileKind;
 use crate::error::Error;
 use crate::io::Storage;
-use crate::io::storage::file_exists;
-use crate::log::Opener;
-use crate::log::manifest::MANIFEST_WITNESS;
-use crate::log_dir::JournalRecovery;
+use crate::journal::JournalFiles;
+use crate::log::{Damage, Opener};
 use crate::log_dir::view::{LogDir, PartitionDir};
+use crate::log_dir::{JournalRecovery, belongs_to_store};
 
 impl LogManager {
     /// Opens or creates a log directory. Takes the lock, removes the clean-shutdown marker and recovers every
@@ -18,8 +19,8 @@ impl LogManager {
     /// open. The journal of a crashed [`Store`](crate::Store) is applied first, and then removed.
     ///
     /// A log records its sealed segments in `redrive-manifest`. It is refused, and listed in [`failed`](Self::failed), if
-    /// one of them is missing or shorter, or if it ends before its recovery point and `may_reset` is off. Delete that
-    /// file to accept the loss.
+    /// one of them is missing or shorter, if another segment has records, or if it ends before its recovery point and
+    /// `may_reset` is off.
     ///
     /// **A log without a valid manifest is accepted as a broker accepts it, and the checkpoints that show a loss are
     /// overwritten.** That is a log that has never had a sealed segment, or that a broker or a release up to 0.8.0 has
@@ -42,7 +43,7 @@ impl LogManager {
     ///
     /// Pass [`LogDir::check_complete`] to refuse a log without a manifest that has lost segments. Open
     /// that `LogDir` just before this call, so that its checkpoints are current. If the check finds only an offset gap,
-    /// which a healthy log can have too, the log is opened, and the gap is among the
+    /// which a healthy log can have too, or a loss that a power failure explains, the log is opened, and that is among the
     /// [`suspected_losses`](Self::suspected_losses).
     ///
     /// # Errors
@@ -53,7 +54,8 @@ impl LogManager {
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
     ) -> Result<(Self, LogDirRecovery), Error> {
-        Self::open_as(Opener::Manager { resumes: false, keeps_flushed: false }, storage, path, options, check)
+        let resumes = false;
+        Self::open_with_check(storage, path, options, check, resumes)
     }
 
     /// Like [`open_checked`](Self::open_checked), but crash recovery scans only the batches after each log's last
@@ -72,23 +74,38 @@ impl LogManager {
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
     ) -> Result<(Self, LogDirRecovery), Error> {
-        Self::open_as(Opener::Manager { resumes: true, keeps_flushed: false }, storage, path, options, check)
+        let resumes = true;
+        Self::open_with_check(storage, path, options, check, resumes)
     }
 
-    pub(crate) fn open_as(
-        opener: Opener,
+    fn open_with_check(
         storage: Arc<dyn Storage>,
         path: &Path,
         options: &OpenOptions<'_>,
         check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
+        resumes: bool,
     ) -> Result<(Self, LogDirRecovery), Error> {
-        let admit = |dir: &LogDir, partition: &PartitionDir| admit(dir, partition, check, options.may_reset);
-        Self::open_with(storage, path, options, Some(&admit), opener, &mut take_over)
+        let admit = |dir: &LogDir, partition: &PartitionDir| {
+            // The check has a reader's view, to which even a gap is a loss. So the admission decides about what it finds.
+            let uses_guesses = match check(partition) {
+                Err(Error::MissingRecords(loss)) if loss.directory == partition.path => true,
+                checked => checked.map(|()| false)?,
+            };
+            // A caller that may reset a log has replicas, and accepts one that only ends too early.
+            let checks_end = uses_guesses || !options.may_reset;
+            Admission { checks_end, uses_guesses, ..Admission::new(dir, Opener::Manager) }.admit(partition)
+        };
+        Self::open_with(storage, path, options, Opener::Manager, &mut take_over, &mut |dir, plan| {
+            plan.resumes = resumes;
+            plan.admit_all(dir.partitions(), options.threads.get(), |partition| admit(dir, partition));
+            Ok(())
+        })
     }
 }
 
-/// Like [`LogManager::open_checked`], but `check` alone decides, also about an offset gap. To accept the loss of a
-/// recorded segment, it must [discard the manifest](crate::internals::discard_manifest).
+/// Like [`LogManager::open_checked`], but `check` decides about each loss, also about an offset gap. To accept the loss of a
+/// recorded segment, it must [discard the manifest](crate::internals::discard_manifest). It cannot accept an unrecorded
+/// segment, or a hole in a replica.
 ///
 /// # Errors
 /// As [`LogManager::open`].
@@ -98,60 +115,42 @@ pub fn open_for_recovery(
     options: &OpenOptions<'_>,
     check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
 ) -> Result<(LogManager, LogDirRecovery), Error> {
-    let admit = |_: &LogDir, partition: &PartitionDir| check(partition).map(|()| None);
-    LogManager::open_with(
-        storage,
-        path,
-        options,
-        Some(&admit),
-        Opener::Manager { resumes: false, keeps_flushed: false },
-        &mut take_over,
-    )
+    LogManager::open_with(storage, path, options, Opener::Manager, &mut take_over, &mut |dir, plan| {
+        let is_replica = is_replica(dir)?;
+        let opener = if is_replica { Opener::Replica } else { Opener::Manager };
+        let admission =
+            Admission { accepts_loss: !is_replica, uses_guesses: false, ..Admission::new(dir, opener) };
+        plan.admit_all(dir.partitions(), options.threads.get(), |partition| {
+            let Admitted { keeps, .. } = admission.admit(partition).map_err(|error| match error {
+                // A caller takes `MissingRecords` for a loss that its check may accept.
+                Error::MissingRecords(hole) => {
+                    let cause = format!(
+                        "a replica would join the ISR without the offsets from {}",
+                        hole.offsets.start
+                    );
+                    opener.inconsistent(Damage::Hole, hole.directory, &cause)
+                }
+                error => error,
+            })?;
+            check(partition).map(|()| Admitted { keeps, ..Admitted::default() })
+        });
+        Ok(())
+    })
 }
 
-/// Applies the caller's `check` and the manifest's rule to a partition. `dir` was read under the lock.
-fn admit(
-    dir: &LogDir,
-    partition: &PartitionDir,
-    check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
-    may_reset: bool,
-) -> Admission {
-    match check(partition) {
-        Ok(()) => check_recorded(dir, partition, may_reset).map(|()| None),
-        // The check has a reader's view, to which even a gap is a loss. Only what an open also counts refuses the log.
-        Err(Error::MissingRecords(reported)) if reported.directory == partition.path => {
-            let checks_end = true;
-            let examined = dir.examine_before_open(partition, checks_end)?;
-            let confirmed = examined.losses.iter().find(|loss| loss.offsets == reported.offsets);
-            match confirmed.or(examined.losses.first()) {
-                Some(loss) => Err(Error::MissingRecords(Box::new(loss.clone()))),
-                None => Ok(examined.gap),
-            }
-        }
-        Err(error) => Err(error),
+/// Whether a directory that is recovered by Kafka's rules is that of a replicated store. A store that has only visited the
+/// directory of another program leaves a journal.
+fn is_replica(dir: &LogDir) -> Result<bool, Error> {
+    if dir.meta_properties().is_some() || !dir.has_file(StoreFileKind::Settings.facts().name)? {
+        return Ok(false);
     }
-}
-
-/// Fails if the log has a valid manifest, and has lost records that were durable. A caller that `may_reset` a log has
-/// replicas, and accepts one that only ends too early.
-fn check_recorded(dir: &LogDir, partition: &PartitionDir, may_reset: bool) -> Result<(), Error> {
-    let witness = partition.path.join(MANIFEST_WITNESS);
-    if !file_exists(&**dir.storage(), &witness).map_err(Error::io("read", witness))? {
-        return Ok(());
-    }
-    let losses = match dir.examine_before_open(partition, !may_reset) {
-        Ok(examined) if examined.is_exact => examined.losses,
-        Err(error @ Error::Io { .. }) => return Err(error),
-        // Recovery repairs or reports any other damage.
-        _ => return Ok(()),
-    };
-    let certain = losses.into_iter().find(|loss| !loss.may_be_unflushed);
-    certain.map_or(Ok(()), |loss| Err(Error::MissingRecords(Box::new(loss))))
+    Ok(belongs_to_store(&**dir.storage(), dir.root())?
+        || !JournalFiles::list(dir.storage(), dir.root())?.exist())
 }
 
 /// Applies and removes the journal of a crashed store. Returns no ends that the logs must reach, because recovery by
 /// Kafka's rules may truncate a log anywhere.
-fn take_over(dir: &LogDir) -> Result<OpenPlan, Error> {
+pub(crate) fn take_over(dir: &LogDir) -> Result<OpenPlan, Error> {
     let accepts_loss = false;
     JournalRecovery::take_over(dir, accepts_loss)?;
     Ok(OpenPlan::default())

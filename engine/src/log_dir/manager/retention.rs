@@ -54,11 +54,13 @@ impl LogManager {
     /// # Errors
     /// [`Error::Io`]
     pub fn delete(&self, partition: &TopicPartition, now_ms: i64) -> Result<bool, Error> {
-        self.delete_and_checkpoint(partition, &|| Ok(()), now_ms)
+        let existed = self.delete_one(partition, &|| Ok(()), now_ms)?;
+        if existed { self.checkpoint().map(|()| true) } else { Ok(false) }
     }
 
     /// Like [`delete`](Self::delete), but first lowers the checkpointed recovery point and high watermark to 0. So no
-    /// crash or error leaves an entry that looks like a [lost partition](crate::log_dir::LogDir::absent_partitions).
+    /// crash or error leaves an entry that looks like a [lost partition](crate::log_dir::LogDir::absent_partitions). The entries
+    /// themselves stay until the next checkpoint.
     pub(crate) fn delete_after_recovery_point(
         &self,
         partition: &TopicPartition,
@@ -68,21 +70,20 @@ impl LogManager {
             self.checkpoints.lower_high_watermark(partition, Offset(0))?;
             self.checkpoints.lower_recovery_point(partition, Offset(0))
         };
-        self.delete_and_checkpoint(partition, &lower, now_ms)
+        self.delete_one(partition, &lower, now_ms)
     }
 
-    fn delete_and_checkpoint(
+    fn delete_one(
         &self,
         partition: &TopicPartition,
         prepare: &dyn Fn() -> Result<(), Error>,
         now_ms: i64,
     ) -> Result<bool, Error> {
         let existed = self.delete_log(partition, prepare, None, now_ms)?;
-        if !existed {
-            return Ok(false);
+        if existed {
+            self.checkpoints.forget_cleaner_offsets(std::slice::from_ref(partition))?;
         }
-        self.checkpoints.forget_cleaner_offsets(std::slice::from_ref(partition))?;
-        self.checkpoint().map(|()| true)
+        Ok(existed)
     }
 
     /// Deletes partitions in the given order, and with `freeing` unlinks their files at once. Their checkpoint

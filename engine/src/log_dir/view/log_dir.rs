@@ -281,9 +281,40 @@ impl LogDir {
         Ok(Self { is_held: self.is_held && current.is_held, ..current })
     }
 
+    /// The directory as a checkpoint and a kill would leave it now, as far as one open log is concerned. It reads no file.
+    pub(crate) fn after_kill(
+        storage: Arc<dyn Storage>,
+        root: PathBuf,
+        partition: &TopicPartition,
+        recovery_point: Offset,
+        log_start: Option<Offset>,
+    ) -> Self {
+        let entry = |offset: Option<Offset>| {
+            StoredOffsets::Entries(offset.map(|offset| (partition.clone(), offset)).into_iter().collect())
+        };
+        Self {
+            storage,
+            root,
+            partitions: Vec::new(),
+            notices: Vec::new(),
+            is_held: false,
+            is_single_partition: true,
+            clean_shutdown: false,
+            recovery_points: entry(Some(recovery_point)),
+            log_starts: entry(log_start),
+            high_watermarks: StoredOffsets::Absent,
+            cleaner_offsets: StoredOffsets::Absent,
+            meta_properties: None,
+        }
+    }
+
     /// This view for the holder of the directory's lock. No broker can be running, so nothing excuses a loss.
     pub(crate) fn under_own_lock(&self) -> Self {
-        Self { is_held: false, ..self.clone() }
+        self.clone().into_own()
+    }
+
+    pub(crate) fn into_own(self) -> Self {
+        Self { is_held: false, ..self }
     }
 
     /// The same log directory and partitions, with its checkpoints read from another storage, such as an overlay with

@@ -21,6 +21,7 @@ pub use log_copy::LogCopy;
 pub(crate) use log_dir::{Lengths, ListedSegments, RootOwner};
 pub use log_dir::{LogDir, PartitionDir};
 pub(crate) use log_dir::{lock_root, refuse_symlink};
+pub(crate) use missing_segments::Examined;
 pub use notice::{Notice, NoticeKind};
 pub use pinned_log::PinnedLog;
 pub(super) use segments::end_of;

@@ -132,6 +132,7 @@ impl TopicConfig {
         let has_own_schedule = sets_compaction_timing || sets_state_segment_bytes;
 
         Reclaim {
+            ignores_zero_timestamp: false,
             compacts_dead_data: may_compact_early(&log.config()) && !has_own_schedule,
             drops_markers: !may_be_copied && !is_set("delete.retention.ms"),
             skips_delete_delay: !is_set("file.delete.delay.ms"),

@@ -16,6 +16,7 @@ use crate::io::Storage;
 pub(crate) use crate::journal::OWN_IDS_FROM;
 use crate::log::append::CoordinatorRecord;
 use crate::log::{AppendError, Log, MarkerRequest};
+use crate::log::{Damage, Opener};
 use crate::log_dir::{LogDir, LogManager, PartitionDir};
 use crate::replay::Replay;
 use crate::store::error::Result;
@@ -74,7 +75,7 @@ pub(crate) fn check(dir: &LogDir, partitions: &[PartitionDir]) -> Result<Produce
                 "it has a transaction of producer {} with epoch {epoch}, which {TRANSACTION_STATE_TOPIC} lacks",
                 producer_id.0
             );
-            return Err(Error::Inconsistent { path: partition.path.clone(), reason });
+            return Err(Opener::Store.inconsistent(Damage::LostEnd, partition.path.clone(), &reason));
         }
     }
     Ok(ProducerId(known.keys().max().map_or(0, |highest| highest.0.saturating_add(1))))

@@ -17,7 +17,7 @@
 //! |---|---|---|
 //! | [`JournalRecovery::check_repairable`] | malformed log start offsets, of which the journal has no copy | no |
 //! | [`topics::missing_partitions`] | a stored topic that lacks a partition | no |
-//! | [`LogDir::missing_records`] | a log that lacks flushed records, according to its manifest or else Kafka's own files | no |
+//! | [`Admission`] | a log that lacks flushed records, according to its manifest or else Kafka's own files | no |
 //! | [`JournalRecovery::plan_for_store`] | a damaged journal, or logs that do not match it; `log_dir/journal_recovery/case.rs` has the cases | no |
 //! | [`log_start::check_copied_in`] | a partition that was copied in without its log start offset | no |
 //! | [`consistency::check`] | a data log ahead of `__transaction_state`, where the journal cannot rule that out | no |
@@ -26,12 +26,13 @@
 //! `accept_data_loss` overrides those checks, but not these:
 //!
 //! - the directory is locked;
+//! - a log has a segment that its manifest does not explain;
 //! - its settings file or file of producer ids is malformed, or has a topic's policy that the store has not written;
 //! - a missing partition is still there, as a `-stray` directory;
 //! - crash recovery cannot read a log;
 //! - `__transaction_state` has another partition count than the configured one.
 //!
-//! A store with replicas has only the check in [`replica`].
+//! A store with replicas has only the admission.
 //!
 //! The losses that no check can see are listed in `docs/design/crash-recovery.md`.
 
@@ -47,15 +48,16 @@ use super::interrupted::Interrupted;
 use super::leftovers::{self, Leftovers};
 use super::phases::Phases;
 use super::topics::{self, FoundTopics};
-use super::{consistency, copied, log_start, replica};
-use crate::error::{Error, MissingRecords};
+use super::{consistency, copied, log_start};
+use crate::error::Error;
 use crate::io::storage::exists;
 use crate::io::{FileCache, Storage};
 use crate::journal::Journal;
-use crate::log::{Log, LogConfig, LogRecovery, Opener};
+use crate::log::{Keeps, Log, LogConfig, LogRecovery, Opener};
 use crate::log_dir::files::change_file::Change;
 use crate::log_dir::{
-    self, AcknowledgedEnds, JournalRecovery, LogDir, LogManager, OpenOptions, OpenPlan, PartitionDir,
+    self, AcknowledgedEnds, Admission, JournalRecovery, LogDir, LogManager, OpenOptions, OpenPlan,
+    PartitionDir,
 };
 use crate::machine::descriptors::reserve_descriptors;
 use crate::pool::map_on_threads;
@@ -210,7 +212,7 @@ fn attempt(
         }
         phases.finish("journal");
         leftovers = leftovers::hold(dir);
-        Ok(prepared.open.clone())
+        Ok(OpenPlan { resumes: settings.has_checkpoints(), ..std::mem::take(&mut prepared.open) })
     };
     let config = |partition: &TopicPartition| log_config(&partition.topic, &file, &settings);
     let files = FileCache::new(Arc::clone(&options.storage), settings.open_files_max);
@@ -218,17 +220,12 @@ fn attempt(
         Arc::new(files.clone()),
         path,
         &open_options(options, &settings, purpose, &config),
-        // `before_recovery` has all the checks, so none is needed for a single partition.
-        None,
-        Opener::Store {
-            resumes: settings.has_checkpoints(),
-            is_replica: options.is_replicated,
-            acknowledged: None,
-            accepted_loss: None,
-        },
+        if options.is_replicated { Opener::Replica } else { Opener::Store },
         &mut before_recovery,
+        // `before_recovery` has admitted the logs, because it must not apply the journal to a refused one.
+        &mut |_, _| Ok(()),
     );
-    let Prepared { interrupted, plan, unused_from, repairs, open } = prepared;
+    let Prepared { interrupted, plan, unused_from, repairs, acknowledged, .. } = prepared;
     if has_repaired_settings {
         return Ok(Attempt::RepairedSettings(repairs));
     }
@@ -260,12 +257,7 @@ fn attempt(
         next_producer_id,
         deletions: interrupted.deletions,
         leftovers,
-        work: RecoveryWork {
-            repairs,
-            logs: recovery.partitions,
-            acknowledged: open.acknowledged,
-            stray_losses,
-        },
+        work: RecoveryWork { repairs, logs: recovery.partitions, acknowledged, stray_losses },
     })))
 }
 
@@ -368,8 +360,9 @@ struct Prepared {
     /// A lower bound for new producer ids.
     unused_from: Option<ProducerId>,
     repairs: RepairReasons,
-    /// It has no acknowledged ends if a loss is accepted.
     open: OpenPlan,
+    /// The ends that the logs must reach. There are none if a loss is accepted.
+    acknowledged: AcknowledgedEnds,
 }
 
 /// Checks the directory, and fails if it must be refused. If it passes, completes its logs from the journal, and
@@ -385,8 +378,14 @@ fn prepare(
     let threads =
         settings.recovery_threads.get().min(dir.partitions().len() / PARTITIONS_PER_CHECKING_THREAD);
     let locked = dir.under_own_lock();
+    let admit_all = |view: &LogDir, opener: Opener| {
+        let admission = Admission { accepts_loss: options.accepts_data_loss, ..Admission::new(view, opener) };
+        let mut open = OpenPlan::default();
+        open.admit_all(&interrupted.remaining(dir), threads, |partition| admission.admit(partition));
+        open.require_all().map(|()| open)
+    };
     if options.is_replicated {
-        let open = replica::check(&locked, &interrupted.remaining(dir), options.accepts_data_loss, threads)?;
+        let open = admit_all(&locked, Opener::Replica)?;
         phases.finish("check");
         JournalRecovery::take_over_replica(dir, &interrupted.partitions, options.accepts_data_loss)?;
         interrupted.remove(dir)?;
@@ -405,22 +404,32 @@ fn prepare(
     // The checks see the small files as they will be after their repair.
     let repaired = plan.repaired(&locked)?;
     let repaired = repaired.as_ref().unwrap_or(&locked);
-    let mut open = OpenPlan::default();
-    let unused_from = match check_directory(repaired, options, file, &interrupted, &mut plan, threads) {
-        Ok((unused_from, gaps)) => {
-            open.suspected_losses = gaps;
-            Some(unused_from)
-        }
+    let mut open = admit_all(repaired, Opener::Store)?;
+    let mut is_damaged = false;
+    for (name, admitted) in &mut open.admitted {
+        // A transaction spans logs, so an accepted loss is not cut from one log, but makes all of them suspect.
+        let has_lost = admitted.end_at.take().is_some();
+        is_damaged |= has_lost;
+        // The journal has the unflushed records and the size of the sealed segments, and so leaves no doubt.
+        admitted.reports.retain(|_| has_lost || !plan.lists(name));
+    }
+    let unused_from = match (!is_damaged)
+        .then(|| check_directory(repaired, options, file, &interrupted, &mut plan))
+        .transpose()
+    {
+        Ok(unused_from) => unused_from,
         // Do not accept these errors as a loss. The directory may be intact once their cause is removed.
         Err(error @ (Error::Io { .. } | Error::Checkpoint { .. })) => return Err(error),
         Err(error) if options.accepts_data_loss => {
             tracing::warn!(%error, "accepting data loss");
-            plan.distrust_logs(dir)?;
-            topics::create_missing(dir, file)?;
             None
         }
         Err(error) => return Err(error),
     };
+    if unused_from.is_none() {
+        plan.distrust_logs(dir)?;
+        topics::create_missing(dir, file)?;
+    }
     phases.finish("check");
 
     plan.apply()?;
@@ -429,10 +438,13 @@ fn prepare(
     if !options.is_read_only && !dir.partitions().is_empty() && !plan.is_original()? {
         copied::sync_all(dir, &interrupted.remaining(dir), settings.recovery_threads.get())?;
     }
-    if !options.accepts_data_loss {
-        open.acknowledged = plan.acknowledged_ends();
+    open.acknowledged = plan.acknowledged_ends();
+    let acknowledged =
+        if options.accepts_data_loss { AcknowledgedEnds::new() } else { plan.acknowledged_ends() };
+    for (name, end) in &acknowledged {
+        open.admitted.entry(name.clone()).or_default().keeps = Keeps::Acknowledged(*end);
     }
-    Ok(Prepared { interrupted, plan: Some(plan), unused_from, repairs, open })
+    Ok(Prepared { interrupted, plan: Some(plan), unused_from, repairs, open, acknowledged })
 }
 
 fn is_transaction_state(partition: &TopicPartition) -> bool {
@@ -444,42 +456,23 @@ fn coordinates_alone(options: &StoreOptions) -> bool {
     options.markers.is_none() && options.producer_ids.is_none()
 }
 
-/// Refuses a directory that is incomplete. Otherwise returns a lower bound for new producer ids, and the offset gaps that
-/// may be losses. It only reads.
+/// Refuses a directory that is incomplete. Otherwise returns a lower bound for new producer ids. It only reads.
 fn check_directory(
     dir: &LogDir,
     options: &StoreOptions,
     file: &ConfigFile,
     interrupted: &Interrupted,
     plan: &mut JournalRecovery,
-    threads: usize,
-) -> Result<(ProducerId, Vec<MissingRecords>), Error> {
+) -> Result<ProducerId, Error> {
     if let Some(partition) = topics::missing_partitions(dir, file)?.first() {
         return Err(if plan.lists(partition) {
             topics::lost_partition_error(dir.root(), partition)
         } else {
-            topics::missing_partition_error(dir.root(), partition)
+            topics::missing_partition_error(Opener::Store, dir.root(), partition)
         });
     }
 
     let partitions = interrupted.remaining(dir);
-    let check_partition = |partition: &PartitionDir| {
-        let checks_end = true;
-        match dir.examine_before_open(partition, checks_end) {
-            Ok(examined) => match examined.losses.into_iter().find(|loss| !loss.may_be_unflushed) {
-                Some(loss) => Err(Error::MissingRecords(Box::new(loss))),
-                // The journal has the size of the sealed segments, and so leaves no doubt about a gap.
-                None => Ok(examined.gap.filter(|_| !plan.lists(&partition.topic_partition))),
-            },
-            // Recovery overwrites the evidence of a loss, so an error that may not recur must not skip this check.
-            Err(error @ Error::Io { .. }) => Err(error),
-            Err(_) => Ok(None),
-        }
-    };
-    let mut gaps = Vec::new();
-    for checked in map_on_threads(&partitions, threads, check_partition) {
-        gaps.extend(checked?);
-    }
     if let Some(refusal) = plan.take_refusal() {
         return Err(refusal);
     }
@@ -496,9 +489,9 @@ fn check_directory(
     // only if the logs have all of the journal's records, and if this store is their only coordinator.
     let logs_are_known_to_agree = plan.shows_logs_agree();
     if !logs_are_known_to_agree && plan.is_applied() && has_own_ids && coordinates_alone(options) {
-        Ok((consistency::check(dir, &partitions)?, gaps))
+        consistency::check(dir, &partitions)
     } else {
-        Ok((ProducerId(0), gaps))
+        Ok(ProducerId(0))
     }
 }
 

@@ -1,45 +1,10 @@
-//! The *reserve*: the file `redrive-reserve`, which only occupies disk space. The store deletes it to get that space
-//! when a full disk would keep it from opening, or from deleting a topic.
-//!
-//! Only the file's length matters, so it is never synced or read.
+//! A store's use of the [reserve](crate::log_dir::reserve).
 
 use std::path::Path;
 
-use crate::error::Error;
 use crate::io::Storage;
-use crate::io::storage::remove_if_there;
-use crate::log_dir::LogManager;
+pub(crate) use crate::log_dir::reserve::{fill, release};
 use crate::store::error::{Result, StoreError};
-use crate::threshold::Threshold;
-
-const NAME: &str = "redrive-reserve";
-/// The smallest reserve. A `Threshold` has a default, and then the values that tests may use.
-const BYTES_MIN: Threshold<u64> = Threshold::new(256 << 10, &[1, 100, 4096]);
-const BYTES_MAX: u64 = 64 << 20;
-/// Recovery may need a new block in each of a partition's six files.
-const PARTITION_BYTES: Threshold<u64> = Threshold::new(24 << 10, &[1, 10, 100]);
-const WRITE_BYTES: u64 = 64 << 10;
-
-/// Grows the reserve to the size that the partitions need, as far as the disk allows.
-pub(crate) fn fill(storage: &dyn Storage, root: &LogManager) {
-    let path = root.path().join(NAME);
-    let wanted = (BYTES_MIN.get() + PARTITION_BYTES.get() * root.log_count() as u64).min(BYTES_MAX);
-    let filled = storage.open_writable(&path).or_else(|_| storage.create_file(&path)).and_then(|file| {
-        while file.written() < wanted {
-            file.write_at(file.written(), &noise(file.written()))?;
-        }
-        Ok(())
-    });
-    if let Err(error) = filled {
-        tracing::warn!(?path, %error, "cannot reserve disk space for recovery");
-    }
-}
-
-pub(crate) fn release(storage: &dyn Storage, directory: &Path) -> Result<()> {
-    let path = directory.join(NAME);
-    remove_if_there(storage, &path).map_err(Error::io("remove", path))?;
-    Ok(())
-}
 
 /// Runs `operation`. If the disk is full, it releases the reserve and runs it again.
 pub(crate) fn retry<T>(
@@ -48,19 +13,7 @@ pub(crate) fn retry<T>(
     mut operation: impl FnMut() -> Result<T>,
 ) -> Result<T> {
     let result = operation();
-    if !matches!(result, Err(StoreError::DiskFull(_))) {
-        return result;
-    }
-    let is_released = storage.remove_file(&directory.join(NAME)).is_ok();
+    let is_released =
+        matches!(result, Err(StoreError::DiskFull(_))) && release(storage, directory).unwrap_or(false);
     if is_released { operation() } else { result }
-}
-
-/// Returns bytes that a file system can neither compress nor deduplicate.
-fn noise(mut state: u64) -> Vec<u8> {
-    let mut bytes = vec![0; WRITE_BYTES as usize];
-    for word in bytes.chunks_exact_mut(8) {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        word.copy_from_slice(&state.to_be_bytes());
-    }
-    bytes
 }

@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use super::interrupted::{Interrupted, topic_id};
 use crate::error::Error;
-use crate::log::Log;
+use crate::io::storage::exists;
+use crate::log::{Damage, Log, Opener};
+use crate::log_dir::files::layout::PARTITION_METADATA;
 use crate::log_dir::files::{Uuid, change_file};
 use crate::log_dir::{LogDir, LogManager, NoticeKind, create_directory};
 use crate::store::config::file::{self as config_file, ConfigFile};
@@ -83,13 +85,12 @@ pub(crate) fn refuse_strays(dir: &LogDir, file: &ConfigFile) -> Result<(), Error
 
 /// The error for a missing partition that only the settings file requires. It need not be a loss: that file may be
 /// wrong, or another program may have deleted the topic.
-pub(super) fn missing_partition_error(root: &Path, partition: &TopicPartition) -> Error {
-    let topic = &partition.topic;
-    let file = root.join(config_file::NAME);
+pub(crate) fn missing_partition_error(opener: Opener, root: &Path, partition: &TopicPartition) -> Error {
     let reason = format!(
-        "partition {partition} is missing; restore it, remove [{topic}] from {}, or accept the loss with \
-         StoreOptions::accept_data_loss or `redrive recover --in-place --accept-data-loss`",
-        file.display()
+        "partition {partition} is missing; {}. If its topic was deleted, remove [{}] from {}",
+        opener.remedy(Damage::NoDirectory),
+        partition.topic,
+        root.join(config_file::NAME).display()
     );
     Error::Config { reason }
 }
@@ -97,7 +98,7 @@ pub(super) fn missing_partition_error(root: &Path, partition: &TopicPartition) -
 /// The error for a missing partition that the journal lists, and that has therefore been lost.
 pub(super) fn lost_partition_error(root: &Path, partition: &TopicPartition) -> Error {
     let reason = format!("partition {partition} is missing");
-    Error::Inconsistent { path: root.join(partition.to_string()), reason }
+    Opener::Store.inconsistent(Damage::NoDirectory, root.join(partition.to_string()), &reason)
 }
 
 /// Creates an empty directory for each missing partition.
@@ -161,10 +162,24 @@ fn find_topics(root: &LogManager, settings: &Settings, file: &mut ConfigFile) ->
         }
         let mut expected = (0..stored.partitions).map(|number| TopicPartition::new(&*name, number));
         if let Some(missing) = expected.find(|partition| root.log(partition).is_none()) {
-            return Err(missing_partition_error(root.path(), &missing).into());
+            return Err(missing_partition_error(root.opener, root.path(), &missing).into());
         }
-        topics.entry(name.clone()).and_modify(|(config, _)| config.properties = stored.properties.clone());
+        if let Some((config, _)) = topics.get_mut(&name) {
+            config.properties = stored.properties.clone();
+            config.id = config.id.or(stored.id);
+        }
         file.topics.insert(name, stored);
+    }
+
+    // An operator replaces a damaged partition with an empty directory, which lacks the topic id.
+    for (config, logs) in topics.values() {
+        let Some(id) = config.id else { continue };
+        for log in logs.iter().filter(|log| log.size() == 0) {
+            let path = log.directory().join(PARTITION_METADATA);
+            if !exists(&*log.storage(), &path).map_err(Error::io("read", path))? {
+                root.keep_topic_id(log, id)?;
+            }
+        }
     }
     Ok(topics)
 }

@@ -28,17 +28,18 @@ use crate::io::storage::file_exists;
 use crate::io::{Overlay, Storage};
 use crate::journal::{Contents, Expected, JournalFiles, StoredJournal};
 use crate::log::LogRecovery;
+use crate::log::{Damage, Opener};
 use crate::log_dir::changed_files::ChangeTracker;
 use crate::log_dir::files::change_file;
 use crate::log_dir::files::layout::META_PROPERTIES;
 use crate::log_dir::{
-    JournalRecovery, LogDir, PartitionDir, RootOwner, create_directory, lock_root, refuse_symlink,
+    Admission, JournalRecovery, LogDir, PartitionDir, RootOwner, create_directory, lock_root, refuse_symlink,
 };
 use crate::store::config::file::ConfigFile;
 use crate::store::error::Result;
 use crate::store::recovery::{
-    Interrupted, RecoverOptions, RepairReasons, StoreRecovery, check_store_recovery, missing_partitions,
-    recover_and_close, refuse_strays,
+    Interrupted, RecoverOptions, RepairReasons, StoreRecovery, check_store_recovery, missing_partition_error,
+    missing_partitions, recover_and_close, refuse_strays,
 };
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
@@ -101,13 +102,10 @@ pub fn check_stored_partitions(dir: &LogDir) -> Result<(), Error> {
         if changes.iter().any(|change| change.topic == partition.topic) {
             continue;
         }
-        let remedy = dir.explain_stray(&partition).unwrap_or_else(|| {
-            format!(
-                "restore it, remove [{}] from {}, or open the store with StoreOptions::accept_data_loss",
-                partition.topic,
-                dir.root().join(StoreFileKind::Settings.facts().name).display()
-            )
-        });
+        // A replica's remedy works for an old backup too.
+        let Some(remedy) = dir.explain_stray(&partition) else {
+            return Err(missing_partition_error(Opener::Replica, dir.root(), &partition));
+        };
         return Err(Error::Config { reason: format!("partition {partition} is missing: {remedy}") });
     }
     Ok(())
@@ -142,12 +140,20 @@ pub fn recover_store(
 
     // The trial's overlay would take two paths of one directory for two directories.
     let root = &storage.resolve(root).map_err(Error::io("open", root))?;
+    refuse_unrecorded(&LogDir::open_root(Arc::clone(storage), root, RootOwner::Store)?)?;
     if let Some(recovery) = needless_salvage(storage, root, options) {
         // An earlier salvage may have failed at its last step, which is this sync.
         sync_directory(&**storage, root)?;
         return Ok((recovery, SalvageReport::default()));
     }
     run_salvage(storage, root, options)
+}
+
+/// A salvage would take the batches of a healthy segment for damage, if an unrecorded one overlaps it.
+fn refuse_unrecorded(dir: &LogDir) -> Result<(), Error> {
+    let admission =
+        Admission { accepts_loss: true, uses_guesses: false, ..Admission::new(dir, Opener::Store) };
+    dir.partitions().iter().try_for_each(|partition| admission.admit(partition).map(drop))
 }
 
 /// Tries the salvage of a healthy, closed store in memory. Returns its result if the salvage would only write the same
@@ -269,7 +275,7 @@ pub fn refuse_damaged(dir: &LogDir) -> Result<(), Error> {
             && offset < expected.tail_offset()
         {
             let reason = format!("the batch at offset {offset} is damaged");
-            return Err(Error::Inconsistent { path: partition.path.clone(), reason });
+            return Err(Opener::Store.inconsistent(Damage::BadBatch, partition.path.clone(), &reason));
         }
     }
     Ok(())

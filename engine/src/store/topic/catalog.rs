@@ -123,7 +123,9 @@ impl Directory {
         Ok(change_file::write(&*context.options.storage, self.root.path(), &self.changes)?)
     }
 
+    /// Call this whenever the number of partitions has changed.
     pub(crate) fn fill_reserve(&self, context: &Context) {
+        context.files.warn_if_outgrown(self.root.log_count());
         if !self.is_reserve_released {
             reserve::fill(&*context.options.storage, &self.root);
         }

@@ -15,7 +15,6 @@ use crate::store::commit::admission::{Access, Topics};
 use crate::store::config::TopicConfig;
 use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
-use crate::store::maintenance;
 use crate::store::task::{block_for, block_on};
 use crate::types::{Offset, TopicPartition};
 
@@ -251,7 +250,8 @@ impl Topic {
         partition.check_write(log.increment_log_start_offset(Offset(before)))?;
         // Flush the log up to its new start first, because a checkpoint stores no start offset beyond the flushed part.
         let flushed = partition.check_write(log.flush(log.log_start_offset()));
-        let saved = flushed.and_then(|()| maintenance::checkpoint(self.engine.catalog()));
+        let saved =
+            flushed.and_then(|()| Ok(self.engine.catalog().directory()?.root.checkpoint_log_start(log)?));
         *failed_deletion = saved.clone().err();
         drop(failed_deletion);
         saved?;

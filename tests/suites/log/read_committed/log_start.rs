@@ -85,7 +85,7 @@ fn a_reopened_log_that_ends_below_its_start_is_refused() {
     disk.remove_file(&segment).and_then(|()| disk.create_file(&segment)).expect("an empty segment");
 
     let reopened = manager.reopen(log.topic_partition(), NOW);
-    assert!(matches!(reopened, Err(Error::EndsBelowLogStart { end: Offset(0), log_start: Offset(4), .. })));
+    assert!(matches!(reopened, Err(Error::MissingRecords(loss)) if loss.offsets.start == Offset(0)));
 }
 
 #[test]

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::inspect::Origin;
 use redrive::internals::{ColdSort, discard_manifest, open_for_recovery, read_small};
 use redrive::io::Storage;
 use redrive::log::LogConfig;
@@ -107,19 +106,14 @@ fn check_partition(
     if loss.may_be_unflushed {
         return Ok(());
     }
-    // This recovery keeps the segments after a hole, and a follower fetches only from its log end.
-    let is_hole = log.segments.last().is_some_and(|last| last.base_offset > loss.offsets.start);
-    let is_replica =
-        matches!(Origin::try_of(found)?, Origin::Server | Origin::Store) && found.meta_properties().is_none();
-    if settings.accepts_loss && is_hole && is_replica && loss.evidence.ends_with("redrive-manifest") {
-        let reason = format!(
-            "a replica would join the ISR without the offsets from {}; replace its directory, or open its store once with \
-             `accept_data_loss`",
-            loss.offsets.start
-        );
-        return Err(Error::Inconsistent { path: partition.path.clone(), reason });
-    }
     if settings.accepts_loss || is_reset {
+        // A shortened segment may end inside a batch. Recovery cuts that only from a segment without an index.
+        if let Some(shortened) =
+            log.segments.iter().rfind(|one| one.base_offset <= loss.offsets.start).filter(|one| one.has_index)
+        {
+            let path = shortened.path.with_extension("index");
+            storage.remove_file(&path).map_err(|source| Error::Io { operation: "remove", path, source })?;
+        }
         return discard_manifest(storage, &partition.path);
     }
     Err(Error::MissingRecords(Box::new(loss.clone())))

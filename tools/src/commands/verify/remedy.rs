@@ -118,6 +118,10 @@ fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
             "copy the directory, then restore its logs and small files from the journal; this refuses if records are lost",
             format!("redrive recover {} --in-place", quoted(dir.root())),
         )],
+        (Kind::Manifest(_), _) => vec![Step::new(
+            "restore a backup, or copy the stopped directory, into an empty one; otherwise move away any segment that is \
+             named here, and open the directory again",
+        )],
         (Kind::MaxTimestamp { .. }, _) => vec![Step::with_command(
             "only lookups by time and retention are affected; identify the producer",
             CommandLine::new("dump").path(path),

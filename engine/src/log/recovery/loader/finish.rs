@@ -146,7 +146,7 @@ impl LogLoader {
         self.report.epochs_changed |= self.writer.epochs.truncate_from_end(end);
         // An epoch before the first segment looks like a loss. An open that records the segments has accepted them, so
         // it must not leave that for a later open to refuse.
-        let accepts_start = self.recording == Recording::FromOpen && !self.may_be_tiered;
+        let accepts_start = self.plan.recording == Recording::FromOpen && !self.may_be_tiered;
         if let Some(start) = if accepts_start { Some(log_start) } else { self.state.log_start_offset } {
             self.report.epochs_changed |= self.writer.epochs.truncate_from_start(start.min(end));
         }

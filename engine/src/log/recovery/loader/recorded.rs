@@ -10,7 +10,7 @@ use super::LogLoader;
 use crate::error::{Error, MissingRecords};
 use crate::log::manifest::{MANIFEST, Manifest, ManifestVerdict};
 use crate::log::manifest_file::{ManifestFile, Recording, discard_manifest, sizes_of};
-use crate::log::recovery::log_state::Opener;
+use crate::log::recovery::opener::Damage;
 use crate::types::Offset;
 
 impl LogLoader {
@@ -20,11 +20,13 @@ impl LogLoader {
         if self.has_manifest_witness {
             self.manifest = Manifest::read(&*self.storage, &self.directory)?;
         }
-        if let Opener::Store { accepted_loss: Some(offset), .. } = self.opener {
+        if let Some(offset) = self.plan.end_at {
             return self.end_at_loss(offset);
         }
 
-        let verdict = self.manifest.as_ref().map(|manifest| manifest.compare(&sizes_of(&self.segments)));
+        let compare =
+            |manifest: &Manifest| manifest.compare(&sizes_of(&self.segments), self.state.log_start_offset);
+        let verdict = self.manifest.as_ref().map(compare);
         if verdict == Some(ManifestVerdict::Stale) {
             tracing::warn!(directory = ?self.directory, "replacing the manifest, because a segment is longer than it says");
         }
@@ -37,7 +39,7 @@ impl LogLoader {
         }
         let evidence = self.directory.join(MANIFEST);
         let missing = MissingRecords::new(self.directory.clone(), lost.offsets, evidence, may_be_unflushed);
-        Err(Error::MissingRecords(Box::new(missing)))
+        Err(Error::MissingRecords(Box::new(self.plan.opener.advise(Damage::Hole, missing))))
     }
 
     /// Deletes the segments that start after `offset`, and has the last remaining one recovered. The evidence of the
@@ -81,7 +83,7 @@ impl LogLoader {
                 !stored.leads_to(&current) || stored.could_hide_loss() || self.report.sync_had_failed
             }
             None if self.has_manifest_witness => true,
-            None => self.recording == Recording::FromOpen && !current.sealed.is_empty(),
+            None => self.plan.recording == Recording::FromOpen && !current.sealed.is_empty(),
         };
         if needs_write {
             // After a crash, the last sealed segments may be only in the page cache. If the manifest said so, it would
@@ -93,7 +95,7 @@ impl LogLoader {
         }
 
         let storage = &self.directory_storage;
-        let kept = (self.recording != Recording::Never).then_some(current);
+        let kept = (self.plan.recording != Recording::Never).then_some(current);
         let file = ManifestFile::new(Arc::clone(storage), self.directory.clone(), kept);
         if needs_write {
             // After a crash, the names of the segments may not be durable.

@@ -12,10 +12,9 @@
 
 use std::sync::Arc;
 
-use super::{LogLoader, SegmentOutcome};
+use super::{Cut, LogLoader, SegmentOutcome};
 use crate::error::Error;
 use crate::log::recovery::cleaned_transactions::drop_compacted_transactions;
-use crate::log::recovery::log_state::Opener;
 use crate::log::recovery::producer_state::{self, Extent};
 use crate::log::recovery::report::{RecoveryReason, SegmentRecovery};
 use crate::log::state_files::write_producers;
@@ -60,7 +59,7 @@ impl LogLoader {
         let scan = match self.scan_batches(&segment, scan, limit, &mut producers) {
             Ok(scan) => scan,
             Err(RecoveryError::OffsetOverflow { position, fault }) => {
-                self.check_may_change(&segment, position, &format!("at byte {position}, {fault}"))?;
+                self.check_may_change(&segment, position, None, &format!("at byte {position}, {fault}"))?;
                 if is_overflow_damage(base_offset, next_base) && is_for_indexes {
                     // A split would move the damaged batch to the end of the log. Readers will refuse it instead.
                     tracing::warn!(?path, position, %fault, "cannot rebuild the indexes of a corrupt segment");
@@ -78,23 +77,9 @@ impl LogLoader {
                 segment.scan_max_timestamp()?;
                 return Ok(SegmentOutcome::Kept);
             }
-            self.check_may_change(&segment, position, &format!("at byte {position}, {reason}"))?;
-            let keeps_flushed = matches!(self.opener, Opener::Manager { keeps_flushed: true, .. });
-            if keeps_flushed && limit.is_none() && scan.next_offset < self.state.recovery_point {
-                let reason = format!(
-                    "at byte {position}, {reason}, but the log was flushed up to offset {}",
-                    self.state.recovery_point
-                );
-                return Err(Error::Inconsistent { path, reason });
-            }
-            let is_replica = matches!(self.opener, Opener::Store { is_replica: true, .. });
-            if is_replica && !is_unclean && next_base.is_some() && limit.is_none() {
-                let reason = format!(
-                    "at byte {position}, {reason}, and a replica cannot fetch the middle of a log again; take it out of the \
-                     ISR, and delete this segment and the later ones"
-                );
-                return Err(Error::Inconsistent { path, reason });
-            }
+            let cut = Cut { offset: scan.next_offset, leaves_hole: !is_unclean && next_base.is_some() };
+            let cut = limit.is_none().then_some(cut);
+            self.check_may_change(&segment, position, cut, &format!("at byte {position}, {reason}"))?;
             self.prepare_change_from(base_offset)?;
             if resume.is_none() {
                 self.discard_checkpoint_from(base_offset)?;

@@ -5,19 +5,22 @@
 //! | `missing_records`, `all_missing_records`, `check_complete` | any | read | searched |
 //! | `missing_after_scan` | a replay | as scanned | searched where the scan has not ruled them out |
 //! | `missing_before_end` | `verify` | skipped | searched |
-//! | `examine_before_open` | a manager or a store | read, except for a replica | returned apart from the losses |
+//! | `examine_before_open` | the admission, `verify` | read, except for a replica | returned apart from the losses |
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use super::evidence::{Evidence, SegmentEnds};
 use crate::error::{Error, MissingRecords};
 use crate::io::Storage;
 use crate::log::LogListing;
+use crate::log::manifest::MANIFEST;
 use crate::log_dir::view::log_dir::{Lengths, LogDir, PartitionDir};
 use crate::types::Offset;
 
 /// A running broker updates related files one after another, so a loss must still show after each of these pauses.
 const RECHECK_PAUSES_MS: [u64; 4] = [0, 10, 50, 200];
+const NAMED_SEGMENTS_MAX: usize = 20;
 
 /// The checks in which the calls differ. All of them check the start of the log and the closed segments' indexes.
 #[derive(Clone, Copy)]
@@ -52,6 +55,18 @@ pub(crate) struct Examined {
     pub(crate) is_exact: bool,
     /// The base offset of the last segment.
     pub(crate) last_base: Option<Offset>,
+    /// Before an open, the segments with records that a valid manifest does not explain.
+    pub(crate) unrecorded: Vec<PathBuf>,
+}
+
+impl Examined {
+    pub(crate) fn describe_unrecorded(&self) -> Option<String> {
+        let names = self.unrecorded.iter().filter_map(|path| path.file_name()?.to_str());
+        let names = Vec::from_iter(names.take(NAMED_SEGMENTS_MAX)).join(", ");
+        let others = if self.unrecorded.len() > NAMED_SEGMENTS_MAX { " and more" } else { "" };
+        (!names.is_empty())
+            .then(|| format!("{MANIFEST} does not list {names}{others}, as after a copy over an older copy"))
+    }
 }
 
 impl LogDir {
@@ -177,8 +192,11 @@ impl Evidence<'_> {
             EndCheck::Scanned(end) => Ok(Some(end)),
             EndCheck::Skipped => Ok(None),
         };
-        if let Some(losses) = self.lost_recorded(ends, &find_end)? {
-            return Ok(Examined { losses, gap: None, is_exact: true, last_base });
+        let unrecorded = if self.is_opening { self.unrecorded(log)? } else { Vec::new() };
+        let recorded =
+            if unrecorded.is_empty() { self.lost_recorded(ends, &find_end)? } else { Some(Vec::new()) };
+        if let Some(losses) = recorded {
+            return Ok(Examined { losses, gap: None, is_exact: true, last_base, unrecorded });
         }
 
         let end = find_end()?;
@@ -203,7 +221,7 @@ impl Evidence<'_> {
 
         // This comes last, because Kafka's retention can leave the same evidence, which should not hide a real loss.
         losses.extend(self.lost_start(log));
-        Ok(Examined { losses, gap, is_exact: false, last_base })
+        Ok(Examined { losses, gap, is_exact: false, last_base, unrecorded })
     }
 }
 

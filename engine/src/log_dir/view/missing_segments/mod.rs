@@ -24,3 +24,5 @@ mod evidence;
 mod gaps;
 mod indexes;
 mod recorded;
+
+pub(crate) use checks::Examined;

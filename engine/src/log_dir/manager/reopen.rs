@@ -1,0 +1,105 @@
+//! The reopen of a poisoned log, which is an open after a kill.
+
+use std::sync::Arc;
+
+use super::admission::{Admission, Admitted};
+use super::log_manager::LogManager;
+use crate::error::{Error, MissingRecords};
+use crate::io::storage::exists;
+use crate::log::manifest_file::Recording;
+use crate::log::owner::LogOwner;
+use crate::log::{Damage, Log, LogPlan, LogState, Opener};
+use crate::log_dir::files::layout::HIGH_WATERMARKS;
+use crate::log_dir::view::{LogDir, PartitionDir};
+use crate::types::{Offset, TopicPartition};
+
+impl LogManager {
+    /// Recovers a [poisoned](Log::is_poisoned) log from its files and returns the new log. Returns a healthy log as it
+    /// is, and `None` for a partition that is not open. Other partitions stay available.
+    ///
+    /// The new log keeps the old one's settings, durability and syncer. The old handle stays poisoned, and its pending
+    /// tickets fail. A coordinator must be elected again with the new log.
+    ///
+    /// # Errors
+    /// As the open of the directory after a kill. The log then stays poisoned, and the call can be repeated. If only
+    /// unflushed records below the high watermark are lost, the log is reopened, and this call alone fails with
+    /// [`Error::MissingRecords`].
+    pub fn reopen(&self, partition: &TopicPartition, now_ms: i64) -> Result<Option<Arc<Log>>, Error> {
+        self.check_process()?;
+        let old = match self.log(partition) {
+            Some(log) if log.is_poisoned() => log,
+            other => return Ok(other),
+        };
+
+        old.retire();
+        let _reopening = self.reopening.lock();
+        // Another thread may have reopened or deleted the log while this thread waited for the lock.
+        match self.log(partition) {
+            Some(log) if Arc::ptr_eq(&log, &old) => {}
+            other => return Ok(other),
+        }
+
+        // The log is opened at the log start offset that a crash would leave, so that its producer state is rebuilt
+        // from there. It is raised to `start` afterwards, which is capped because records after the recovery point may
+        // be lost.
+        let start = old.log_start_offset().min(old.recovery_point());
+        let durable_start = old.durable_log_start(Some(&*self.checkpoints))?.min(start);
+        let state = LogState {
+            recovery_point: old.recovery_point(),
+            log_start_offset: (durable_start > old.first_stored_offset()).then_some(durable_start),
+            high_watermark: Some(old.high_watermark()),
+            now_ms,
+            ..LogState::default()
+        };
+        let (flushed, published) = old.offsets_to_checkpoint();
+        let plan = self.readmit(&old, flushed, self.log_start_entry(&old, durable_start))?;
+        let storage = Arc::clone(&self.storage);
+        let (log, _) =
+            Log::open_as(plan, storage, &old.directory(), partition.clone(), old.config(), &state)?;
+        let end = log.log_end_offset();
+        if end < start {
+            return Err(Error::EndsBelowLogStart { partition: partition.clone(), end, log_start: start });
+        }
+
+        log.increment_log_start_offset(start)?;
+        log.inherit_settings(&old)?;
+        log.set_checkpoint_owner(Arc::clone(&self.checkpoints) as _);
+        self.checkpoints.lower_recovery_point(partition, log.recovery_point())?;
+        self.checkpoints.lower_cleaner_offset(partition, log.log_end_offset())?;
+        tracing::info!(%partition, end = %log.log_end_offset(), "reopened poisoned log");
+
+        let log = Arc::new(log);
+        self.logs.write().insert(partition.clone(), Arc::clone(&log));
+        if end >= flushed.max(published) {
+            return Ok(Some(log));
+        }
+        let loss = MissingRecords::new(
+            log.directory(),
+            end..flushed.max(published),
+            self.path.join(HIGH_WATERMARKS),
+            end >= flushed,
+        );
+        Err(Error::MissingRecords(Box::new(self.opener.advise(Damage::Unflushed, loss))))
+    }
+
+    /// Admits a retired log, whose checkpoint entries would be `flushed` and `log_start`.
+    fn readmit(&self, old: &Log, flushed: Offset, log_start: Option<Offset>) -> Result<LogPlan, Error> {
+        let partition =
+            PartitionDir { topic_partition: old.topic_partition().clone(), path: old.directory() };
+        if !exists(&*self.storage, &partition.path).map_err(Error::io("read", &partition.path))? {
+            return Err(self.opener.inconsistent(Damage::NoDirectory, partition.path, "it was removed"));
+        }
+        let dir = LogDir::after_kill(
+            Arc::clone(&self.storage),
+            self.path.clone(),
+            &partition.topic_partition,
+            flushed,
+            log_start,
+        );
+        // In a broker's directory, the open may have left the evidence of a loss that it has accepted.
+        let uses_guesses = self.opener != Opener::Manager || self.recording == Recording::FromOpen;
+        let Admitted { keeps, end_at, .. } =
+            Admission { uses_guesses, ..Admission::new(&dir, self.opener) }.admit(&partition)?;
+        Ok(LogPlan { keeps, end_at, ..LogPlan::new(self.opener, self.recording) })
+    }
+}

@@ -1,0 +1,51 @@
+//! The *reserve*: the file `redrive-reserve`, which only occupies disk space. A store or `Logs` deletes it to get that
+//! space when a full disk would keep it from opening, or from deleting anything. The file is never read.
+
+use std::path::Path;
+
+use super::log_manager::LogManager;
+use crate::error::Error;
+use crate::io::Storage;
+use crate::io::storage::remove_if_there;
+use crate::threshold::Threshold;
+
+const NAME: &str = "redrive-reserve";
+/// The smallest reserve. A `Threshold` has a default, and then the values that tests may use.
+const BYTES_MIN: Threshold<u64> = Threshold::new(256 << 10, &[1, 100, 4096]);
+const BYTES_MAX: u64 = 64 << 20;
+/// Recovery may need a new block in each of a partition's six files.
+const PARTITION_BYTES: Threshold<u64> = Threshold::new(24 << 10, &[1, 10, 100]);
+const WRITE_BYTES: u64 = 64 << 10;
+
+/// Grows the reserve to the size that the partitions need, and returns whether the disk has allowed that.
+pub(crate) fn fill(storage: &dyn Storage, root: &LogManager) -> bool {
+    let path = root.path().join(NAME);
+    let wanted = (BYTES_MIN.get() + PARTITION_BYTES.get() * root.log_count() as u64).min(BYTES_MAX);
+    let filled = storage.open_writable(&path).or_else(|_| storage.create_file(&path)).and_then(|file| {
+        let must_grow = file.written() < wanted;
+        while file.written() < wanted {
+            file.write_at(file.written(), &noise(file.written()))?;
+        }
+        // Otherwise a power loss could give the space to another program.
+        if must_grow { file.sync_data() } else { Ok(()) }
+    });
+    filled
+        .inspect_err(|error| tracing::warn!(?path, %error, "cannot reserve disk space for recovery"))
+        .is_ok()
+}
+
+/// Returns whether there was a reserve.
+pub(crate) fn release(storage: &dyn Storage, directory: &Path) -> Result<bool, Error> {
+    let path = directory.join(NAME);
+    remove_if_there(storage, &path).map_err(Error::io("remove", path))
+}
+
+/// Returns bytes that a file system can neither compress nor deduplicate.
+fn noise(mut state: u64) -> Vec<u8> {
+    let mut bytes = vec![0; WRITE_BYTES as usize];
+    for word in bytes.chunks_exact_mut(8) {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        word.copy_from_slice(&state.to_be_bytes());
+    }
+    bytes
+}
