@@ -79,6 +79,7 @@ public final class LogDriver {
             case "fetch" -> fetch(offsets(words.next()), words.nextInt());
             case "read" -> readCommitted();
             case "compact" -> compact(words.next(), words.nextLong());
+            case "open" -> openAll(Path.of(words.next()));
             case "close" -> timed(this::closeLogs);
             default -> throw new IllegalArgumentException("unknown request: " + verb);
         };
@@ -241,6 +242,22 @@ public final class LogDriver {
         log.updateHighWatermark(log.logEndOffsetMetadata());
         logs.put(name, log);
         return log;
+    }
+
+    /** Times the load of a log directory at a broker's startup, and then shuts down. The digest is the sum of the log end offsets. */
+    private String openAll(Path directory) throws Exception {
+        LogConfig config = new LogConfig(Map.of());
+        int threads = Runtime.getRuntime().availableProcessors();
+        long never = Long.MAX_VALUE;
+        LogManager manager = new LogManager(List.of(directory.toAbsolutePath().toFile()), List.of(), resource -> new Properties(), config,
+            new CleanerConfig(false), threads, never, never, never, never, 900_000, new ProducerStateManagerConfig(86_400_000, false),
+            600_000, scheduler, stats, new LogDirFailureChannel(1), CLOCK, false, never, LogCleaner::new);
+        String reply = timed(() -> {
+            manager.loadLogs(config, Map.of(), log -> false);
+            return manager.allLogs().stream().mapToLong(UnifiedLog::logEndOffset).sum();
+        });
+        manager.shutdown();
+        return reply;
     }
 
     private long closeLogs() {

@@ -16,6 +16,7 @@ pub(crate) mod append;
 mod arrivals;
 mod as_used;
 mod binaries;
+mod broker_size;
 pub(crate) mod checkpoints;
 mod cluster;
 mod cold_get;
@@ -140,6 +141,7 @@ registry! {
     event_log,
     every_id,
     partitions,
+    broker_size,
     truncation,
     recovery,
     compaction,

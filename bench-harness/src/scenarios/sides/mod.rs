@@ -43,6 +43,17 @@ impl Side {
     }
 }
 
+/// Starts Kafka's side, which works in `dir`.
+pub(super) fn start_log_driver(kafka: Kafka, dir: &Path) -> Outcome<Driver> {
+    let classes = dir.join("classes");
+    kafka.compile_strictly(&DRIVER_SOURCES, &classes)?;
+
+    // The heap is touched at the start, so that no sample pays for its page faults.
+    let mut java = kafka.with_jvm(Jvm::Production { heap_mib: HEAP_MIB }).java(&[&classes]);
+    java.args([&format!("-Xms{HEAP_MIB}m"), "-XX:+AlwaysPreTouch", DRIVER_CLASS]);
+    Driver::start(java.current_dir(dir), dir)
+}
+
 /// One side's result of one round.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
@@ -152,22 +163,11 @@ impl Sides {
     pub(super) fn ask(&mut self, request: &str) -> Outcome<Sample> {
         let driver = match self.driver.take() {
             Some(running) => running,
-            None => self.start_driver()?,
+            None => start_log_driver(self.kafka.clone().ok_or("Kafka is skipped")?, self.dir.path())?,
         };
         let [cpu_nanos, wall_nanos, answer] = self.driver.insert(driver).ask(request)?;
         let [cpu_seconds, wall_seconds] = [cpu_nanos, wall_nanos].map(|nanos| nanos as f64 / 1e9);
         Ok(Sample { cpu_seconds, wall_seconds, answer: Some(answer) })
-    }
-
-    fn start_driver(&self) -> Outcome<Driver> {
-        let kafka = self.kafka.clone().ok_or("Kafka is skipped")?;
-        let classes = self.path("classes");
-        kafka.compile_strictly(&DRIVER_SOURCES, &classes)?;
-
-        // The heap is touched at the start, so that no sample pays for its page faults.
-        let mut java = kafka.with_jvm(Jvm::Production { heap_mib: HEAP_MIB }).java(&[&classes]);
-        java.args([&format!("-Xms{HEAP_MIB}m"), "-XX:+AlwaysPreTouch", DRIVER_CLASS]);
-        Driver::start(java.current_dir(&self.dir), self.dir.path())
     }
 
     /// Runs the sides in alternating rounds, checks their answers, and records their times.

@@ -1,0 +1,138 @@
+//! Measures commits and opens with as many partitions as a large broker has.
+
+use std::collections::VecDeque;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use redrive::io::FileSystem;
+use redrive::log::LogConfig;
+use redrive::log_dir::files::layout::{CLEAN_SHUTDOWN, RECOVERY_POINTS};
+use redrive::{Logs, Store, TopicConfig, block_on};
+
+use self::hooked::hooked;
+use super::nodes::finish_writeback;
+use super::sides::start_log_driver;
+use crate::logs::{NOW_MS, RECORD};
+use crate::suite::{Bench, Benchmark, Outcome, Unit, alternating, timed};
+
+#[path = "../../../tests/support/harness/hooked.rs"]
+#[expect(dead_code, unreachable_pub, reason = "the tests use the rest")]
+mod hooked;
+
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "broker-size",
+    "A broker's number of partitions",
+    "A store takes 2,000 commits a second, each to two partitions, for long enough to switch its journal. A latency counts from \
+     when the commit was due. A simulated slow disk delays each sync by 1 ms. `Logs` and Kafka's LogManager then open the same \
+     files in turn, with a warm cache and a thread for each core. After a kill, each log has one unflushed batch.",
+    run,
+)
+// The GiB of disk space and then of memory, each at the default and the full size.
+.gib([2, 2], [3, 3]);
+
+const COMMIT_INTERVAL: Duration = Duration::from_micros(500);
+/// Each has at most one commit in flight.
+const PRODUCERS: usize = 200;
+const SLOW_SYNC: Duration = Duration::from_millis(1);
+
+fn run(b: &mut Bench) -> Outcome {
+    let (_, descriptors) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, descriptors, descriptors)?;
+    let partitions = b.size(20, 10_000, 10_000);
+    b.note(format!("There are {partitions} partitions, and {descriptors} descriptors."));
+    commit(b, partitions)?;
+    open(b, partitions)
+}
+
+fn commit(b: &mut Bench, partitions: u32) -> Outcome {
+    let dir = b.temp_dir()?;
+    let disk = Arc::new((AtomicBool::new(false), AtomicU64::new(0)));
+    let (is_slow, syncs) = &*disk;
+    let hook = Arc::clone(&disk);
+    let storage = hooked(Arc::new(FileSystem), move |call, _| {
+        if call.starts_with("sync") {
+            hook.1.fetch_add(1, Relaxed);
+            hook.0.load(Relaxed).then(|| sleep(SLOW_SYNC));
+        }
+        Ok(())
+    });
+    let store = Store::options().storage(storage).open(&dir)?;
+    let topic = store.topic("orders", TopicConfig::partitions(partitions as i32))?;
+    let producers = (0..PRODUCERS).map(|number| store.producer(&format!("producer-{number}")));
+    let producers = producers.collect::<Result<Vec<_>, _>>()?;
+
+    let count = b.size(400, 100_000, 400_000);
+    for (case, slow) in [("commit", false), ("commit, simulated syncs of 1 ms", true)] {
+        is_slow.store(slow, Relaxed);
+        syncs.store(0, Relaxed);
+        let started = Instant::now();
+        let mut latencies = Vec::new();
+        let mut in_flight = VecDeque::new();
+        for (number, producer) in (0..count).zip(producers.iter().cycle()) {
+            let due = started + COMMIT_INTERVAL * number;
+            let mut transaction = producer.begin()?;
+            for partition in [2 * number, 2 * number + 1] {
+                transaction.send(&topic, (partition % partitions) as i32, "key", [7; 100])?;
+            }
+            in_flight.push_back((due, transaction.commit_async()));
+            // Until the next commit is due, this thread waits for the earlier ones.
+            let must_wait = |waiting| {
+                waiting == PRODUCERS || number + 1 == count || Instant::now() < due + COMMIT_INTERVAL
+            };
+            while must_wait(in_flight.len())
+                && let Some((due, commit)) = in_flight.pop_front()
+            {
+                block_on(commit)?;
+                latencies.push(due.elapsed());
+            }
+            sleep((due + COMMIT_INTERVAL).saturating_duration_since(Instant::now()));
+        }
+        b.latencies(case, latencies);
+        b.record(format!("{case}, syncs"), Unit::Count, syncs.load(Relaxed) as f64);
+    }
+    is_slow.store(false, Relaxed);
+    Ok(store.close()?)
+}
+
+fn open(b: &mut Bench, partitions: u32) -> Outcome {
+    let dir = b.temp_dir()?;
+    let root = dir.path().join("logs");
+    let config = LogConfig { retention_ms: -1, ..LogConfig::default() };
+    let logs = Logs::open(&root, config.clone())?;
+    for partition in 0..partitions as i32 {
+        logs.log("orders", partition)?.append_coordinator_records([RECORD], 0, NOW_MS)?;
+    }
+    logs.close()?;
+
+    let mut kafka = b.kafka().map(|kafka| start_log_driver(kafka, dir.path())).transpose()?;
+    for (case, is_killed) in [("clean open", false), ("open after a kill", true)] {
+        let of_kafka = format!("{case}, Kafka");
+        for round in b.fewest_rounds() {
+            for driver in alternating(round, [None].into_iter().chain(kafka.as_mut().map(Some))) {
+                is_killed.then(|| forget_shutdown(&root)).transpose()?;
+                finish_writeback(b)?;
+                let (name, seconds, records) = if let Some(driver) = driver {
+                    let [_, nanos, records] = driver.ask("open logs")?;
+                    (of_kafka.as_str(), nanos as f64 / 1e9, records)
+                } else {
+                    let (logs, seconds) = timed(|| Logs::open(&root, config.clone()));
+                    (case, seconds, logs?.all().iter().map(|log| log.log_end_offset().0).sum())
+                };
+                b.same_answer("records", records, partitions.into())?;
+                b.record(name, Unit::Seconds, seconds);
+            }
+        }
+        kafka.is_some().then(|| b.speedup(case, of_kafka));
+    }
+    Ok(())
+}
+
+/// Leaves the directory as after a kill before the first flush.
+fn forget_shutdown(root: &Path) -> Outcome {
+    Ok([CLEAN_SHUTDOWN, RECOVERY_POINTS].iter().try_for_each(|name| fs::remove_file(root.join(name)))?)
+}
