@@ -313,6 +313,10 @@ impl<'a> Snapshots<'a> {
     fn difference(&self, mut stored: ProducerEntry, mut replayed: ProducerEntry) -> Option<FindingKind> {
         /// The number of leading fields that never decrease: the epoch, and within an epoch the offset.
         const RISING: usize = 2;
+        // A marker of any epoch gives an expired producer a new entry, and compaction can then remove that marker.
+        let is_from_later_marker = stored.last_batch.is_none()
+            && stored.current_txn_first_offset.is_none()
+            && stored.last_timestamp > replayed.last_timestamp;
         self.equalize_harmless_differences(&mut stored, &mut replayed);
 
         let mut pairs = fields(&stored).into_iter().zip(fields(&replayed));
@@ -320,7 +324,8 @@ impl<'a> Snapshots<'a> {
             // The snapshot's writer may have seen more batches than the replay, so the snapshot is wrong only if it is
             // behind the replay. An entry with a newer epoch is not behind. An entry without an epoch cannot be
             // compared: in Kafka, an emptied marker creates such an entry.
-            let is_comparable = (0..=replayed.producer_epoch).contains(&stored.producer_epoch);
+            let is_comparable =
+                (0..=replayed.producer_epoch).contains(&stored.producer_epoch) && !is_from_later_marker;
             pairs.take(RISING).find(|((_, snapshot), (_, log))| is_comparable && log > snapshot)
         } else {
             pairs.find(|((_, snapshot), (_, log))| snapshot != log)

@@ -164,6 +164,18 @@ fn a_snapshot_may_keep_the_timestamp_of_a_marker_that_compaction_removed() {
     assert_eq!(errors(&partition(&batches, &[(3, &[rebuilt]), (4, &[with_marker, other])])), NONE);
 }
 
+#[test]
+fn an_expired_producer_may_have_the_older_epoch_of_a_marker_that_compaction_removed() {
+    let batches = [BatchSpec { producer_epoch: 1, ..data(0, 7, 1) }, data(3, 8, 1)];
+    let differs = |timestamp| {
+        let only_marker = Producer { last_sequence: -1, last_offset: -1, timestamp, ..Producer::idle(7, 0) };
+        let report = partition(&batches, &[(4, &[only_marker, Producer::open(8, 3)])]).verify();
+        report.all_findings().any(|finding| finding.kind.name() == "snapshot-differs")
+    };
+    assert!(!differs(TIME + 5));
+    assert!(differs(TIME), "no later marker explains the epoch");
+}
+
 /// Retention trims the leader epochs first. After a kill at that point, they stay trimmed.
 #[test]
 fn leader_epochs_may_start_after_the_first_batch() {
