@@ -377,7 +377,10 @@ pub(crate) fn damage_checkpoints(world: &World, random: &mut Rng) {
         let byte = bytes[position as usize] ^ 1 << random.below(8);
         trace(|| format!("  byte {position} of {} is damaged", path.display()));
         // A snapshot that a client has kept may still map the file, which then refuses the write.
-        let written = storage.open_writable(&path).and_then(|file| file.write_at(position, &[byte]));
+        // The sync keeps a power loss from reviving a checkpoint that a recovery has passed over.
+        let written = storage
+            .open_writable(&path)
+            .and_then(|file| file.write_at(position, &[byte]).and(file.sync_data()));
         world.count_event(event, written.is_ok().into());
     }
 }

@@ -83,7 +83,8 @@ fn polling_jobs(world: &World, repeats: u32) -> BTreeMap<String, u64> {
     });
     // NFS cannot remove a directory while a reader has one of its files open, and no event tells when that ends.
     if world.settings.file_system == FileSystem::Nfs {
-        busy.remove("RemoveTopics");
+        // Each attempt also schedules `Free`.
+        busy.remove("RemoveTopics").and_then(|_| busy.remove("Free"));
     }
 
     // A compaction of many passes can outlast the work time, and each pass leaves segments to remove.

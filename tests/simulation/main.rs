@@ -71,7 +71,7 @@ fn is_tracing() -> bool {
     IS_TRACING.load(Ordering::Relaxed)
 }
 
-/// Prints a line, but only in a rerun.
+/// Prints a line, but only in a rerun. `line` must not call the engine, whose locks and atomics would change the schedule.
 fn trace(line: impl FnOnce() -> String) {
     if is_tracing() {
         println!("{}", line());

@@ -12,7 +12,8 @@ use redrive::replay::{Replay, load_offsets};
 use redrive::store::{FetchedOffset, Record};
 use redrive::transaction_log::TransactionState;
 use redrive::{
-    Offset, ProducerIdAndEpoch, Store, StoreError, Topic, TopicPartition, TransactionFilter, Uuid, block_on,
+    Offset, Partition, ProducerIdAndEpoch, Store, StoreError, Topic, TopicPartition, TransactionFilter, Uuid,
+    block_on,
 };
 
 use crate::model::{
@@ -111,6 +112,13 @@ impl Observer<'_> {
                 if let Some(identity) = self.tolerate("describe_transaction", self.identity(id))? {
                     seen.ids.push((id, identity));
                 }
+            }
+            // As in Kafka, a new coordinator loads and describes records that a power loss can still take.
+            let is_unsettled = |one: &Partition| one.offsets().high_watermark < one.offsets().log_end_offset;
+            let mut states = self.store.broker().partitions();
+            states.retain(|one| one.topic_partition().topic == "__transaction_state");
+            if self.world.is_replicated() && states.iter().any(is_unsettled) {
+                seen.ids.clear();
             }
         }
         seen.now_ms = self.world.latest_ms();

@@ -174,11 +174,9 @@ fn apply(node: &Node, request: &FollowerFetch, fetched: &FetchedPartition) -> Op
         );
     }
     trace(|| {
-        let id = node.link.id;
         format!(
-            "  node {id} has {:?} after {request:?}, {:?} and {leader:?}",
-            partition.offsets(),
-            fetched.diverging_epoch
+            "  node {} has applied {request:?}, {:?} and {leader:?}",
+            node.link.id, fetched.diverging_epoch
         )
     });
     Some(is_news)

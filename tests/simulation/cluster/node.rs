@@ -155,9 +155,7 @@ impl Node {
 
             let epoch = assignment.epoch;
             if led.get(name).is_none_or(|leadership| leadership.epoch != epoch) {
-                trace(|| {
-                    format!("  node {id} leads {name} with {assignment:?} at {:?}", partition.offsets())
-                });
+                trace(|| format!("  node {id} leads {name} with {assignment:?}"));
                 self.expect("become_leader", partition.become_leader(epoch));
                 let followers =
                     assignment.in_sync.iter().filter(|node| *node != id).map(|node| (*node, None));
