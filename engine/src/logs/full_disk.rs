@@ -1,5 +1,6 @@
 //! How [`Logs`](super::Logs) gets out of a full disk, where recovery, deletion and retention each need a little space.
 
+use std::io::ErrorKind;
 use std::sync::atomic::Ordering;
 
 use super::jobs::Jobs;
@@ -7,6 +8,16 @@ use crate::coordinator::{Clock, SystemClock};
 use crate::error::Error;
 use crate::log_dir::reserve;
 use crate::upkeep;
+
+/// Unless this is `Kept`, the logs refuse appends. Those would take the reserve's space, and no call could get it back.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reserve {
+    Kept,
+    /// A call is working in its space.
+    Released,
+    /// It has not fitted on the disk since then. An old handle may still hold the files that were removed.
+    Owed,
+}
 
 impl Jobs {
     /// Runs `call`. If the disk `was_full`, or turns out to be, it runs the call in the space of the reserve. It then frees
@@ -23,18 +34,41 @@ impl Jobs {
             }
         }
         // This thread must not wait for another that has released the reserve, because it may be in a ticket's callback.
-        if std::mem::replace(&mut *self.is_reserve_released.lock(), true) {
+        if self.set_reserve(&mut self.reserve.lock(), Reserve::Released) == Reserve::Released {
             return call();
         }
 
-        // Appends would take the space first, and no later call could get it back.
-        self.root.logs().iter().for_each(|log| log.refuse_appends(true));
         let result = reserve::release(&*self.root.storage, self.root.path()).and_then(|_| call());
         self.free_space();
-        *self.is_reserve_released.lock() = false;
-        self.fill_reserve();
-        self.root.logs().iter().for_each(|log| log.refuse_appends(false));
+        *self.reserve.lock() = Reserve::Owed;
+        if self.fill_reserve() == Reserve::Owed {
+            self.schedule_reserve();
+        }
         result
+    }
+
+    /// Runs a call that takes space for good, and so must not have that of the reserve.
+    pub(super) fn beside_reserve<T>(&self, call: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
+        let attempt = || {
+            let is_kept = *self.reserve.lock() == Reserve::Kept;
+            if is_kept {
+                call()
+            } else {
+                Err(Error::io("write to", self.root.path())(ErrorKind::StorageFull.into()))
+            }
+        };
+        match attempt() {
+            Err(error) if error.is_disk_full() => {
+                self.despite_full_disk(true, || Ok(())).and_then(|()| attempt())
+            }
+            result => result,
+        }
+    }
+
+    /// Returns the previous state.
+    fn set_reserve(&self, state: &mut Reserve, new: Reserve) -> Reserve {
+        self.root.logs().iter().for_each(|log| log.refuse_appends(new != Reserve::Kept));
+        std::mem::replace(state, new)
     }
 
     /// Runs retention on all logs, and removes the deleted files without their delay. The jobs repeat a step that fails,
@@ -46,7 +80,7 @@ impl Jobs {
                 let name = log.topic_partition().clone();
                 let reopened = self.root.reopen(&name, SystemClock.now_ms());
                 let Some(new) = self.watch_successor(&name, Some(&log)) else { continue };
-                if let Err(loss) = reopened {
+                if let Err(loss @ Error::MissingRecords(_)) = reopened {
                     // No caller has asked for this log, so only `check` can tell of its loss.
                     let _ = self.lasting_failure.set(("reopening a log", loss.to_string()));
                 }
@@ -60,13 +94,17 @@ impl Jobs {
         self.freeing.finish();
     }
 
-    pub(super) fn fill_reserve(&self) {
-        let is_released = self.is_reserve_released.lock();
-        if !*is_released {
-            // An old handle keeps the files of its segments, so the space may be free only once the caller has dropped it.
+    /// Returns the new state.
+    pub(super) fn fill_reserve(&self) -> Reserve {
+        let mut state = self.reserve.lock();
+        if *state != Reserve::Released {
             self.is_reserve_short.store(false, Ordering::Release);
             let is_filled = reserve::fill(&*self.root.storage, &self.root);
             self.is_reserve_short.fetch_or(!is_filled, Ordering::AcqRel);
+            if is_filled && *state == Reserve::Owed {
+                self.set_reserve(&mut state, Reserve::Kept);
+            }
         }
+        *state
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use super::full_disk::Reserve;
 use crate::compaction::{Cleaner, Interest, LogCleanerConfig, StoreCleaner};
 use crate::coordinator::{Clock, SystemClock};
 use crate::error::Error;
@@ -23,6 +24,7 @@ const TICK: Duration = Duration::from_millis(100);
 // The least times between two runs of a job.
 const RETENTION_INTERVAL_MS: i64 = 1000;
 pub(super) const CHECKPOINT_INTERVAL_MS: i64 = 5000;
+const RESERVE_INTERVAL_MS: i64 = 250;
 const PRODUCER_EXPIRATION_INTERVAL_MS: i64 = 300_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,11 +60,11 @@ impl Job {
             Self::Partition(Work::ExpireProducers, _) => {
                 ("producer expiration", "maintain", Some(PRODUCER_EXPIRATION_INTERVAL_MS))
             }
-            Self::CheckpointDirectory => ("checkpointing offsets", "maintain", Some(CHECKPOINT_INTERVAL_MS)),
+            Self::CheckpointDirectory => ("checkpointing offsets", "flush", Some(CHECKPOINT_INTERVAL_MS)),
             Self::Partition(Work::RemoveSegments, _) => ("removing deleted segments", "free", None),
             Self::RemovePartitions => ("removing deleted partitions", "free", None),
             Self::Free => ("free", "free", None),
-            Self::FillReserve => ("filling the reserve", "free", None),
+            Self::FillReserve => ("filling the reserve", "free", Some(RESERVE_INTERVAL_MS)),
         };
         let threads = if matches!(self, Self::Partition(Work::Compact, _)) { cleaner_threads } else { 1 };
         Policy { name, lane, threads, role: Role::Duty, interval_ms }
@@ -78,7 +80,7 @@ pub(super) struct Jobs {
     scheduler: Scheduler<Job>,
     pub(super) freeing: Freeing,
     /// Locked while the reserve is written.
-    pub(super) is_reserve_released: Mutex<bool>,
+    pub(super) reserve: Mutex<Reserve>,
     /// Whether the reserve lacks space for a new log, or has not fitted on the disk.
     pub(super) is_reserve_short: AtomicBool,
     opened: Instant,
@@ -115,7 +117,7 @@ impl Jobs {
             freeing: Freeing::default(),
             opened: Instant::now(),
             published_before_crash: crashed.iter().map(published).collect(),
-            is_reserve_released: Mutex::new(false),
+            reserve: Mutex::new(Reserve::Kept),
             is_reserve_short: AtomicBool::new(false),
             lasting_failure: OnceLock::new(),
         });
@@ -149,6 +151,10 @@ impl Jobs {
             Some(_) => self.forget(name),
             None => self.is_reserve_short.store(true, Ordering::Release),
         }
+        // The state may have changed while the log was not yet listed.
+        let reserve = self.reserve.lock();
+        new.refuse_appends(*reserve != Reserve::Kept);
+        drop(reserve);
         self.watch(&new);
         Some(new)
     }
@@ -273,8 +279,12 @@ impl Jobs {
         let is_urgent = before_crash.is_some_and(|published| log.high_watermark() > *published);
         self.schedule_checkpoint(if is_urgent { 0 } else { CHECKPOINT_INTERVAL_MS });
         if self.is_reserve_short.load(Ordering::Acquire) {
-            self.scheduler.schedule(&Job::FillReserve, Due::Now);
+            self.schedule_reserve();
         }
+    }
+
+    pub(super) fn schedule_reserve(&self) {
+        self.scheduler.schedule(&Job::FillReserve, Due::Now);
     }
 
     /// Schedules the checkpoint, but not within `delay_ms` of the open.
@@ -304,10 +314,7 @@ impl Runner<Job> for Jobs {
                 }
                 Ok(self.root.checkpoint().map(|()| None)?)
             }
-            Job::FillReserve => {
-                self.fill_reserve();
-                Ok(None)
-            }
+            Job::FillReserve => Ok((self.fill_reserve() == Reserve::Owed).then_some(Due::Now)),
             Job::RemovePartitions => {
                 let now_ms = SystemClock.now_ms();
                 let removed = self.root.unlink_deleted(now_ms, &self.freeing);

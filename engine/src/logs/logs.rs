@@ -145,7 +145,7 @@ impl Logs {
     /// [`Log::sync_and_publish`].
     ///
     /// After a full disk, this also recovers the other logs that it has poisoned, applies retention, and removes all deleted
-    /// files. Appends fail meanwhile. Drop each old handle, because it keeps the space of its segments in use.
+    /// files. Appends fail until `redrive-reserve` fits on the disk again. Drop each old handle, because it keeps the space of its segments in use.
     ///
     /// # Errors
     /// [`Error::NotRead`] for an illegal name or a refused log; [`Error::Io`]; those of
@@ -159,15 +159,18 @@ impl Logs {
             old => old,
         };
 
-        let was_full = old.as_ref().is_some_and(|log| log.is_disk_full());
         let topic_id = None;
-        let log = jobs.despite_full_disk(was_full, || {
+        let create = || {
             let created =
                 jobs.root.create(&name, topic_id, self.options.config_of(topic), SystemClock.now_ms());
             // A reopen that reports a loss has replaced the log too.
             jobs.watch_successor(&name, old.as_ref());
             created
-        });
+        };
+        let log = match &old {
+            Some(old) => jobs.despite_full_disk(old.is_disk_full(), create),
+            None => jobs.beside_reserve(create),
+        };
         self.warn_of_small_cache();
         log
     }
