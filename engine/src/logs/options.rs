@@ -101,8 +101,8 @@ impl LogsOptions {
         config
     }
 
-    /// Opens the directory with all checks. It adds each loss that it accepts to `losses`, also if it then fails, because
-    /// recovery replaces the evidence.
+    /// Opens the directory with all checks. It adds each loss that it accepts to `losses`, which keep them for a second
+    /// attempt.
     pub(super) fn open_root(
         &self,
         storage: &Arc<dyn Storage>,
@@ -131,6 +131,7 @@ impl LogsOptions {
         let mut absent = Vec::new();
         let mut admit = |dir: &LogDir, plan: &mut OpenPlan| {
             absent = lost_partitions(dir);
+            plan.needs_all = !self.skips_refused;
             let admission = Admission::new(dir, Opener::Logs);
             plan.admit_all(dir.partitions(), options.threads.get(), |partition| admission.admit(partition));
             match absent.first() {
@@ -150,7 +151,6 @@ impl LogsOptions {
         absent.retain(|loss| !losses.contains(loss));
         losses.extend(absent);
         losses.extend_from_slice(root.suspected_losses());
-        let root = if self.skips_refused { root } else { root.into_complete()? };
 
         // A crash during `LogManager::delete` leaves the partition's checkpoint entries. Once its `-delete` directory is
         // removed, they would look like a lost partition.

@@ -248,8 +248,8 @@ impl Store {
             now_ms: context.now_ms(),
             progress: None,
         };
-        let (copy, recovery) = LogManager::open(Arc::new(storage), target, &options)?;
-        let copy = copy.into_complete()?;
+        let (mut copy, recovery) = LogManager::open(Arc::new(storage), target, &options)?;
+        copy.failed.pop_first().map_or(Ok(()), |(_, error)| Err(error))?;
         if let Some((name, _)) = recovery.partitions.iter().find(|(_, log)| log.lost_records()) {
             let cause =
                 io::Error::new(ErrorKind::InvalidData, "it has a corrupt batch; run `redrive verify`");

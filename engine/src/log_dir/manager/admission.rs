@@ -44,6 +44,8 @@ pub(crate) struct Admitted {
 pub(crate) struct OpenPlan {
     /// Whether crash recovery starts at each log's recovery checkpoint.
     pub(crate) resumes: bool,
+    /// Whether a log that recovery refuses fails the whole open.
+    pub(crate) needs_all: bool,
     pub(crate) admitted: BTreeMap<TopicPartition, Admitted>,
     pub(crate) refused: BTreeMap<TopicPartition, Error>,
     /// The ends of the logs in a store's journal.

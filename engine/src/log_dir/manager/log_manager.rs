@@ -92,7 +92,7 @@ pub struct LogManager {
     pub(crate) logs: RwLock<BTreeMap<TopicPartition, Arc<Log>>>,
     /// The `-delete` directories that wait for their removal, by name.
     pub(super) deleted: Mutex<BTreeMap<OsString, PendingRemoval>>,
-    failed: BTreeMap<TopicPartition, Error>,
+    pub(crate) failed: BTreeMap<TopicPartition, Error>,
     notices: Vec<Notice>,
     suspected_losses: Vec<MissingRecords>,
     pub(crate) opener: Opener,
@@ -187,8 +187,14 @@ impl LogManager {
         remove_clean_shutdown_marker(&*storage, &path)?;
 
         let mut offsets = CheckpointedOffsets { recovery_points, log_starts, high_watermarks };
-        let OpenedLogs { logs, reports, failed, remote_starts } =
+        let OpenedLogs { logs, reports, mut failed, remote_starts } =
             Self::open_partitions(&storage, &found, options, opener, &mut plan, &offsets);
+        // The checkpoints then stay as they are, so the next open still finds the losses of the other logs.
+        if plan.needs_all
+            && let Some((_, error)) = failed.pop_first()
+        {
+            return Err(error);
+        }
         let mut suspected_losses = Vec::new();
         for (name, log) in &logs {
             suspected_losses.extend(plan.take_losses(&found, log, &reports[name])?);
@@ -327,11 +333,6 @@ impl LogManager {
     /// Partitions that could not be opened, and why.
     pub fn failed(&self) -> &BTreeMap<TopicPartition, Error> {
         &self.failed
-    }
-
-    /// Fails with the error of the first partition that could not be opened.
-    pub(crate) fn into_complete(mut self) -> Result<Self, Error> {
-        self.failed.pop_first().map_or(Ok(self), |(_, error)| Err(error))
     }
 
     /// Files and directories that were not opened as partitions.

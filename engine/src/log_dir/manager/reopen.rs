@@ -2,16 +2,15 @@
 
 use std::sync::Arc;
 
-use super::admission::{Admission, Admitted};
+use super::admission::{Admission, Admitted, OpenPlan};
 use super::log_manager::LogManager;
-use crate::error::{Error, MissingRecords};
+use crate::error::Error;
 use crate::io::storage::exists;
 use crate::log::manifest_file::Recording;
 use crate::log::owner::LogOwner;
 use crate::log::{Damage, Log, LogPlan, LogState, Opener};
-use crate::log_dir::files::layout::HIGH_WATERMARKS;
 use crate::log_dir::view::{LogDir, PartitionDir};
-use crate::types::{Offset, TopicPartition};
+use crate::types::TopicPartition;
 
 impl LogManager {
     /// Recovers a [poisoned](Log::is_poisoned) log from its files and returns the new log. Returns a healthy log as it
@@ -21,8 +20,8 @@ impl LogManager {
     /// tickets fail. A coordinator must be elected again with the new log.
     ///
     /// # Errors
-    /// As the open of the directory after a kill. The log then stays poisoned, and the call can be repeated. If only
-    /// unflushed records below the high watermark are lost, the log is reopened, and this call alone fails with
+    /// As the open of the directory after a kill. The log then stays poisoned, and the call can be repeated. If that
+    /// open would only report a loss of published or flushed records, the log is reopened, and this call alone fails with
     /// [`Error::MissingRecords`].
     pub fn reopen(&self, partition: &TopicPartition, now_ms: i64) -> Result<Option<Arc<Log>>, Error> {
         self.check_process()?;
@@ -51,11 +50,20 @@ impl LogManager {
             now_ms,
             ..LogState::default()
         };
-        let (flushed, published) = old.offsets_to_checkpoint();
-        let plan = self.readmit(&old, flushed, self.log_start_entry(&old, durable_start))?;
+        let log_start = self.log_start_entry(&old, durable_start);
         let storage = Arc::clone(&self.storage);
-        let (log, _) =
+        let dir = LogDir::after_kill(
+            Arc::clone(&storage),
+            self.path.clone(),
+            partition,
+            old.offsets_to_checkpoint(),
+            log_start,
+        );
+        let plan =
+            self.readmit(&dir, PartitionDir { topic_partition: partition.clone(), path: old.directory() })?;
+        let (log, recovery) =
             Log::open_as(plan, storage, &old.directory(), partition.clone(), old.config(), &state)?;
+        let mut losses = OpenPlan::default().take_losses(&dir, &log, &recovery)?;
         let end = log.log_end_offset();
         if end < start {
             return Err(Error::EndsBelowLogStart { partition: partition.clone(), end, log_start: start });
@@ -70,36 +78,18 @@ impl LogManager {
 
         let log = Arc::new(log);
         self.logs.write().insert(partition.clone(), Arc::clone(&log));
-        if end >= flushed.max(published) {
-            return Ok(Some(log));
-        }
-        let loss = MissingRecords::new(
-            log.directory(),
-            end..flushed.max(published),
-            self.path.join(HIGH_WATERMARKS),
-            end >= flushed,
-        );
-        Err(Error::MissingRecords(Box::new(self.opener.advise(Damage::Unflushed, loss))))
+        let report = |loss| Err(Error::MissingRecords(Box::new(self.opener.advise(Damage::Unflushed, loss))));
+        losses.pop().map_or(Ok(Some(log)), report)
     }
 
-    /// Admits a retired log, whose checkpoint entries would be `flushed` and `log_start`.
-    fn readmit(&self, old: &Log, flushed: Offset, log_start: Option<Offset>) -> Result<LogPlan, Error> {
-        let partition =
-            PartitionDir { topic_partition: old.topic_partition().clone(), path: old.directory() };
+    fn readmit(&self, dir: &LogDir, partition: PartitionDir) -> Result<LogPlan, Error> {
         if !exists(&*self.storage, &partition.path).map_err(Error::io("read", &partition.path))? {
             return Err(self.opener.inconsistent(Damage::NoDirectory, partition.path, "it was removed"));
         }
-        let dir = LogDir::after_kill(
-            Arc::clone(&self.storage),
-            self.path.clone(),
-            &partition.topic_partition,
-            flushed,
-            log_start,
-        );
         // In a broker's directory, the open may have left the evidence of a loss that it has accepted.
         let uses_guesses = self.opener != Opener::Manager || self.recording == Recording::FromOpen;
         let Admitted { keeps, end_at, .. } =
-            Admission { uses_guesses, ..Admission::new(&dir, self.opener) }.admit(&partition)?;
+            Admission { uses_guesses, ..Admission::new(dir, self.opener) }.admit(&partition)?;
         Ok(LogPlan { keeps, end_at, ..LogPlan::new(self.opener, self.recording) })
     }
 }

@@ -286,7 +286,7 @@ impl LogDir {
         storage: Arc<dyn Storage>,
         root: PathBuf,
         partition: &TopicPartition,
-        recovery_point: Offset,
+        (recovery_point, high_watermark): (Offset, Offset),
         log_start: Option<Offset>,
     ) -> Self {
         let entry = |offset: Option<Offset>| {
@@ -302,7 +302,7 @@ impl LogDir {
             clean_shutdown: false,
             recovery_points: entry(Some(recovery_point)),
             log_starts: entry(log_start),
-            high_watermarks: StoredOffsets::Absent,
+            high_watermarks: entry(Some(high_watermark)),
             cleaner_offsets: StoredOffsets::Absent,
             meta_properties: None,
         }

@@ -212,7 +212,11 @@ fn attempt(
         }
         phases.finish("journal");
         leftovers = leftovers::hold(dir);
-        Ok(OpenPlan { resumes: settings.has_checkpoints(), ..std::mem::take(&mut prepared.open) })
+        Ok(OpenPlan {
+            resumes: settings.has_checkpoints(),
+            needs_all: true,
+            ..std::mem::take(&mut prepared.open)
+        })
     };
     let config = |partition: &TopicPartition| log_config(&partition.topic, &file, &settings);
     let files = FileCache::new(Arc::clone(&options.storage), settings.open_files_max);
@@ -230,7 +234,6 @@ fn attempt(
         return Ok(Attempt::RepairedSettings(repairs));
     }
     let (root, recovery) = opened?;
-    let root = root.into_complete()?;
     phases.finish("logs");
 
     // The new journal will start from the logs' ends, and will overwrite the old one. So the logs must be durable.
