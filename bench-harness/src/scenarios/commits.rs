@@ -65,16 +65,16 @@ fn run(b: &mut Bench) -> Outcome {
         b.skip("redb, fjall and raft-engine", "build with --features peers");
     }
     let one = |records| CommitShape { producers: 1, partitions: 1, records };
-    // Each pair is the required ratio and the goal against one of `PEERS`, in order. The last peers have no targets.
-    // The order is redb, fjall, raft-engine. A lower ratio is better.
+    // Each pair is the required ratio and the goal against redb, and then against fjall. A lower ratio is better.
+    // raft-engine has no target, because it writes one log and compresses the equal values.
     for (name, shape, targets) in [
-        ("1 record", one(1), &[(1.0, 0.3), (2.0, 0.9), (1.2, 0.9)][..]),
-        ("100 records", one(100), &[(1.0, 0.3), (2.0, 0.7), (1.3, 0.9)][..]),
-        ("10,000 records", one(10_000), &[(0.38, 0.2), (0.47, 0.3), (1.6, 0.9)][..]),
+        ("1 record", one(1), [(1.0, 0.3), (2.0, 0.9)]),
+        ("100 records", one(100), [(1.0, 0.3), (2.0, 0.7)]),
+        ("10,000 records", one(10_000), [(0.38, 0.2), (0.47, 0.3)]),
         (
             "64 producers, 2 partitions",
             CommitShape { producers: 64, partitions: 2, records: 1 },
-            &[(1.0, 0.1), (1.0, 0.3)][..],
+            [(1.0, 0.1), (1.0, 0.3)],
         ),
     ] {
         let mut cases = vec![(name.to_owned(), measure::<RedriveCommitter> as Measure)];

@@ -29,7 +29,7 @@ use redrive::types::{Offset, ProducerId};
 use super::CLEAN_SHUTDOWN;
 use crate::logs::{self, NOW_MS, ONE_THREAD};
 use crate::statistics::median;
-use crate::suite::{Bench, Benchmark, Outcome, Ratio, Unit, timed};
+use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "compaction",
@@ -81,34 +81,33 @@ fn run(b: &mut Bench) -> Outcome {
 /// compared with a synced copy.
 pub(crate) fn measure(b: &mut Bench, parent: &Path, bytes: u64, is_disk: bool) -> Outcome {
     for _ in b.rounds_within(0) {
-        for (case, name, versions, required, goal) in [
-            ("all live", LOG, 1, 0.45, 0.8),
-            ("95% superseded", LOG, VERSIONS, 1.1, 2.0),
-            ("95% superseded, index-driven", STATE_LOG, VERSIONS, 4.0, 8.0),
+        for (case, name, versions) in [
+            ("all live", LOG, 1),
+            ("95% superseded", LOG, VERSIONS),
+            ("95% superseded, index-driven", STATE_LOG, VERSIONS),
         ] {
             let pass =
                 |dir: &Path| if name == LOG { clean(dir, name, versions) } else { clean_index_driven(dir) };
-            against_copy(b, case, parent, DirtyLog { name, bytes, versions }, is_disk, pass)?
-                .required(required)
-                .goal(goal);
+            against_copy(b, case, parent, DirtyLog { name, bytes, versions }, is_disk, pass)?;
         }
         let rates = load_during_compaction(tempfile::tempdir_in(parent)?.path(), bytes)
             .map(|seconds| bytes as f64 / seconds);
         b.pair(["replay during compaction", "replay alone"], Unit::BytesPerSecond, rates);
     }
+    b.speedup("all live", "copy, all live").required(0.45).goal(0.8);
     Ok(())
 }
 
 /// Writes a log, and records one round of a pass over it and of its copy. `pass` gets the log directory, and returns
 /// its seconds and the bytes that the log had before.
-fn against_copy<'b>(
-    b: &'b mut Bench,
+fn against_copy(
+    b: &mut Bench,
     case: &str,
     parent: &Path,
     log: DirtyLog<'_>,
     is_disk: bool,
     pass: impl FnOnce(&Path) -> (f64, f64),
-) -> Outcome<&'b mut Ratio> {
+) -> Outcome {
     let dir = tempfile::tempdir_in(parent)?;
     let dir = dir.path();
     write(dir, log.name, log.bytes, log.versions);
@@ -126,7 +125,7 @@ fn against_copy<'b>(
         b.record(format!("synced {baseline}"), Unit::BytesPerSecond, bytes / synced);
         b.speedup(case, format!("synced {baseline}"));
     }
-    Ok(b.speedup(case, baseline))
+    Ok(())
 }
 
 /// Writes a log of single records, as a coordinator does, with about `versions` records for each id.

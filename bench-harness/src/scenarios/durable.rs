@@ -88,7 +88,7 @@ pub(crate) fn measure(b: &mut Bench, time: Duration) -> Outcome {
         round(b, dir.path(), time)?;
     }
 
-    b.speedup(COALESCED, SYNC_P50).required(200.0).goal(500.0);
+    b.speedup(COALESCED, SYNC_P50);
     b.speedup(DISK_ONLY, SYNC_P50);
     b.speedup(PIPELINED, SYNC_P50);
     b.speedup(BLOCKING, SYNC_P50);

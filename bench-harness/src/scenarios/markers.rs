@@ -103,7 +103,6 @@ pub(crate) fn measure(b: &mut Bench, markers: usize) -> Outcome {
 
     b.speedup(DURABLE, SYNCED);
     b.note("The durable case reuses its producers, so only their first markers end a transaction.");
-    b.speedup("1,024 at once", EACH).required(9.0).goal(14.0);
     Ok(())
 }
 

@@ -37,6 +37,7 @@ pub(crate) const SINGLE: &str = "redrive, 1 thread";
 /// The same load as [`SINGLE`]. Any difference between the two is the machine's noise.
 pub(crate) const SINGLE_AGAIN: &str = "redrive, 1 thread, again";
 pub(super) const KAFKA: &str = "Kafka, first load";
+pub(super) const CHECKED: &str = "checked read, 1 thread";
 const KAFKA_WARM: &str = "Kafka, warm JVM";
 const DECODED: &str = "redrive, 1 thread, every id decoded";
 const COLD: &str = "redrive, cold, all threads";
@@ -72,9 +73,9 @@ fn run(b: &mut Bench) -> Outcome {
     let data = b.standard_dataset()?;
     b.note("The log is compacted and has 50 partitions.");
     b.record("ids", Unit::Count, data.ids as f64);
-    b.speedup(SINGLE, KAFKA).required(40.0).goal(80.0);
 
     compare(b, &data, WARM_SECONDS)?;
+    b.speedup(SINGLE, CHECKED).required(0.4).goal(0.7);
     decoded_loads(b, &data)?;
     io_modes(b, &data)
 }

@@ -156,7 +156,12 @@ fn takeover(b: &mut Bench) -> Outcome {
             count(pending as f64)
         ));
     }
-    b.speedup("takeover", "full replay").required(100.0).goal(1000.0);
+    // A smaller log replays too quickly for this target.
+    let has_target = b.size(false, false, true);
+    let takeover = b.speedup("takeover", "full replay");
+    if has_target {
+        takeover.required(100.0).goal(1000.0);
+    }
     b.speedup("takeover, with all markers queued", "full replay");
     Ok(())
 }

@@ -19,7 +19,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 fn run(b: &mut Bench) -> Outcome {
     let partitions = 4;
     let data = b.dataset(Writer::UpdateHeavy, b.size(300, 100_000, 1_000_000), partitions)?;
-    b.speedup(replay::SINGLE, replay::KAFKA).required(24.0).goal(50.0);
+    b.speedup(replay::SINGLE, replay::CHECKED).required(0.4).goal(0.7);
 
     // No published figure needs Kafka's time on this log, so only a full run starts the usual number of brokers.
     b.options.broker_starts = b.size(None, Some(NonZero::<u32>::MIN), None);

@@ -373,7 +373,7 @@ fn whole_commands_of_two_binaries_have_their_targets_and_every_figure_of_the_doc
     let results = Results::read(&dir.path().join("out/as-used.json")).expect("a result");
     let against = |end: &str| results.ratios.iter().filter(|ratio| ratio.baseline.ends_with(end)).count();
     assert_eq!([", plain read", ", old", ", mmap", ", pread"].map(against), [21, 22, 10, 10]);
-    assert_eq!(results.ratios.iter().filter(|ratio| ratio.required.is_some()).count(), 25);
+    assert_eq!(results.ratios.iter().filter(|ratio| ratio.required.is_some()).count(), 15);
     let profiles = results.cases.iter().filter(|case| case.name.ends_with("profile, running broker"));
     let product: f64 = profiles.map(|case| case.samples[0]).product();
     let mean = results.case("profile, geometric mean").expect("a case").samples[0];
@@ -694,10 +694,10 @@ fn a_run_prints_targets_only_with_the_flag_and_always_saves_them() {
     for flags in [&["--only=markers"][..], &["--only=markers", "--targets"]] {
         let (code, output) = smoke(dir.path(), flags);
         let has_targets =
-            output.lines().any(|line| line.contains(" 9× faster") && line.contains(" 14× faster"));
+            output.lines().any(|line| line.contains(" 3.3× slower") && line.contains(" 1.5× slower"));
         assert_eq!((code, has_targets), (Some(0), flags.len() == 2), "{output}");
         let saved = fs::read_to_string(dir.path().join("out/markers.json")).expect("a result");
-        assert!(saved.contains(r#""required":9.0,"goal":14.0"#), "{saved}");
+        assert!(saved.contains(r#""required":3.3,"goal":1.5"#), "{saved}");
     }
 }
 

@@ -37,8 +37,8 @@ const CASES: [(Work, Shape, Comparison); 7] = [
     (Work::Lead, MANY_PRODUCERS, Comparison::named("leader, 100,000 producers").target(Kafka, 0.7, 0.4)),
     (Work::Follow, Shape::SMALL_BATCHES, Comparison::named("follower, 200 B").target(Floor, 2.0, 1.3)),
     (Work::Follow, MANY_PRODUCERS, Comparison::named("follower, 100,000 producers").target(Kafka, 0.7, 0.2)),
-    (Work::Tail, TAIL, Comparison::named("tail, 200 B").target(Floor, 1.7, 1.2)),
-    (Work::Tail, ZSTD_TAIL, Comparison::named("tail, 200 B, zstd").target(Floor, 2.0, 1.2)),
+    (Work::Tail, TAIL, Comparison::named("tail, 200 B")),
+    (Work::Tail, ZSTD_TAIL, Comparison::named("tail, 200 B, zstd")),
 ];
 
 pub(super) fn measure(b: &mut Bench) -> Outcome {

@@ -144,10 +144,10 @@ fn measure_io_modes(b: &mut Bench, log: &LogFiles, program: Program<'_>) -> Outc
     }
     // Compare the default with each fixed mode separately. Comparing it with the faster mode of each round would be
     // unfair, because the minimum of two noisy times is biased low.
-    let [default, fixed @ ..] = IO_MODES.map(|(mode, _)| case(mode));
-    for baseline in fixed {
-        b.cost(&default, baseline).required(1.08).goal(1.0);
-    }
+    let [default, mmap, pread] = IO_MODES.map(|(mode, _)| case(mode));
+    // The default maps a warm log, so this ratio shows only noise.
+    b.cost(&default, mmap);
+    b.cost(&default, pread).required(1.08).goal(1.0);
     Ok(())
 }
 

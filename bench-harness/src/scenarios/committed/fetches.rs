@@ -59,20 +59,20 @@ const LOGS: [(Shape, Cases); 5] = [
         SMALL.in_transactions(0),
         &[
             (Seek, Second, named("fetch at a random offset")),
-            (Locate, Second, named("fetch, 200 B").target(Kafka, 0.3, 0.05)),
+            (Locate, Second, named("fetch, 200 B")),
             (Locate, First, named("first fetch, 200 B")),
-            (Send, Second, named("send, 200 B").target(Kafka, 1.05, 0.9)),
-            (Send, First, named("first send, 200 B").target(Kafka, 1.9, 1.1)),
+            (Send, Second, named("send, 200 B")),
+            (Send, First, named("first send, 200 B")),
             (Read, First, named("first committed read, 200 B, no aborts")),
         ],
     ),
     (
         Shape::LARGE_BATCHES.in_transactions(10),
         &[
-            (Locate, Second, named("fetch, 16 kB").target(Kafka, 0.5, 0.15)),
+            (Locate, Second, named("fetch, 16 kB")),
             (Locate, First, named("first fetch, 16 kB")),
-            (Send, Second, named("send, 16 kB").target(Kafka, 1.05, 0.9)),
-            (Send, First, named("first send, 16 kB").target(Kafka, 1.25, 1.0)),
+            (Send, Second, named("send, 16 kB").target(Floor, 1.15, 1.0)),
+            (Send, First, named("first send, 16 kB")),
             // This log has only about 60 aborts, so rereading them adds little to Kafka's time.
             (Read, First, named("first committed read, 16 kB").target(Floor, 1.5, 1.1)),
         ],

@@ -46,10 +46,10 @@ pub(super) fn measure(b: &mut Bench) -> Outcome {
     ] {
         let updates =
             Vec::from_iter((0..dirty as u64).map(|number| ids[scramble(number) as usize % clean].clone()));
-        compare(b, sides, named(name).target(Floor, 2.6, 1.4), STATE_LOG, [&ids[..clean], &updates])?;
+        compare(b, sides, named(name), STATE_LOG, [&ids[..clean], &updates])?;
     }
     let (old, new) = ids.split_at(ids.len() / 11 * 10);
-    compare(b, sides, named("steady, a tenth new").target(Kafka, 0.14, 0.05), STATE_LOG, [old, new])?;
+    compare(b, sides, named("steady, a tenth new").target(Floor, 4.0, 2.0), STATE_LOG, [old, new])?;
 
     let offsets = generate(b, "update-heavy --coordinator=group", state_kib / 2)?;
     compare(b, sides, named("offsets").target(Floor, 5.5, 2.5), OFFSETS_LOG, [&[], &offsets])?;

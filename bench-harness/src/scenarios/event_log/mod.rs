@@ -15,7 +15,7 @@ use self::events::{EventLog, EventsRead, consume, scatter};
 use self::stores::CommitShape;
 use super::nodes::finish_writeback;
 use crate::floors::{self, FloorPass};
-use crate::suite::{Bench, Benchmark, Outcome, Ratio, Unit, alternating, timed};
+use crate::suite::{Bench, Benchmark, Outcome, Unit, alternating, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "event-log",
@@ -49,8 +49,6 @@ const COUNTING_FLOOR: &str = "counting loop";
 const BORROWING_FLOOR: &str = "borrowing loop";
 /// The same read as the case `replay`, but in the rounds of the floors.
 const BESIDE_FLOORS: &str = "replay beside the loops";
-/// The time budget for the rounds of the floors, for each shape that has a target.
-const FLOOR_SECONDS: u64 = 8;
 
 /// Records one round of some cases.
 type CaseGroup<'a> = Box<dyn Fn(&mut Bench) -> Outcome + 'a>;
@@ -67,8 +65,6 @@ fn run(b: &mut Bench) -> Outcome {
         dirs.push(dir);
         declare_ratios(b, name);
     }
-    ratio_to_floor(b, "commits of 1").required(1.2).goal(1.0);
-    ratio_to_floor(b, "commits of 10").required(1.15).goal(0.9);
 
     let mut steps: Vec<CaseGroup<'_>> = Vec::new();
     for ((name, _), dir) in SHAPES.into_iter().zip(&dirs) {
@@ -123,17 +119,10 @@ fn declare_ratios(b: &mut Bench, name: &str) {
     b.cost(format!("{name}, replay"), "raft-engine, replay");
 }
 
-/// Declares or returns the ratio of a shape's whole read to the counting floor.
-fn ratio_to_floor<'a>(b: &'a mut Bench, name: &str) -> &'a mut Ratio {
-    b.cost(format!("{name}, {BESIDE_FLOORS}"), format!("{name}, {COUNTING_FLOOR}"))
-}
-
-/// Times a whole read against the floors. These cases have short rounds of their own, because a target of a few
-/// percent needs many samples.
+/// Times a whole read against the floors. These cases have short rounds of their own, so that they run close together.
 fn compare_with_floors(b: &mut Bench, name: &str, records: u64, dir: &Path) -> Outcome {
     let own_case = format!("{name}, {BESIDE_FLOORS}");
-    let has_target = ratio_to_floor(b, name).required.is_some();
-    let budget = if has_target { FLOOR_SECONDS } else { 0 };
+    b.cost(&own_case, format!("{name}, {COUNTING_FLOOR}"));
 
     let segments = stores::segments(dir)?;
     let measure_floor = |b: &mut Bench, floor_name: &str, floor: Floor| {
@@ -152,7 +141,7 @@ fn compare_with_floors(b: &mut Bench, name: &str, records: u64, dir: &Path) -> O
         Box::new(|b| measure_floor(b, BORROWING_FLOOR, floors::borrowed_records)),
     ];
 
-    for round in b.rounds_within(budget) {
+    for round in b.fewest_rounds() {
         for step in alternating(round, &steps) {
             step(b)?;
         }

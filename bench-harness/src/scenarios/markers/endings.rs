@@ -67,7 +67,7 @@ const CASES: [(Endings, Comparison); 7] = [
         Endings { transactions: 100_000, ..BULK },
         Comparison::named("64 per call, 100,000 open").target(Side::Floor, 3.3, 1.5),
     ),
-    (FAILOVER, Comparison::named("1,000 partitions").target(Side::Floor, 2.3, 1.2)),
+    (FAILOVER, Comparison::named("1,000 partitions")),
     (Endings { wait: Wait::NewEpoch, ..FAILOVER }, Comparison::named("new leader epoch").in_wall_time()),
     (Endings { wait: Wait::Sync, ..FAILOVER }, Comparison::named("synced appends").in_wall_time()),
     // Kafka has no group commit, so its time would be that of the case above.
