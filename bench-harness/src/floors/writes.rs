@@ -33,6 +33,11 @@ impl PlainFile {
         self.len = end;
         Ok(())
     }
+
+    /// Fills `buffer` with the last bytes of the file.
+    pub(crate) fn read_tail(&self, buffer: &mut [u8]) -> io::Result<()> {
+        self.file.read_exact_at(buffer, self.len - buffer.len() as u64)
+    }
 }
 
 /// Appends a copy of the batch `template` to `out`, with another base offset and producer id, and their CRC.

@@ -105,7 +105,8 @@ fn with_redrive(dir: &Path, work: Work, mut appends: Vec<Vec<u8>>) -> Outcome<Sa
     })
 }
 
-/// A follower only checks each CRC. A leader also assigns the offsets and decodes the records, as does a consumer.
+/// A follower only checks each CRC. A leader also assigns the offsets and decodes the records. A consumer reads the
+/// batch back from the file, and decodes it again.
 fn with_floor(dir: &Path, work: Work, mut appends: Vec<Vec<u8>>) -> Outcome<Sample> {
     let mut file = PlainFile::create(&dir.join("appended.log"))?;
     let mut reader = PlainReader::new()?;
@@ -123,6 +124,7 @@ fn with_floor(dir: &Path, work: Work, mut appends: Vec<Vec<u8>>) -> Outcome<Samp
 
             file.append(bytes)?;
             if work == Work::Tail {
+                file.read_tail(bytes)?;
                 reader.read(bytes, |_| true, |offset, key, value| read += digest(offset, key, value))?;
             }
         }

@@ -90,7 +90,7 @@ fn compare(
                 sample
             }
             Kafka => sides.ask(&format!("compact {name} {}", first_dirty_offset.0))?,
-            Floor => return with_floor(&dir, first_dirty_offset, written_bytes),
+            Floor => return with_floor(&dir, written_bytes),
         };
         Ok(Sample { answer: Some(digest_of_log(&dir)?), ..sample })
     })
@@ -106,18 +106,16 @@ fn with_redrive(log: &Log, range: CleaningRange) -> Outcome<Sample> {
     })
 }
 
-/// Checks the CRCs of the dirty batches, and writes and syncs `bytes`. It reads no key and decompresses nothing, so it
-/// has no answer.
-fn with_floor(dir: &Path, first_dirty_offset: Offset, bytes: usize) -> Outcome<Sample> {
-    let mut dirty = logs::files(dir, "log")?;
-    let first_name = format!("{:020}.log", first_dirty_offset.0);
-    dirty.retain(|path| path.file_name().is_some_and(|name| name >= first_name.as_str()));
+/// Checks the CRCs of all batches, since any clean record may be superseded, and writes and syncs `bytes`. It reads no key
+/// and decompresses nothing, so it has no answer.
+fn with_floor(dir: &Path, bytes: usize) -> Outcome<Sample> {
+    let segments = logs::files(dir, "log")?;
     let piece = vec![1; FLOOR_WRITE_BYTES];
     // Like the engine's time, the floor's includes mapping the files but not unmapping them.
     let mut mappings = Vec::new();
 
     let sample = Sample::of(|| {
-        for path in &dirty {
+        for path in &segments {
             let mapping = FileSystem.open(path)?.map()?;
             floors::check_batches(&mapping)?;
             mappings.push(mapping);
