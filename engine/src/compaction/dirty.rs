@@ -7,8 +7,8 @@ use std::ops::Range;
 
 use super::key_map::KeyMap;
 use super::parts::{PartReader, bounded_end};
-use super::record_flags::RecordFlags;
-use super::scanner::{Scanned, ScannedRecord, Scanner};
+use super::record_flags::{RecordFlags, ScannedRecord};
+use super::scanner::{Scanned, Scanner};
 use super::transactions::{BatchRole, CleanedTransactions};
 use super::{CleaningRange, Pace};
 use crate::error::Error;

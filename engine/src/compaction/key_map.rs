@@ -18,8 +18,7 @@ use crate::machine::lines::{Line, Lines, WORDS};
 use crate::machine::prefetch::prefetch_at;
 use crate::threshold::Threshold;
 
-use super::record_flags::RecordFlags;
-use super::scanner::{KeyHash, ScannedRecord};
+use super::record_flags::{KeyHash, RecordFlags, ScannedRecord};
 
 /// A key's hash, and the index of its latest record plus one. A free slot has 0 there.
 type KeySlot = (KeyHash, u32);

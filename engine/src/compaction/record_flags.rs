@@ -4,13 +4,29 @@ use std::iter::successors;
 use std::num::NonZero;
 use std::ops::Range;
 
-use super::scanner::ScannedRecord;
 use crate::threshold::Threshold;
+use crate::types::Offset;
 
 /// The number of records whose batch sizes are kept, in 16 MiB.
 const SIZES_MAX: Threshold<usize> = Threshold::new(1 << 23, &[5]);
 /// The bits in a word of the bitmaps.
 const WORD: usize = u64::BITS as usize;
+
+/// A key's 128-bit hash.
+pub(super) type KeyHash = [u64; 2];
+
+/// What a pass needs to know about a data record.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ScannedRecord {
+    /// The hash of its key, if it has one.
+    pub(super) hash: KeyHash,
+    pub(super) offset: Offset,
+    /// The size of its batch, if that is a single-record batch which directly follows another. Otherwise 0. The sweep
+    /// can step over such a batch without reading it.
+    pub(super) single_size: u16,
+    pub(super) has_key: bool,
+    pub(super) is_tombstone: bool,
+}
 
 /// The flags of a range's data records, indexed by their `number`: their position in that range.
 #[derive(Debug, Default)]

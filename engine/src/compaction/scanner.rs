@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use super::record_flags::ScannedRecord;
 use super::records::{AHEAD, RecordFields, RecordReader, SegmentBatch};
 use crate::batch::{HEADER_LEN, SingleRecord, all_spans, has_valid_crc, single_record};
 use crate::error::Error;
@@ -16,22 +17,6 @@ use crate::types::Offset;
 const RUN_BYTES: usize = 32 << 10;
 /// The start of a larger batch is prefetched up to here. The CPU's own prefetcher takes over in the rest.
 const PREFETCHED_BYTES_MAX: usize = 4096;
-
-/// A key's 128-bit hash.
-pub(super) type KeyHash = [u64; 2];
-
-/// What a pass needs to know about a data record.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ScannedRecord {
-    /// The hash of its key, if it has one.
-    pub(super) hash: KeyHash,
-    pub(super) offset: Offset,
-    /// The size of its batch, if that is a single-record batch which directly follows another. Otherwise 0. The sweep
-    /// can step over such a batch without reading it.
-    pub(super) single_size: u16,
-    pub(super) has_key: bool,
-    pub(super) is_tombstone: bool,
-}
 
 /// The result of scanning consecutive batches.
 #[derive(Debug)]

@@ -4,7 +4,7 @@
 //! Three rules are checked on the source text, each followed by a test of its search:
 //!
 //! - A top-level module of the engine uses only those that `lib.rs` declares before it.
-//! - No two files in a directory of the engine use each other.
+//! - The files in a directory of the engine have no import cycle.
 //! - No crate of the tools has an import cycle.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -117,9 +117,9 @@ fn numbered_paths<'a>(lines: impl Iterator<Item = (usize, &'a str)>) -> Vec<(usi
     paths
 }
 
-/// The pairs of files in one directory that use each other. `sources` has each file by its path below the crate's root.
-fn mutual_imports(sources: &BTreeMap<PathBuf, String>) -> Vec<(PathBuf, PathBuf)> {
-    let mut uses = BTreeSet::new();
+/// The import cycles among the files of one directory. `sources` has each file by its path below the crate's root.
+fn sibling_cycles(sources: &BTreeMap<PathBuf, String>) -> Vec<String> {
+    let mut graph = Graph::new();
     for (file, text) in sources {
         // A `mod.rs` is the parent of the files beside it. The others only re-export or test.
         if ["mod.rs", "compat.rs", "tests.rs"].iter().any(|name| file.ends_with(name)) {
@@ -139,31 +139,29 @@ fn mutual_imports(sources: &BTreeMap<PathBuf, String>) -> Vec<(PathBuf, PathBuf)
             let exporter = export.and_then(|export| export.split("::").next());
             let mut siblings =
                 [Some(name), exporter].into_iter().flatten().map(|name| directory.join(format!("{name}.rs")));
-            if let Some(used) = siblings.find(|sibling| sources.contains_key(sibling)) {
-                uses.insert((file.clone(), used));
+            if let Some(used) =
+                siblings.find(|sibling| sources.contains_key(sibling)).filter(|used| used != file)
+            {
+                graph.entry(module_in(file)).or_default().insert(module_in(&used));
             }
         }
     }
-
-    // The comparison reports each pair once.
-    let is_mutual =
-        |(user, used): &&(PathBuf, PathBuf)| user < used && uses.contains(&(used.clone(), user.clone()));
-    uses.iter().filter(is_mutual).cloned().collect()
+    graph.keys().filter_map(|start| shortest_cycle(&graph, start)).collect()
 }
 
 #[test]
-fn no_two_sibling_files_of_the_engine_import_each_other() {
+fn the_sibling_files_of_the_engine_have_no_import_cycle() {
     let source = root().join("engine/src");
     let inside = |(path, text): (PathBuf, String)| Some((path.strip_prefix(&source).ok()?.to_owned(), text));
     let sources: BTreeMap<_, _> = files(&[".rs"]).into_iter().filter_map(inside).collect();
     assert!(sources.len() > 300, "{} files found", sources.len());
 
-    let pairs = mutual_imports(&sources);
-    assert!(pairs.is_empty(), "move what both need to one of them, or to a third file: {pairs:#?}");
+    let cycles = sibling_cycles(&sources);
+    assert!(cycles.is_empty(), "move what these share to one of them, or to a new file: {cycles:#?}");
 }
 
 #[test]
-fn a_mutual_import_is_found_in_every_form() {
+fn a_cycle_of_three_siblings_is_found_in_every_form() {
     for (import, is_found) in [
         ("use super::a::A;", true),
         ("use super::{c::C, a::{self, A as Other}};", true),
@@ -178,13 +176,14 @@ fn a_mutual_import_is_found_in_every_form() {
     ] {
         let sources = [
             ("log/mod.rs", "pub use a::A;\npub use c::C;"),
-            ("log/a.rs", "use super::b::B;"),
+            ("log/a.rs", "use super::between::Between;"),
+            ("log/between.rs", "use super::b::B;"),
             ("log/b.rs", import),
             ("log/c.rs", ""),
         ];
         let sources = sources.map(|(path, text)| (PathBuf::from(path), text.to_owned()));
-        let pair = (Path::new("log/a.rs").to_owned(), Path::new("log/b.rs").to_owned());
-        assert_eq!(mutual_imports(&sources.into()), Vec::from_iter(is_found.then_some(pair)), "{import}");
+        let cycle = "log::a -> log::between -> log::b -> log::a";
+        assert_eq!(sibling_cycles(&sources.into()), Vec::from_iter(is_found.then_some(cycle)), "{import}");
     }
 }
 
