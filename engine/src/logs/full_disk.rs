@@ -1,23 +1,14 @@
 //! How [`Logs`](super::Logs) gets out of a full disk, where recovery, deletion and retention each need a little space.
 
 use std::io::ErrorKind;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::jobs::Jobs;
+use super::jobs::{Jobs, Reserve};
 use crate::coordinator::{Clock, SystemClock};
 use crate::error::Error;
 use crate::log_dir::reserve;
 use crate::upkeep;
-
-/// Unless this is `Kept`, the logs refuse appends. Those would take the reserve's space, and no call could get it back.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reserve {
-    Kept,
-    /// A call is working in its space.
-    Released,
-    /// It has not fitted on the disk since then. An old handle may still hold the files that were removed.
-    Owed,
-}
 
 impl Jobs {
     /// Runs `call`. If the disk `was_full`, or turns out to be, it runs the call in the space of the reserve. It then frees
@@ -27,7 +18,7 @@ impl Jobs {
         was_full: bool,
         mut call: impl FnMut() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        if !was_full {
+        if !was_full && *self.reserve.lock() != Reserve::Owed {
             match call() {
                 Err(error) if error.is_disk_full() => {}
                 result => return result,
@@ -49,20 +40,31 @@ impl Jobs {
 
     /// Runs a call that takes space for good, and so must not have that of the reserve.
     pub(super) fn beside_reserve<T>(&self, call: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
-        let attempt = || {
-            let is_kept = *self.reserve.lock() == Reserve::Kept;
-            if is_kept {
-                call()
-            } else {
-                Err(Error::io("write to", self.root.path())(ErrorKind::StorageFull.into()))
-            }
-        };
+        let attempt = || self.check_reserve().and_then(|()| call());
         match attempt() {
             Err(error) if error.is_disk_full() => {
                 self.despite_full_disk(true, || Ok(())).and_then(|()| attempt())
             }
             result => result,
         }
+    }
+
+    /// Fails while the logs refuse appends.
+    pub(super) fn check_reserve(&self) -> Result<(), Error> {
+        let no_space = || Error::io("write to", self.root.path())(ErrorKind::StorageFull.into());
+        (*self.reserve.lock() == Reserve::Kept).then_some(()).ok_or_else(no_space)
+    }
+
+    /// The job that fills the reserve. While that is owed, no append reaches the disk, so no caller starts a recovery.
+    pub(super) fn restore_reserve(&self) -> Reserve {
+        let is_owed = *self.reserve.lock() == Reserve::Owed;
+        if is_owed && self.root.logs().iter().any(|log| log.is_disk_full()) {
+            let _ = self.despite_full_disk(true, || Ok(()));
+        } else if is_owed {
+            // Each release lets another program take the space, so it waits until a log needs it.
+            self.free_space();
+        }
+        self.fill_reserve()
     }
 
     /// Returns the previous state.
@@ -79,7 +81,7 @@ impl Jobs {
             if log.is_disk_full() {
                 let name = log.topic_partition().clone();
                 let reopened = self.root.reopen(&name, SystemClock.now_ms());
-                let Some(new) = self.watch_successor(&name, Some(&log)) else { continue };
+                let Some(new) = self.watch_successor(&name, Some(&Arc::downgrade(&log))) else { continue };
                 if let Err(loss @ Error::MissingRecords(_)) = reopened {
                     // No caller has asked for this log, so only `check` can tell of its loss.
                     let _ = self.lasting_failure.set(("reopening a log", loss.to_string()));
@@ -99,7 +101,7 @@ impl Jobs {
         let mut state = self.reserve.lock();
         if *state != Reserve::Released {
             self.is_reserve_short.store(false, Ordering::Release);
-            let is_filled = reserve::fill(&*self.root.storage, &self.root);
+            let is_filled = reserve::fill(&*self.root.storage, &self.root).is_ok();
             self.is_reserve_short.fetch_or(!is_filled, Ordering::AcqRel);
             if is_filled && *state == Reserve::Owed {
                 self.set_reserve(&mut state, Reserve::Kept);

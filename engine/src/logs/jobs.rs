@@ -2,11 +2,10 @@
 //! schedules the longer jobs that are due. So nothing runs while no log changes and no deadline passes.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use super::full_disk::Reserve;
 use crate::compaction::{Cleaner, Interest, LogCleanerConfig, StoreCleaner};
 use crate::coordinator::{Clock, SystemClock};
 use crate::error::Error;
@@ -26,6 +25,16 @@ const RETENTION_INTERVAL_MS: i64 = 1000;
 pub(super) const CHECKPOINT_INTERVAL_MS: i64 = 5000;
 const RESERVE_INTERVAL_MS: i64 = 250;
 const PRODUCER_EXPIRATION_INTERVAL_MS: i64 = 300_000;
+
+/// The state of the disk reserve. Unless it is `Kept`, the logs refuse appends. Those would take the reserve's space, and no call could get it back.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reserve {
+    Kept,
+    /// A call is working in its space.
+    Released,
+    /// It has not fitted on the disk since then. An old handle may still hold the files that were removed.
+    Owed,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Job {
@@ -144,8 +153,8 @@ impl Jobs {
     }
 
     /// Starts the upkeep of a partition's log, and returns it, unless that is still the `old` one.
-    pub(super) fn watch_successor(&self, name: &TopicPartition, old: Option<&Arc<Log>>) -> Option<Arc<Log>> {
-        let new = self.root.log(name).filter(|new| old.is_none_or(|old| !Arc::ptr_eq(old, new)))?;
+    pub(super) fn watch_successor(&self, name: &TopicPartition, old: Option<&Weak<Log>>) -> Option<Arc<Log>> {
+        let new = self.root.log(name).filter(|new| old.is_none_or(|old| old.as_ptr() != Arc::as_ptr(new)))?;
         match old {
             // This visits the jobs of all logs.
             Some(_) => self.forget(name),
@@ -314,7 +323,7 @@ impl Runner<Job> for Jobs {
                 }
                 Ok(self.root.checkpoint().map(|()| None)?)
             }
-            Job::FillReserve => Ok((self.fill_reserve() == Reserve::Owed).then_some(Due::Now)),
+            Job::FillReserve => Ok((self.restore_reserve() == Reserve::Owed).then_some(Due::Now)),
             Job::RemovePartitions => {
                 let now_ms = SystemClock.now_ms();
                 let removed = self.root.unlink_deleted(now_ms, &self.freeing);

@@ -58,7 +58,7 @@ const NO_BROKER_EPOCH: i64 = -1;
 /// | retention | within about a second of a segment exceeding a limit |
 /// | freeing the files that those two have replaced | at once, or when their last reader or [map](Self::replay) is dropped |
 /// | a flush | after a roll, and of the synced records before each checkpoint |
-/// | the checkpoint files | within five seconds of a change |
+/// | the checkpoint files | five seconds after a change, plus the time of those flushes |
 /// | expiring producers | at most every five minutes |
 ///
 /// A setting that differs from its default keeps Kafka's meaning. So a log is compacted only by Kafka's rules if it sets
@@ -120,9 +120,12 @@ impl Logs {
             opened = options.open_root(&storage, path, &mut suspected_losses);
         }
 
-        let jobs = Jobs::start(opened?, cleaner, &options.cleaner)?;
+        let root = opened?;
+        let is_full = was_full || reserve::fill(&*storage, &root).is_err_and(|error| error.is_disk_full());
+
+        let jobs = Jobs::start(root, cleaner, &options.cleaner)?;
         let logs = Self { jobs: Some(jobs), options, files, suspected_losses };
-        logs.jobs().despite_full_disk(was_full, || Ok(()))?;
+        logs.jobs().despite_full_disk(is_full, || Ok(()))?;
         logs.jobs().fill_reserve();
         logs.warn_of_small_cache();
         Ok(logs)
@@ -145,7 +148,8 @@ impl Logs {
     /// [`Log::sync_and_publish`].
     ///
     /// After a full disk, this also recovers the other logs that it has poisoned, applies retention, and removes all deleted
-    /// files. Appends fail until `redrive-reserve` fits on the disk again. Drop each old handle, because it keeps the space of its segments in use.
+    /// files. Appends and new logs fail until `redrive-reserve` fits on the disk again, but markers do not. Drop each old handle,
+    /// because it keeps the space of its segments in use.
     ///
     /// # Errors
     /// [`Error::NotRead`] for an illegal name or a refused log; [`Error::Io`]; those of
@@ -158,6 +162,9 @@ impl Logs {
             Some(log) if !log.is_poisoned() => return Ok(log),
             old => old,
         };
+        let was_full = old.as_ref().map(|old| old.is_disk_full());
+        // A strong reference would keep the space of the log's expired segments.
+        let old = old.map(|old| Arc::downgrade(&old));
 
         let topic_id = None;
         let create = || {
@@ -167,8 +174,8 @@ impl Logs {
             jobs.watch_successor(&name, old.as_ref());
             created
         };
-        let log = match &old {
-            Some(old) => jobs.despite_full_disk(old.is_disk_full(), create),
+        let log = match was_full {
+            Some(was_full) => jobs.despite_full_disk(was_full, create),
             None => jobs.beside_reserve(create),
         };
         self.warn_of_small_cache();
@@ -189,7 +196,8 @@ impl Logs {
     /// [may be lost segments](crate::log_dir::LogManager::suspected_losses). If the options skip refused logs, it also
     /// lists each partition whose whole directory was gone. Creating that with [`log`](Self::log) accepts the loss.
     ///
-    /// The evidence for unflushed records is the checkpoint of the high watermarks, which can be five seconds old.
+    /// The evidence for unflushed records is the checkpoint of the high watermarks, which is some seconds old. An open that fails
+    /// reports its losses only as warnings.
     pub fn suspected_losses(&self) -> &[MissingRecords] {
         &self.suspected_losses
     }
@@ -308,11 +316,12 @@ impl Logs {
     /// Checks the health of the logs and their upkeep. Cost: one `stat` for each log.
     ///
     /// # Errors
-    /// [`Error::Poisoned`]; [`Error::Io`] if a log's active segment was removed; [`Error::Background`] until a job
+    /// [`Error::Poisoned`]; [`Error::Io`] if a log's active segment was removed, or while a full disk stops appends; [`Error::Background`] until a job
     /// that has failed succeeds, and for good after a job has panicked.
     pub fn check(&self) -> Result<(), Error> {
         self.jobs().root.check_process()?;
-        self.jobs().check()
+        self.jobs().check()?;
+        self.jobs().check_reserve()
     }
 
     /// Runs retention and short compaction passes a last time, removes the replaced segments, and closes the logs. It also

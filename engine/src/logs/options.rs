@@ -129,11 +129,13 @@ impl LogsOptions {
             take_over(dir)
         };
         let mut absent = Vec::new();
+        let mut admitted = Vec::new();
         let mut admit = |dir: &LogDir, plan: &mut OpenPlan| {
             absent = lost_partitions(dir);
             plan.needs_all = !self.skips_refused;
             let admission = Admission::new(dir, Opener::Logs);
             plan.admit_all(dir.partitions(), options.threads.get(), |partition| admission.admit(partition));
+            admitted = plan.admitted.values().flat_map(|log| log.reports.clone()).collect();
             match absent.first() {
                 _ if self.skips_refused => Ok(()),
                 Some(loss) => Err(Error::MissingRecords(Box::new(loss.clone()))),
@@ -147,10 +149,16 @@ impl LogsOptions {
             Opener::Logs,
             &mut prepare,
             &mut admit,
-        )?;
-        absent.retain(|loss| !losses.contains(loss));
-        losses.extend(absent);
-        losses.extend_from_slice(root.suspected_losses());
+        )
+        // Recovery may have removed the evidence of these.
+        .inspect_err(|_| losses.append(&mut admitted))?;
+        let found = [&absent, root.suspected_losses()].concat();
+        losses.retain(|old| {
+            !found
+                .iter()
+                .any(|new| new.directory == old.directory && new.offsets.contains(&old.offsets.start))
+        });
+        losses.extend(found);
 
         // A crash during `LogManager::delete` leaves the partition's checkpoint entries. Once its `-delete` directory is
         // removed, they would look like a lost partition.

@@ -184,7 +184,7 @@ fn commits_continue_while_a_topic_is_created() -> Outcome {
 
 #[test]
 fn on_a_full_disk_logs_recover_once_records_have_expired_or_a_partition_is_deleted() -> Outcome {
-    for call in ["log", "delete", "open"] {
+    for call in ["log", "log before the expiry", "delete", "open"] {
         let disk = Disk::new(2 << 20);
         let config = LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
         let options =
@@ -203,12 +203,19 @@ fn on_a_full_disk_logs_recover_once_records_have_expired_or_a_partition_is_delet
         while append(&new, SystemClock.now_ms()).is_ok() {}
         disk.fill("foreign")?;
         let kept = new.log_end_offset();
-        if call != "delete" {
+        if matches!(call, "log" | "open") {
             old.sync_and_publish()?;
         }
 
         match call {
             "log" => {}
+            "log before the expiry" => {
+                logs.log("new", 0)?;
+                assert!(matches!(logs.check(), Err(redrive::Error::Io { .. })));
+                old.sync_and_publish()?;
+                drop((old, new));
+                eventually(|| logs.check().is_ok());
+            }
             "delete" => assert!(logs.delete("old", 0)?),
             _ => {
                 assert!(logs.close().is_err());

@@ -189,18 +189,18 @@ impl LogManager {
         let mut offsets = CheckpointedOffsets { recovery_points, log_starts, high_watermarks };
         let OpenedLogs { logs, reports, mut failed, remote_starts } =
             Self::open_partitions(&storage, &found, options, opener, &mut plan, &offsets);
-        // The checkpoints then stay as they are, so the next open still finds the losses of the other logs.
-        if plan.needs_all
-            && let Some((_, error)) = failed.pop_first()
-        {
-            return Err(error);
-        }
         let mut suspected_losses = Vec::new();
         for (name, log) in &logs {
             suspected_losses.extend(plan.take_losses(&found, log, &reports[name])?);
         }
         for loss in &suspected_losses {
             tracing::warn!(directory = ?loss.directory, offsets = ?loss.offsets, "records may be missing");
+        }
+        // The checkpoints then stay as they are, so the next open still finds the losses of the other logs.
+        if plan.needs_all
+            && let Some((_, error)) = failed.pop_first()
+        {
+            return Err(error);
         }
 
         // Only the entries of partitions that are not open are kept. The open logs supply their own.

@@ -17,8 +17,8 @@ const BYTES_MAX: u64 = 64 << 20;
 const PARTITION_BYTES: Threshold<u64> = Threshold::new(24 << 10, &[1, 10, 100]);
 const WRITE_BYTES: u64 = 64 << 10;
 
-/// Grows the reserve to the size that the partitions need, and returns whether the disk has allowed that.
-pub(crate) fn fill(storage: &dyn Storage, root: &LogManager) -> bool {
+/// Grows the reserve to the size that the partitions need.
+pub(crate) fn fill(storage: &dyn Storage, root: &LogManager) -> Result<(), Error> {
     let path = root.path().join(NAME);
     let wanted = (BYTES_MIN.get() + PARTITION_BYTES.get() * root.log_count() as u64).min(BYTES_MAX);
     let filled = storage.open_writable(&path).or_else(|_| storage.create_file(&path)).and_then(|file| {
@@ -31,7 +31,7 @@ pub(crate) fn fill(storage: &dyn Storage, root: &LogManager) -> bool {
     });
     filled
         .inspect_err(|error| tracing::warn!(?path, %error, "cannot reserve disk space for recovery"))
-        .is_ok()
+        .map_err(Error::io("write to", path))
 }
 
 /// Returns whether there was a reserve.

@@ -127,7 +127,7 @@ impl Directory {
     pub(crate) fn fill_reserve(&self, context: &Context) {
         context.files.warn_if_outgrown(self.root.log_count());
         if !self.is_reserve_released {
-            reserve::fill(&*context.options.storage, &self.root);
+            let _ = reserve::fill(&*context.options.storage, &self.root);
         }
     }
 }
