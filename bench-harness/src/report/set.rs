@@ -10,10 +10,11 @@ use crate::scenarios::ALL;
 use crate::suite::{Benchmark, Outcome, Results};
 
 /// The bars of the load time chart: a case of the scenario `replay`, and its label. All use the same log.
-const LOADS: [[&str; 2]; 5] = [
+const LOADS: [[&str; 2]; 6] = [
     ["Kafka, first load", "Kafka, first load"],
     ["Kafka, warm JVM", "Kafka, warm JVM"],
     ["HashMap loader", "plain HashMap loader in Rust"],
+    ["redrive, 1 thread, every id in a map", "redrive, every id in a map on 1 thread"],
     ["redrive, 1 thread, every id decoded", "redrive, every id decoded on 1 thread"],
     ["redrive, 1 thread", "redrive, index only on 1 thread"],
 ];

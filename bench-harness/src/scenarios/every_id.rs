@@ -4,6 +4,7 @@
 //!
 //! `b.rounds_within` takes a time budget in seconds.
 
+use std::collections::HashMap;
 use std::hint::black_box;
 use std::ops::ControlFlow;
 use std::time::Instant;
@@ -71,23 +72,33 @@ fn time_floor(b: &Bench, data: &Dataset, case: &str) -> Outcome<f64> {
     Ok(pass.seconds)
 }
 
-/// Loads a log directory on one thread, and keeps every id and its value as owned objects, as Kafka's loader does.
-/// Prints the seconds and the number of ids.
+/// Loads a log directory on one thread, and keeps every id and its value as owned objects: in one `list`, or in a
+/// `map` by id for each partition, as Kafka's loader does. Prints the seconds and the number of ids.
 pub(super) fn load_and_decode(arguments: &[String]) -> Outcome {
-    let [root] = arguments else { return Err("expected a log directory".into()) };
+    let [root, collection] = arguments else {
+        return Err("expected a log directory, and list or map".into());
+    };
+    let is_map = collection == "map";
     let started = Instant::now();
     let loaded = redrive::replay(root)?.threads(ONE_THREAD).run()?;
-    let mut decoded = Vec::with_capacity(loaded.maps().map(PartitionMap::len).sum());
+    let mut list = Vec::with_capacity(if is_map { 0 } else { loaded.maps().map(PartitionMap::len).sum() });
+    let mut maps = Vec::new();
     for map in loaded.maps() {
+        let mut by_id = HashMap::with_capacity(if is_map { map.len() } else { 0 });
         map.for_each(&TransactionState::ALL, |entry| {
             // A value that cannot be decoded is left out, so the caller's check of the count fails.
             if let Ok(view) = entry.view() {
-                decoded.push((entry.id().into_owned(), view.to_metadata()));
+                if is_map {
+                    by_id.insert(entry.id().into_owned(), view.to_metadata());
+                } else {
+                    list.push((entry.id().into_owned(), view.to_metadata()));
+                }
             }
             ControlFlow::Continue(())
         })?;
+        maps.push(by_id);
     }
-    let ids = black_box(&decoded).len();
+    let ids = black_box(&list).len() + black_box(&maps).iter().map(HashMap::len).sum::<usize>();
     println!("{}", serde_json::to_string(&(started.elapsed().as_secs_f64(), ids))?);
     Ok(())
 }

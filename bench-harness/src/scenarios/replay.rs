@@ -25,8 +25,8 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "replay",
     "Replay",
     "A full load with CRC checks in a fresh process, until any id can be looked up and pending completions are known. \
-     It builds an index, and Kafka builds objects, so one case also decodes every id into objects and keeps them. \
-     The page cache is warm unless stated. Kafka and the HashMap loader use one thread.",
+     It builds an index, and Kafka builds a map of objects. So one case also decodes every id into a list, and another \
+     into a map. The page cache is warm unless stated. Kafka and the HashMap loader use one thread.",
     run,
 )
 // The GiB of disk space and then of memory, each at the default and the full size.
@@ -40,6 +40,7 @@ pub(super) const KAFKA: &str = "Kafka, first load";
 pub(super) const CHECKED: &str = "checked read, 1 thread";
 const KAFKA_WARM: &str = "Kafka, warm JVM";
 const DECODED: &str = "redrive, 1 thread, every id decoded";
+const DECODED_INTO_MAP: &str = "redrive, 1 thread, every id in a map";
 const COLD: &str = "redrive, cold, all threads";
 const COLD_PREAD: &str = "redrive with pread, cold, all threads";
 const DIRECT_HUGE: &str = "direct read into huge pages";
@@ -80,16 +81,19 @@ fn run(b: &mut Bench) -> Outcome {
     io_modes(b, &data)
 }
 
-/// Times loads that also decode every id into objects, as Kafka's loader does.
+/// Times loads that also decode every id into objects. Kafka's loader keeps its objects in a map.
 fn decoded_loads(b: &mut Bench, data: &Dataset) -> Outcome {
     let root = data.root.to_str().ok_or("the path of --data is not UTF-8")?;
-    for _ in b.rounds_within(0) {
-        b.cache(&data.root, Cache::Warm)?;
-        let (seconds, ids): (f64, u64) = b.in_child(&[root])?;
-        b.same_answer("the decoded ids", ids, data.ids)?;
-        b.record(DECODED, Unit::Seconds, seconds);
+    for round in b.rounds_within(0) {
+        for (case, collection) in alternating(round, [(DECODED, "list"), (DECODED_INTO_MAP, "map")]) {
+            b.cache(&data.root, Cache::Warm)?;
+            let (seconds, ids): (f64, u64) = b.in_child(&[root, collection])?;
+            b.same_answer("the decoded ids", ids, data.ids)?;
+            b.record(case, Unit::Seconds, seconds);
+        }
     }
     b.speedup(DECODED, KAFKA_WARM).goal(10.0);
+    b.speedup(DECODED_INTO_MAP, KAFKA_WARM);
     Ok(())
 }
 
