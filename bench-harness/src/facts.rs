@@ -1,11 +1,13 @@
 //! The hardware and build of a measurement.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
 use std::thread;
 
+use nix::sys::stat::{major, minor};
 use redrive::internals::{free_container_memory, has_seccomp_filter, probe_uring};
 use serde::{Deserialize, Serialize};
 
@@ -30,6 +32,9 @@ pub struct Facts {
     pub kernel: String,
     /// File system and device of the data directory.
     pub file_system: String,
+    /// Whether that file system has a journal, if it is ext4. A sync is cheaper without one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub has_ext4_journal: Option<bool>,
     /// `transparent_hugepage/enabled`.
     pub transparent_huge_pages: String,
     /// Average load before the run.
@@ -88,6 +93,10 @@ impl Facts {
             memory_bytes: memory_bytes(),
             kernel: output_of("uname", &["-sr"]),
             file_system: file_system_of(data),
+            has_ext4_journal: data
+                .metadata()
+                .ok()
+                .and_then(|dir| has_ext4_journal(Path::new("/sys"), dir.dev())),
             transparent_huge_pages: read("/sys/kernel/mm/transparent_hugepage/enabled"),
             load_before: read("/proc/loadavg"),
             commit: env!("REDRIVE_BENCH_COMMIT").to_owned(),
@@ -102,6 +111,13 @@ fn file_system_of(dir: &Path) -> String {
     let table = output_of("df", &["--output=fstype,source", &dir.to_string_lossy()]);
     let line_after_heading = table.lines().nth(1).unwrap_or_default();
     line_after_heading.split_whitespace().collect::<Vec<_>>().join(" on ")
+}
+
+/// Whether the file system on `device` has a journal. Returns `None` unless `sysfs` lists it as ext4.
+fn has_ext4_journal(sysfs: &Path, device: u64) -> Option<bool> {
+    let link = fs::read_link(sysfs.join(format!("dev/block/{}:{}", major(device), minor(device)))).ok()?;
+    let task = fs::read_to_string(sysfs.join("fs/ext4").join(link.file_name()?).join("journal_task")).ok()?;
+    Some(task.trim() != "<none>")
 }
 
 /// Memory of the machine, bytes.
@@ -185,5 +201,22 @@ mod tests {
         let facts = Facts::here(Path::new("."));
         assert!(facts.processors > 0 && facts.memory_bytes > 1 << 28, "{facts:?}");
         assert!(facts.kernel.starts_with("Linux ") && facts.file_system.contains(" on "), "{facts:?}");
+    }
+
+    #[test]
+    fn ext4_has_a_journal_if_sysfs_names_its_task() -> Outcome {
+        let sysfs = tempfile::tempdir()?;
+        let sysfs = sysfs.path();
+        let device = nix::sys::stat::makedev(254, 1);
+        fs::create_dir_all(sysfs.join("dev/block"))?;
+        std::os::unix::fs::symlink("../../devices/vda/vda1", sysfs.join("dev/block/254:1"))?;
+        assert_eq!(has_ext4_journal(sysfs, device), None, "another file system");
+
+        fs::create_dir_all(sysfs.join("fs/ext4/vda1"))?;
+        for (task, expected) in [("<none>\n", false), ("312\n", true)] {
+            fs::write(sysfs.join("fs/ext4/vda1/journal_task"), task)?;
+            assert_eq!(has_ext4_journal(sysfs, device), Some(expected));
+        }
+        Ok(())
     }
 }

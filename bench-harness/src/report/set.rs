@@ -99,9 +99,14 @@ impl ResultSet {
 fn conditions_of(Results { machine, cpu_path, size, .. }: &Results) -> [String; 4] {
     let gib = machine.memory_bytes as f64 / f64::from(1 << 30);
     let disk = machine.file_system.split(' ').next().unwrap_or_default();
+    let journal = match machine.has_ext4_journal {
+        Some(true) => " with a journal",
+        Some(false) => " without a journal",
+        None => "",
+    };
     [
         format!(
-            "on {} ({} logical CPUs, {gib:.0} GiB, {}, {disk})",
+            "on {} ({} logical CPUs, {gib:.0} GiB, {}, {disk}{journal})",
             machine.cpu, machine.processors, machine.kernel
         ),
         format!("with the {cpu_path} CPU path"),
