@@ -71,7 +71,8 @@ const LOGS: [(Shape, Cases); 5] = [
         &[
             (Locate, Second, named("fetch, 16 kB")),
             (Locate, First, named("first fetch, 16 kB")),
-            (Send, Second, named("send, 16 kB").target(Floor, 1.15, 1.0)),
+            // Kafka's samples vary by a factor of two, so a difference of 5% needs about 200 rounds.
+            (Send, Second, named("send, 16 kB").target(Floor, 1.15, 1.0).for_seconds(25)),
             (Send, First, named("first send, 16 kB")),
             // This log has only about 60 aborts, so rereading them adds little to Kafka's time.
             (Read, First, named("first committed read, 16 kB").target(Floor, 1.5, 1.1)),

@@ -23,7 +23,6 @@ const DRIVER_SOURCES: [&str; 2] = ["../kafka/LogDriver.java", "../kafka/FetchCon
 const DRIVER_CLASS: &str = "org.apache.kafka.clients.consumer.internals.LogDriver";
 /// The heap of Kafka's start script.
 const HEAP_MIB: u64 = 1024;
-const BUDGET_SECONDS: u64 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Side {
@@ -91,17 +90,24 @@ pub(super) struct Comparison {
     pub(super) name: &'static str,
     /// The baseline of the target, and the required and the desired multiple of its time.
     target: Option<(Side, f64, f64)>,
+    /// The time budget of the rounds.
+    seconds: u64,
     is_in_wall_time: bool,
     times_kafka: bool,
 }
 
 impl Comparison {
     pub(super) const fn named(name: &'static str) -> Self {
-        Self { name, target: None, is_in_wall_time: false, times_kafka: true }
+        Self { name, target: None, seconds: 2, is_in_wall_time: false, times_kafka: true }
     }
 
     pub(super) const fn target(self, baseline: Side, required: f64, goal: f64) -> Self {
         Self { target: Some((baseline, required, goal)), ..self }
+    }
+
+    /// Gives the rounds another time budget, for sides that differ by less than their noise.
+    pub(super) const fn for_seconds(self, seconds: u64) -> Self {
+        Self { seconds, ..self }
     }
 
     /// For work that waits for the disk. Kafka gets no warm-up for it, so an earlier case must have run its code.
@@ -197,7 +203,7 @@ impl Sides {
         checked_round(b, &sides, 0)?;
 
         sides.retain(|side| *side != Side::Kafka || comparison.times_kafka);
-        for round in b.rounds_within(BUDGET_SECONDS) {
+        for round in b.rounds_within(comparison.seconds) {
             for (side, sample) in checked_round(b, &sides, round + 1)? {
                 let seconds =
                     if comparison.is_in_wall_time { sample.wall_seconds } else { sample.cpu_seconds };
