@@ -62,18 +62,30 @@ impl Comparison {
         if self.is_estimate { self.factor.includes_one() } else { self.factor.is_unclear() }
     }
 
+    /// Whether the bounds differ, and are both on the median's side of 1.
+    fn is_one_sided(&self) -> bool {
+        self.factor.low < self.factor.high && !self.factor.includes_one()
+    }
+
+    /// Words the median as `factor`. An unclear ratio has no factor, but it says if all its samples have one direction.
+    fn with_factor(&self, factor: f64) -> String {
+        if !self.is_unclear() {
+            worded(factor, self.direction)
+        } else if self.is_one_sided() {
+            format!("{} in every sample", self.direction)
+        } else {
+            UNCLEAR.to_owned()
+        }
+    }
+
     /// Formats the median alone.
     pub(super) fn median(&self) -> String {
-        if self.is_unclear() { UNCLEAR.to_owned() } else { worded(self.factor.median, self.direction) }
+        self.with_factor(self.factor.median)
     }
 
     /// Like [`Self::median`], with a [`rounded`] factor.
     pub(super) fn brief(&self) -> String {
-        if self.is_unclear() {
-            UNCLEAR.to_owned()
-        } else {
-            worded(rounded(self.factor.median), self.direction)
-        }
+        self.with_factor(rounded(self.factor.median))
     }
 
     /// Whether a reader who divides the two medians, and gets this `speedup`, would doubt the ratio: the quotient is
@@ -105,9 +117,9 @@ fn worded(factor: f64, direction: &str) -> String {
 impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let MedianRatio { low, high, bounds, .. } = self.factor;
-        // The bounds of an unclear ratio each need their direction, as in "2× faster to 8× slower". Other bounds share
-        // the median's direction, as in "1.5–8". Bounds that add nothing are left out.
-        let ends = if self.is_unclear() {
+        // The bounds of a ratio without a direction each need their own, as in "2× faster to 8× slower". Other bounds
+        // share the median's direction, as in "1.5–8". Bounds that add nothing are left out.
+        let ends = if self.is_unclear() && !self.is_one_sided() {
             let from =
                 if low < 1.0 { worded(low.recip(), self.opposite) } else { worded(low, self.direction) };
             let to = worded(high, self.direction);
@@ -163,10 +175,11 @@ mod tests {
     }
 
     #[test]
-    fn a_ratio_of_few_rounds_has_a_direction_only_if_all_show_a_large_difference() {
+    fn a_ratio_of_few_rounds_has_a_factor_only_if_all_show_a_large_difference() {
         for (rounds, expected) in [
             ([1.5, 2.0, 8.0], "2× slower (3 samples, range 1.5–8)"),
-            ([1.25, 2.0, 8.0], "no clear difference (3 samples, range 1.25× slower to 8× slower)"),
+            ([1.25, 2.0, 8.0], "slower in every sample (3 samples, range 1.25–8)"),
+            ([0.25, 0.5, 0.8], "faster in every sample (3 samples, range 1.25–4)"),
             ([0.5, 2.0, 8.0], "no clear difference (3 samples, range 2× faster to 8× slower)"),
             ([0.25, 0.5, 1.25], "no clear difference (3 samples, range 1.25× slower to 4× faster)"),
             ([1.0, 2.0, 8.0], "no clear difference (3 samples, range the same to 8× slower)"),

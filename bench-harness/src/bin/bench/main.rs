@@ -42,7 +42,7 @@ enum Command {
     /// Run the scenarios of the README's figures and print their table, in about 20 minutes
     #[command(after_help = "Example:\n  bench headlines --out results")]
     Headlines(all::SuiteFlags),
-    /// Run every scenario and write a report; exits with 1 if a scenario fails
+    /// Run the published scenarios and write a report; exits with 1 if a scenario fails
     #[command(
         after_help = "Examples:\n  bench all --out results\n  bench all --full --only replay,markers --out results\n  \
                             bench all --log-dir /backup/kafka-data --out results\n  \
