@@ -3,6 +3,7 @@
 mod compat;
 mod methods;
 
+#[doc(no_inline)]
 #[doc(hidden)]
 pub use compat::*;
 

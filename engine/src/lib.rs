@@ -233,5 +233,6 @@ pub use self::{
     types::{Offset, ProducerId, TopicPartition},
 };
 
+#[doc(no_inline)]
 #[doc(hidden)]
 pub use compat::*;

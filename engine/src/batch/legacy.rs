@@ -24,6 +24,7 @@ use super::{
 };
 use crate::types::Offset;
 
+#[doc(no_inline)]
 #[doc(hidden)]
 pub use compat::*;
 

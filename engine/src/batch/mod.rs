@@ -70,5 +70,6 @@ pub(crate) use single::{
 pub(crate) use spans::{RecordSpan, all_spans, common_span, known_key, record_span};
 pub(crate) use varint::{read_varint, read_varlong};
 
+#[doc(no_inline)]
 #[doc(hidden)]
 pub use compat::*;

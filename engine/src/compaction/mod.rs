@@ -72,5 +72,6 @@ pub(crate) use store_cleaner::{Interest, Step, StoreCleaner};
 use types::Pace;
 pub use types::{CleanerConfig, CleanerMetrics, CleaningRange, CleaningReport, LogCleanerConfig};
 
+#[doc(no_inline)]
 #[doc(hidden)]
 pub use compat::*;

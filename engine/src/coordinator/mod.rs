@@ -99,5 +99,6 @@ pub use state_machine::{
 pub(crate) use transaction_coordinator::Owner;
 pub use transaction_coordinator::{Listing, Services, TransactionCoordinator, TransactionCoordinatorConfig};
 
+#[doc(no_inline)]
 #[doc(hidden)]
 pub use compat::*;

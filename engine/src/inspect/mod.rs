@@ -62,5 +62,6 @@ pub use markers::MarkerState;
 pub use origin::Origin;
 pub use scan::Decision;
 
+#[doc(no_inline)]
 #[doc(hidden)]
 pub use compat::*;

@@ -46,5 +46,6 @@ pub(crate) use storage::{clone_error, forward};
 
 pub use crate::machine::residency::Cache;
 
+#[doc(no_inline)]
 #[doc(hidden)]
 pub use compat::*;

@@ -6,6 +6,7 @@ use std::fmt;
 
 use crate::batch::{Compression, TimestampType};
 
+#[doc(no_inline)]
 #[doc(hidden)]
 pub use compat::*;
 

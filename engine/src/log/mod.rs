@@ -130,5 +130,6 @@ pub use recovery::{LogRecovery, LogState, ProducerReport, RecoveryReason, Segmen
 pub use retention::{DeletedSegments, SegmentsSize};
 pub use view::{LogRead, LogView, ReadUpTo};
 
+#[doc(no_inline)]
 #[doc(hidden)]
 pub use compat::*;

@@ -38,5 +38,6 @@ pub use view::{
 };
 pub(crate) use view::{Lengths, RootOwner, lock_root, refuse_symlink};
 
+#[doc(no_inline)]
 #[doc(hidden)]
 pub use compat::*;

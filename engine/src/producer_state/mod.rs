@@ -62,5 +62,6 @@ pub use snapshot::{BatchMetadata, ProducerEntry, ProducerSnapshot, SnapshotError
 pub use transactions::{AbortedTransaction, LATE_TRANSACTION_BUFFER_MS, OngoingTransaction};
 pub use verification::VerificationGuard;
 
+#[doc(no_inline)]
 #[doc(hidden)]
 pub use compat::*;

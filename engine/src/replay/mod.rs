@@ -67,5 +67,6 @@ pub(crate) use transactions::query::canonical;
 pub use transactions::query::{EntryRef, SortedEntries, TransactionEntry};
 pub(crate) use transactions::resume::id_offsets::{IdOffsetsWriter, remove_id_offsets};
 
+#[doc(no_inline)]
 #[doc(hidden)]
 pub use compat::*;

@@ -28,6 +28,7 @@ pub use transaction::{AbortedTransaction, TransactionIndex};
 
 use crate::types::Offset;
 
+#[doc(no_inline)]
 #[doc(hidden)]
 pub use compat::*;
 

@@ -74,5 +74,6 @@ pub(crate) use torn_tail::{Survivor, crc_of_range, find_survivor, nonzero_end, s
 pub(crate) use truncate::RebuildFiles;
 pub(crate) use walk::SegmentWalk;
 
+#[doc(no_inline)]
 #[doc(hidden)]
 pub use compat::*;

@@ -88,6 +88,7 @@ pub use text::decode_utf8;
 pub use topics::{PartitionIds, TopicView, Topics};
 pub use value::{TransactionView, Value, ValueFields, ValueWarnings};
 
+#[doc(no_inline)]
 #[doc(hidden)]
 pub use compat::*;
 

@@ -156,3 +156,16 @@ fn hidden_methods_are_told_from_aliases_and_deprecated_methods() {
         assert_eq!(hidden_methods(item), lines, "{item}");
     }
 }
+
+/// Rustdoc copies the items of a private module to where a glob exports them, and shows them even if the glob is hidden.
+#[test]
+fn a_hidden_glob_is_not_inlined() {
+    let places = offenders("engine", |_, text| {
+        let lines: Vec<_> = text.lines().map(str::trim).collect();
+        let is_inlined = |three: &[&str]| {
+            three[0] != "#[doc(no_inline)]" && three[1] == "#[doc(hidden)]" && three[2].ends_with("::*;")
+        };
+        lines.windows(3).zip(3..).filter(|(three, _)| is_inlined(three)).map(|(_, number)| number).collect()
+    });
+    assert!(places.is_empty(), "put `#[doc(no_inline)]` before `#[doc(hidden)]`: {places:#?}");
+}

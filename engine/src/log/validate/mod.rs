@@ -17,5 +17,6 @@ mod rejection;
 pub use leader::AppendOrigin;
 pub use rejection::{AppendRejection, InvalidBatch, RECORDS_LISTED_MAX, RecordRejection, RejectedRecord};
 
+#[doc(no_inline)]
 #[doc(hidden)]
 pub use compat::*;
