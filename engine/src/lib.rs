@@ -84,12 +84,11 @@
 //! |---|---|
 //! | look up the latest value of a key | [`Topic::table`] |
 //! | update a value without losing a concurrent update | [`Producer::transact`], [`Transaction::get`] |
-//! | verify files, find hanging transactions | [`inspect::Inspector`] |
 //! | encode and decode Kafka's formats | [`batch`], [`transaction_log`], [`offsets_log`] |
 //! | run logs and coordinators on your own threads | [`log_dir::LogManager`], [`compaction::LogCleaner`], [`coordinator`] |
 //!
-//! Two programs in the repository serve the other uses: `redrive profile` explains the load windows of Apache Kafka, and `bench` is the
-//! benchmark suite.
+//! Two programs in the repository serve the other uses: `redrive` verifies files, finds hanging transactions and explains the load
+//! windows of Apache Kafka, and `bench` is the benchmark suite.
 //!
 //! # Use all five parts
 //!
@@ -193,6 +192,7 @@ pub mod replay;
 
 pub mod coordinator;
 
+#[doc(hidden)]
 pub mod inspect;
 
 mod logs;

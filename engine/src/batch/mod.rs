@@ -24,10 +24,10 @@
 //! Attributes: bits 0–2 codec, 3 LogAppendTime, 4 transactional, 5 control, 6 delete horizon. Higher bits are ignored
 //! on read and preserved in copies.
 //!
-//! [`BatchBuilder`] encodes batches, and [`legacy`] reads magic 0 and 1. This module uses no files, threads or clock.
+//! [`BatchBuilder`] encodes batches. This module uses no files, threads or clock.
 
 // Reading order: `layout`, `frame` and `records` decode any batch, and `builder` encodes one. The fast paths for common
-// shapes are `single` and `spans` for decoding, and `coordinator` and `marker` for encoding.
+// shapes are `single` and `spans` for decoding, and `coordinator` and `marker` for encoding. `legacy` reads magic 0 and 1.
 
 mod builder;
 mod compat;
@@ -37,6 +37,7 @@ pub(crate) mod coordinator;
 pub(crate) mod cursor;
 mod frame;
 pub(crate) mod layout;
+#[doc(hidden)]
 pub mod legacy;
 pub(crate) mod marker;
 pub(crate) mod mutable;

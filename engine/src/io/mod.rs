@@ -2,8 +2,7 @@
 //!
 //! [`Storage`] lists directories and opens files. [`StorageFile`] offers positioned reads and memory mapping, and
 //! [`WritableFile`] adds writes and zero-copy reads of written bytes. [`FileSystem`] is the real implementation,
-//! [`FileCache`] bounds the descriptors of another storage, [`Overlay`] keeps changes to one in memory, and the test
-//! doubles are in [`testing`](crate::testing).
+//! [`FileCache`] bounds the descriptors of another storage, and the test doubles are in [`testing`](crate::testing).
 //! This module knows nothing about Kafka and returns plain [`std::io::Error`]s, to which callers add context.
 //!
 //! A [`Region`] stays valid and unchanged while its file is renamed, removed or appended to. A write or truncation
@@ -37,6 +36,7 @@ pub use file_system::FileSystem;
 pub(crate) use freeing::Freeing;
 pub(crate) use identity::FileChanged;
 pub use identity::FileId;
+#[doc(hidden)]
 pub use overlay::Overlay;
 pub(crate) use pacer::{Pacer, note_appended, note_commit};
 pub use preserving::PreservingFileSystem;

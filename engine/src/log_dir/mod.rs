@@ -20,6 +20,7 @@ mod txn_markers;
 mod view;
 
 pub use crate::error::MissingRecords;
+#[doc(hidden)]
 pub use files::directory_name::{DirectoryName, DirectoryState};
 pub(crate) use files::settings_file::{SETTINGS_HEADER, belongs_to_store};
 pub use journal_recovery::JournalStatus;

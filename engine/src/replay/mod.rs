@@ -17,8 +17,7 @@
 //! The *scan* of each partition fills an *index* from ids to record addresses, and a *query* of its [`PartitionMap`]
 //! reads the values back from the log. An *incremental* load scans only what follows a *checkpoint* or an earlier load.
 //!
-//! [`Replay::run_offsets`] scans `__consumer_offsets` in the same way, into an [`OffsetMap`], and
-//! [`TableSnapshot::load`] a partition of any keyed topic.
+//! [`Replay::run_offsets`] scans `__consumer_offsets` in the same way, into an [`OffsetMap`].
 
 // Read `replay`, `plan` with its `job`s, `execute` with its `scheduler`, and `report`, in that order. They serve both
 // logs through `log_kind`, which `transactions` and `offsets` implement. The scan, the hash table and the tables are
@@ -40,12 +39,14 @@ mod tests;
 pub(crate) mod transactions;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
+#[doc(hidden)]
 pub use crate::machine::memory::memory_limit;
 pub use crate::scan::checkpoint::{CheckpointStatus, Checkpoints};
 pub use crate::scan::stats::{
     PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind, UnknownRecord,
 };
 pub use crate::scan::{Cancel, IoChoice, IoUsed};
+#[doc(hidden)]
 pub use crate::table::{
     TableCheckpoint, TableCounts, TableRecord, TableRecords, TableSettings, TableSnapshot, TableSummary,
 };

@@ -3,7 +3,7 @@
 //! | name | content |
 //! |---|---|
 //! | `B.log` | batches, back to back |
-//! | `B.index`, `B.timeindex`, `B.txnindex` | see [`index`] |
+//! | `B.index`, `B.timeindex`, `B.txnindex` | the offset index, the time index, and the aborted transactions |
 //! | `S.snapshot` | producer state below offset S; see [`ProducerSnapshot`](crate::producer_state::ProducerSnapshot) |
 //! | any of them + `.deleted` | waits for its removal |
 //! | any but snapshots + `.cleaned` | output of a cleaner that did not finish |
@@ -18,7 +18,7 @@
 //! A *torn tail* is an append at the end of the log that a crash left unfinished. A *survivor* is an intact batch after
 //! a corrupt range. It shows that the log continued, so only a range without one can be tolerated as a torn tail.
 //!
-//! [`SegmentReader`] scans a file that another process may own. To write segments, use a [`Log`](crate::log::Log).
+//! To read or write segments, use a [`Log`](crate::log::Log).
 
 // Reading order: `segment` is the state that readers share, and `writer` appends to it. `walk`, `search`, `batches` and
 // `time` read it, and `checked_headers` and `append_ends` spare a fetch most of that work. `index`, `index_ends` and
@@ -37,6 +37,7 @@ mod compat;
 pub(crate) mod config;
 mod end;
 mod files;
+#[doc(hidden)]
 pub mod index;
 mod index_ends;
 mod listing;
@@ -55,6 +56,7 @@ mod truncate;
 mod walk;
 pub(crate) mod writer;
 
+#[doc(hidden)]
 pub use crate::batch::cursor::{Frame, FrameAt};
 pub(crate) use check::IndexCheck;
 pub(crate) use end::SegmentEnd;
@@ -62,8 +64,11 @@ pub(crate) use end::SegmentEnd;
 pub use index::IndexError;
 pub(crate) use listing::Listing;
 pub(crate) use name::OPENING_WITNESS;
-pub use name::{SegmentFileKind, SegmentFileName, SegmentFileState};
+pub use name::SegmentFileKind;
+#[doc(hidden)]
+pub use name::{SegmentFileName, SegmentFileState};
 pub(crate) use reader::corrupt;
+#[doc(hidden)]
 pub use reader::{Access, Next, SegmentReader};
 pub use recover::{Truncation, TruncationReason};
 pub(crate) use resume::ResumePoint;

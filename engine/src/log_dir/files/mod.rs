@@ -34,7 +34,10 @@ pub mod layout;
 mod offset_checkpoint;
 pub(crate) mod settings_file;
 
-pub use identity::{CleanShutdown, IdentityError, MetaProperties, NotAUuid, PartitionMetadata, Uuid};
+#[doc(hidden)]
+pub use identity::{CleanShutdown, PartitionMetadata};
+pub use identity::{IdentityError, MetaProperties, NotAUuid, Uuid};
+#[doc(hidden)]
 pub use offset_checkpoint::OffsetCheckpoint;
 
 pub use crate::log::{CheckpointError, LeaderEpochCheckpoint, LeaderEpochEntry};

@@ -22,7 +22,7 @@ impl TableOptions {
     ///
     /// The limit also covers the keys that are in several partitions. It is checked for one partition during its scan, and for
     /// the sum afterwards. Allow three times the largest index, which is copied as it grows, merges or is rebuilt. With less,
-    /// reads may wait for a load. [`TableSnapshot`](crate::replay::TableSnapshot#memory) gives the size of an index.
+    /// reads may wait for a load. An index takes 10 to 20 bytes per key.
     pub fn memory_bytes_max(mut self, bytes: u64) -> Self {
         self.memory_bytes_max = Some(bytes);
         self

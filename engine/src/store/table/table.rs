@@ -142,9 +142,8 @@ impl Table {
     ///
     /// Cost: a lookup in the key's default partition, [`Topic::partition_for`], and one in each partition that has any
     /// key outside its default partition. After a load it looks in all partitions, until their keys have been checked
-    /// in the background. [`TableSnapshot::get`] gives the cost of one lookup.
-    ///
-    /// [`TableSnapshot::get`]: crate::replay::TableSnapshot::get
+    /// in the background. A lookup reads a bucket in each layer of the index, and the record. If its batch is compressed
+    /// and not cached, it decompresses the whole batch.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Region>> {
         self.value(key.as_ref())
     }
