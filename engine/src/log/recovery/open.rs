@@ -21,10 +21,11 @@ use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 
 impl Log {
+    /// **This takes no lock, keeps no record of the segments, and notices no lost records.** [`Logs::open`](crate::Logs::open) does
+    /// all three, reserves space for a full disk, and runs retention and compaction.
+    ///
     /// Opens or creates a partition directory, and recovers the log if necessary. The caller must have exclusive
-    /// access. Index files that contradict their segment are rebuilt, and overlapping segments are repaired. Lost
-    /// segments are not detected, and the log keeps no record of its segments; a
-    /// [`LogManager`](crate::log_dir::LogManager) does both.
+    /// access. Index files that contradict their segment are rebuilt, and overlapping segments are repaired.
     ///
     /// The last 512 entries of each offset and time index, and every transaction index entry, are checked against the
     /// end of their segment. A mismatch never truncates the log. If the repair of an overlap truncates a segment, it

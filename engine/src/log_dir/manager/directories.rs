@@ -43,6 +43,8 @@ pub(super) fn create_log_directory(storage: &dyn Storage, path: &Path) -> Result
 }
 
 impl LogDir {
+    /// **This takes no lock, recovers no log, and checks for no loss.** [`Logs::open`](crate::Logs::open) does all three.
+    ///
     /// Opens a log directory that a [`LogManager`](crate::log_dir::LogManager) is about to open. Unlike
     /// [`open`](Self::open), it accepts an empty directory, and creates a missing one, whose parent must exist.
     ///

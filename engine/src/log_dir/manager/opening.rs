@@ -14,6 +14,9 @@ use crate::log_dir::view::{LogDir, PartitionDir};
 use crate::log_dir::{JournalRecovery, belongs_to_store};
 
 impl LogManager {
+    /// **Unlike [`Logs::open`](crate::Logs::open), this misses a removed partition and lost segments without a manifest, and
+    /// truncates a log at a corrupt flushed batch.** It has no reserve for a full disk, no limit on descriptors and no upkeep.
+    ///
     /// Opens or creates a log directory. Takes the lock, removes the clean-shutdown marker and recovers every
     /// partition. After an unclean shutdown, `-future`, `-stray` and `-delete` logs are also recovered, but not kept
     /// open. The journal of a crashed [`Store`](crate::Store) is applied first, and then removed.
@@ -38,6 +41,9 @@ impl LogManager {
         Self::open_checked(storage, path, options, &|_| Ok(()))
     }
 
+    /// **Unlike [`Logs::open`](crate::Logs::open), this misses a removed partition, and truncates a log at a corrupt flushed
+    /// batch.** It has no reserve for a full disk, no limit on descriptors and no upkeep.
+    ///
     /// Like [`open`](Self::open), but calls `check` before opening each partition. A rejected partition is reported in
     /// [`failed`](Self::failed), and its files and checkpoint entries stay unchanged.
     ///
@@ -58,6 +64,9 @@ impl LogManager {
         Self::open_with_check(storage, path, options, check, resumes)
     }
 
+    /// **Unlike [`Logs::open`](crate::Logs::open), this misses a removed partition, and truncates a log at a corrupt flushed
+    /// batch that it scans.** It has no reserve for a full disk, no limit on descriptors and no upkeep.
+    ///
     /// Like [`open_checked`](Self::open_checked), but crash recovery scans only the batches after each log's last
     /// [recovery checkpoint](crate::log::Log::checkpoint_recovery). Earlier batches are trusted, as those in flushed segments
     /// always are. A log without a matching checkpoint is recovered as usual.

@@ -51,6 +51,9 @@ pub struct AddedMarkers {
 }
 
 impl LogDir {
+    /// **This does not check for lost segments, and does not recover after a crash.** For a directory of your own, use
+    /// [`Logs::open`](crate::Logs::open).
+    ///
     /// Opens one of the [`partitions`](Self::partitions) for appending markers. Creates only the lock file.
     ///
     /// Cost: as [`open_log`](Self::open_log).

@@ -29,6 +29,8 @@ pub struct LogCopy {
 }
 
 impl LogDir {
+    /// **This takes no lock, does not check for lost segments, and stores no append.** To write, use [`Logs::open`](crate::Logs::open).
+    ///
     /// Opens one of the [`partitions`](Self::partitions) for reading. Missing indexes and snapshots are rebuilt in
     /// memory, and checkpoints are optional. Use [`Log::check_transaction_indexes`] to detect missing transaction
     /// indexes, and [`check_complete`](Self::check_complete) to detect missing segments.

@@ -112,6 +112,8 @@ pub struct LogDir {
 }
 
 impl LogDir {
+    /// **This takes no lock, recovers no log, and checks for no loss.** To write, use [`Logs::open`](crate::Logs::open).
+    ///
     /// Opens a log directory or a single partition directory (`topic-N`). For a partition, checkpoints are read from
     /// its parent. They are optional. Symlinked partitions are followed. For a directory that may be new, use
     /// [`open_or_create`](Self::open_or_create).
