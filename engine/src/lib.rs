@@ -42,9 +42,8 @@
 //! # let log_dir = "../tests/fixtures/txn-state-50";
 //! let loaded = redrive::replay(log_dir)?.run()?;
 //! assert!(loaded.is_complete());
-//! if let Some(entry) = loaded.get("billing-118")? {
-//!     println!("{} is {}", entry.id(), entry.state());
-//! }
+//! let entry = loaded.get("acct-03302")?.expect("an id of the sample");
+//! assert_eq!(entry.state().name(), "Ongoing");
 //! for pending in loaded.pending_completion() {
 //!     println!("{} waits for its markers", pending?.id());
 //! }
