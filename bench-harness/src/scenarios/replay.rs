@@ -36,7 +36,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 pub(crate) const SINGLE: &str = "redrive, 1 thread";
 /// The same load as [`SINGLE`]. Any difference between the two is the machine's noise.
 pub(crate) const SINGLE_AGAIN: &str = "redrive, 1 thread, again";
-const KAFKA: &str = "Kafka, first load";
+pub(super) const KAFKA: &str = "Kafka, first load";
 pub(super) const CHECKED: &str = "checked read, 1 thread";
 const KAFKA_WARM: &str = "Kafka, warm JVM";
 const DECODED: &str = "redrive, 1 thread, every id decoded";
