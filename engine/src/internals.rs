@@ -3,8 +3,6 @@
 mod compat;
 mod methods;
 
-#[doc(no_inline)]
-#[doc(hidden)]
 pub use compat::*;
 
 pub use crate::batch::coordinator::CoordinatorBatches;

@@ -24,8 +24,6 @@ use super::{
 };
 use crate::types::Offset;
 
-#[doc(no_inline)]
-#[doc(hidden)]
 pub use compat::*;
 
 const CRC_AT: usize = 12;

@@ -49,19 +49,14 @@ pub(crate) mod server_nodes;
 pub(crate) mod truncations;
 pub mod verify;
 
-#[doc(hidden)]
-pub use assignment::Assignments;
-pub use assignment::assigned_replicas;
+pub use assignment::{Assignments, assigned_replicas};
 pub use coordinators::IdState;
 pub use cross_check::{CrossCheck, Inconsistency, InconsistencyKind};
 pub use hanging::{CheckedReplica, Diagnosis, OpenTransactions, UndecidedReason, Verdict};
 pub use history::{HistoryRecord, IdHistory};
 pub use inspector::Inspector;
 pub use markers::MarkerState;
-#[doc(hidden)]
 pub use origin::Origin;
 pub use scan::Decision;
 
-#[doc(no_inline)]
-#[doc(hidden)]
 pub use compat::*;

@@ -28,8 +28,6 @@ pub use transaction::{AbortedTransaction, TransactionIndex};
 
 use crate::types::Offset;
 
-#[doc(no_inline)]
-#[doc(hidden)]
 pub use compat::*;
 
 /// A failure of Kafka's index sanity checks.
