@@ -219,7 +219,8 @@ fn a_store_with_a_journal_and_its_backup_open_with_their_records_and_positions()
 -> Result<(), Box<dyn std::error::Error>> {
     let names =
         |release| ["store-clean", "store-killed", "backup"].map(|name| format!("released-{release}/{name}"));
-    let releases = ["8f83a6d", "49cd147e", "5ba78d9e", "a07e51fe", "03efdfc9", "bb092c73", "e254acb6"];
+    let releases =
+        ["8f83a6d", "49cd147e", "5ba78d9e", "a07e51fe", "03efdfc9", "bb092c73", "e254acb6", "b56e8656"];
     for name in releases.into_iter().flat_map(names) {
         let dir = copy(&name);
         let store = Store::open(&dir)?;
@@ -245,7 +246,7 @@ fn a_store_with_a_journal_and_its_backup_open_with_their_records_and_positions()
 fn a_compacted_table_opens_with_its_latest_values() -> Result<(), Box<dyn std::error::Error>> {
     let names =
         |release| ["store-clean", "store-killed", "backup"].map(|name| format!("released-{release}/{name}"));
-    let releases = ["49cd147e", "5ba78d9e", "a07e51fe", "03efdfc9", "bb092c73", "e254acb6"];
+    let releases = ["49cd147e", "5ba78d9e", "a07e51fe", "03efdfc9", "bb092c73", "e254acb6", "b56e8656"];
     for name in releases.into_iter().flat_map(names) {
         let dir = copy(&name);
         let table = Store::open(&dir)?.get_topic("stock").ok_or("no topic")?.table()?;
