@@ -183,13 +183,8 @@ impl Workload for OffsetsPlan<'_> {
         check_cancelled: impl FnMut() -> ControlFlow<()>,
     ) -> Result<Assignment, GenerateError> {
         let groups = self.keys.div_ceil(self.spec.group_keys.get().into());
-        assign_names(
-            &self.layout(),
-            self.spec.scenario,
-            groups,
-            |group, out| self.name(group, out),
-            check_cancelled,
-        )
+        let name = |group, id: &mut _| self.name(group, id);
+        assign_names(&self.layout(), self.spec.scenario, groups, name, check_cancelled)
     }
 
     fn write(

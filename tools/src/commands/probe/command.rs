@@ -51,6 +51,7 @@ const TIME_LEFT_INTERVAL: Duration = Duration::from_secs(10);
 #[command(mut_arg("bootstrap_server", |arg| arg.required(true)))]
 #[command(mut_arg("timeout", |arg| {
     arg.default_value_if("wait_for", ArgPredicate::IsPresent, "10m")
+        .long_help(None)
         .help("How long to wait for the first coordinator [default: 30s, or no limit with --metrics-listen or --out], or for --wait-for [default: 10m]")
 }))]
 #[command(mut_arg("accept_lost_ids", |arg| arg.requires("wait_for")))]
