@@ -42,8 +42,16 @@ fn pages(directory: &str) -> Vec<PathBuf> {
 }
 
 fn manual() -> impl Iterator<Item = PathBuf> {
-    let directories =
-        [".", "docs/operating", "docs/embedding", "docs/reference", "docs/design", "tests", "bench-harness"];
+    let directories = [
+        ".",
+        "docs",
+        "docs/operating",
+        "docs/embedding",
+        "docs/reference",
+        "docs/design",
+        "tests",
+        "bench-harness",
+    ];
     directories.into_iter().flat_map(pages)
 }
 
