@@ -218,6 +218,20 @@ fn an_error_at_any_call_while_a_change_is_recovered_does_not_split_it() -> Outco
 }
 
 #[test]
+fn a_power_loss_while_an_open_removes_a_deleted_topic_does_not_bring_it_back() -> Outcome {
+    for seed in 0..48 {
+        let disk = CrashStorage::new(seed);
+        kill_during(&disk, delete, DELETION_DECIDED)?;
+        let stop = |call, _: &Path| fail_if(call == "remove_dir", io::Error::other("an injected error"));
+        assert!(hooked(&disk, stop).clock(clock()).open(DIR).is_err());
+
+        disk.power_loss(seed);
+        assert_eq!(settled(&disk, quiet)?, DELETED, "seed {seed}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_read_only_store_sees_nothing_of_a_half_deleted_topic() -> Outcome {
     let disk = CrashStorage::new(0);
     kill_during(&disk, delete, DELETION_DECIDED)?;

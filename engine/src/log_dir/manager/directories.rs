@@ -97,7 +97,11 @@ pub(crate) fn discard_partition(
     let path = root.join(partition.to_string());
     let renamed = root.join(deleted_name(partition));
     match storage.rename(&path, &renamed).map_err(Error::io("rename", &path)) {
-        Ok(()) => remove_tree(storage, &renamed).map(drop),
+        Ok(()) => {
+            // Otherwise a power loss could undo the rename, but not the removal of the witness file.
+            storage.sync_directory(root).map_err(Error::sync(root))?;
+            remove_tree(storage, &renamed).map(drop)
+        }
         Err(error) if is_immovable(&error) => remove_in_place(storage, &path),
         Err(error) => Err(error),
     }
