@@ -237,6 +237,28 @@ fn after_a_failure_at_any_operation_of_a_change_the_log_opens_and_a_lost_segment
 }
 
 #[test]
+fn a_lost_segment_is_still_refused_after_a_kill_in_a_truncation_and_then_a_roll_and_a_power_loss() {
+    Sweep::of(&[KILL]).seeds(8).until_unreached(|case| {
+        let (disk, storage) = written(case.seed);
+        let (manager, _) = opened(&storage);
+        let fault = case.inject(&disk);
+        let _ = manager.log(&partition(0)).unwrap().truncate_to(Offset(50), NOW);
+        let is_reached = fault.is_reached();
+        drop(manager);
+        case.end(&disk);
+
+        let (manager, _) = opened(&storage);
+        manager.log(&partition(0)).unwrap().roll(NOW).unwrap();
+        manager.close(-1).unwrap();
+        disk.power_loss(case.seed);
+
+        remove_segment(&*storage, Path::new(LOG_DIR), 20);
+        assert_refused(&opened(&storage).0, 20..40);
+        is_reached
+    });
+}
+
+#[test]
 fn the_manifest_has_the_bytes_of_its_first_version() {
     let (disk, _) = written(0);
     let fixture = redrive_tests::corpus::fixtures().join("manifest-v1.bin");

@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use super::LogLoader;
 use crate::error::{Error, MissingRecords};
-use crate::log::manifest::{MANIFEST, Manifest, ManifestVerdict};
+use crate::io::Storage;
+use crate::log::manifest::{MANIFEST, MANIFEST_WITNESS, Manifest, ManifestVerdict};
 use crate::log::manifest_file::{ManifestFile, Recording, discard_manifest, sizes_of};
 use crate::log::recovery::opener::Damage;
 use crate::types::Offset;
@@ -95,6 +96,15 @@ impl LogLoader {
         }
 
         let storage = &self.directory_storage;
+        if stored.is_some() && !self.is_found_synced {
+            // A kill may have left the witness's tag only in the page cache, and the next manifest will rely on it.
+            let path = self.directory.join(MANIFEST_WITNESS);
+            storage
+                .open_writable(&path)
+                .map_err(Error::io("open", &path))?
+                .sync_data()
+                .map_err(Error::sync(path))?;
+        }
         let kept = (self.plan.recording != Recording::Never).then_some(current);
         let file = ManifestFile::new(Arc::clone(storage), self.directory.clone(), kept);
         if needs_write {
