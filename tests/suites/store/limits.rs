@@ -240,7 +240,7 @@ fn logs_reopen_more_partitions_than_there_are_descriptors_and_a_closed_store_kee
     let dir = redrive_tests::scale::scratch_dir()?;
     for _ in 0..2 {
         let logs = Logs::open(&dir, LogConfig::default())?;
-        (0..200).try_for_each(|partition| logs.log("clicks", partition).map(|log| _ = fill(&log, 1)))?;
+        (0..200).try_for_each(|partition| logs.log("clicks", partition).map(|log| fill(&log, 1)))?;
         logs.close()?;
     }
 
@@ -250,7 +250,7 @@ fn logs_reopen_more_partitions_than_there_are_descriptors_and_a_closed_store_kee
     assert_eq!(values(&orders, 0).len(), 1);
     store.close()?;
     let open = std::fs::read_dir("/proc/self/fd")?.flatten().flat_map(|entry| entry.path().read_link());
-    assert_eq!(Vec::from_iter(open.filter(|path| path.starts_with(&dir))), [Path::new(""); 0]);
+    assert_eq!(Vec::from_iter(open.filter(|path| path.starts_with(&dir))), Vec::<std::path::PathBuf>::new());
     let maps = std::fs::read_to_string("/proc/self/maps")?;
     assert!(!maps.contains(&*dir.path().to_string_lossy()), "{maps}");
     Ok(())
