@@ -22,12 +22,14 @@ pub(crate) fn fill(storage: &dyn Storage, root: &LogManager) -> Result<(), Error
     let path = root.path().join(NAME);
     let wanted = (BYTES_MIN.get() + PARTITION_BYTES.get() * root.log_count() as u64).min(BYTES_MAX);
     let filled = storage.open_writable(&path).or_else(|_| storage.create_file(&path)).and_then(|file| {
-        let must_grow = file.written() < wanted;
+        let steps = || file.written() / BYTES_MIN.get();
+        let steps_before = steps();
         while file.written() < wanted {
             file.write_at(file.written(), &noise(file.written()))?;
         }
-        // Otherwise a power loss could give the space to another program.
-        if must_grow { file.sync_data() } else { Ok(()) }
+        // A power loss could give unsynced space to another program. It may take less than the margin, but nothing that the
+        // partitions need.
+        if steps() > steps_before { file.sync_data() } else { Ok(()) }
     });
     filled
         .inspect_err(|error| tracing::warn!(?path, %error, "cannot reserve disk space for recovery"))
