@@ -267,8 +267,15 @@ impl Action<'_> {
         let number = topic_number(topic);
         let table = lock(&self.process.tables).get(&number).cloned();
         if let Some(table) = table {
-            table.len()?;
-            return table.checkpoint();
+            return match table.len() {
+                // Another partition, which this store leads, has a commit after an open transaction.
+                Err(StoreError::Unstable { partition: other, .. })
+                    if other != *partition.topic_partition() =>
+                {
+                    Ok(())
+                }
+                len => len.and_then(|_| table.checkpoint()),
+            };
         }
 
         // The truncation should meet a merge of the offsets, so this waits a while for one to begin.
