@@ -4,6 +4,7 @@
 //! 2. It is removed before recovery changes a segment that it records.
 //! 3. At the end, the recovered segments are recorded.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use super::LogLoader;
@@ -99,11 +100,11 @@ impl LogLoader {
         if stored.is_some() && !self.is_found_synced {
             // A kill may have left the witness's tag only in the page cache, and the next manifest will rely on it.
             let path = self.directory.join(MANIFEST_WITNESS);
-            storage
-                .open_writable(&path)
-                .map_err(Error::io("open", &path))?
-                .sync_data()
-                .map_err(Error::sync(path))?;
+            match storage.open_writable(&path) {
+                // This program has then not written it.
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
+                opened => opened.map_err(Error::io("open", &path))?.sync_data().map_err(Error::sync(path))?,
+            }
         }
         let kept = (self.plan.recording != Recording::Never).then_some(current);
         let file = ManifestFile::new(Arc::clone(storage), self.directory.clone(), kept);
