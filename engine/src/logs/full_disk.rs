@@ -3,12 +3,16 @@
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use super::jobs::{Jobs, Reserve};
 use crate::coordinator::{Clock, SystemClock};
 use crate::error::Error;
 use crate::log_dir::reserve;
 use crate::upkeep;
+
+/// The pause after the reserve was too small to recover a log. Each attempt writes the whole reserve again.
+const FAILED_RELEASE_PAUSE: Duration = Duration::from_secs(5);
 
 impl Jobs {
     /// Runs `call`. If the disk `was_full`, or turns out to be, it runs the call in the space of the reserve. It then frees
@@ -58,8 +62,12 @@ impl Jobs {
     /// The job that fills the reserve. While that is owed, no append reaches the disk, so no caller starts a recovery.
     pub(super) fn restore_reserve(&self) -> Reserve {
         let is_owed = *self.reserve.lock() == Reserve::Owed;
-        if is_owed && self.root.logs().iter().any(|log| log.is_disk_full()) {
+        let has_full_log = || self.root.logs().iter().any(|log| log.is_disk_full());
+        if is_owed && has_full_log() && Instant::now() >= *self.next_release.lock() {
             let _ = self.despite_full_disk(true, || Ok(()));
+            if has_full_log() {
+                *self.next_release.lock() = Instant::now() + FAILED_RELEASE_PAUSE;
+            }
         } else if is_owed {
             // Each release lets another program take the space, so it waits until a log needs it.
             self.free_space();
@@ -84,7 +92,8 @@ impl Jobs {
                 let Some(new) = self.watch_successor(&name, Some(&Arc::downgrade(&log))) else { continue };
                 if let Err(loss @ Error::MissingRecords(_)) = reopened {
                     // No caller has asked for this log, so only `check` can tell of its loss.
-                    let _ = self.lasting_failure.set(("reopening a log", loss.to_string()));
+                    tracing::warn!(%loss, "records were lost on a full disk");
+                    self.reopening_losses.lock().insert(name, loss.to_string());
                 }
                 log = new;
             }

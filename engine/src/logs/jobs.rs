@@ -92,11 +92,15 @@ pub(super) struct Jobs {
     pub(super) reserve: Mutex<Reserve>,
     /// Whether the reserve lacks space for a new log, or has not fitted on the disk.
     pub(super) is_reserve_short: AtomicBool,
+    /// When a job may next release the reserve.
+    pub(super) next_release: Mutex<Instant>,
+    /// The last loss of each log that was reopened without a caller.
+    pub(super) reopening_losses: Mutex<BTreeMap<TopicPartition, String>>,
     opened: Instant,
     /// The high watermarks at the open, if the previous lifetime has ended in a crash.
     published_before_crash: BTreeMap<TopicPartition, Offset>,
-    /// The name of the first job that has panicked or accepted a loss, and the message.
-    pub(super) lasting_failure: OnceLock<(&'static str, String)>,
+    /// The name of the first job that has panicked, and the message.
+    lasting_failure: OnceLock<(&'static str, String)>,
 }
 
 impl Jobs {
@@ -128,6 +132,8 @@ impl Jobs {
             published_before_crash: crashed.iter().map(published).collect(),
             reserve: Mutex::new(Reserve::Kept),
             is_reserve_short: AtomicBool::new(false),
+            next_release: Mutex::new(Instant::now()),
+            reopening_losses: Mutex::default(),
             lasting_failure: OnceLock::new(),
         });
 
@@ -184,6 +190,10 @@ impl Jobs {
         for log in self.root.logs() {
             log.check_not_poisoned()?;
             log.check_active_file()?;
+        }
+        let losses = Vec::from_iter(self.reopening_losses.lock().values().cloned());
+        if !losses.is_empty() {
+            return Err(Error::Background { task: "reopening a log", reason: losses.join("; ") });
         }
         let uncleanable = self.cleaner.metrics().uncleanable.pop_first();
         let compaction = uncleanable.map(|(name, why)| ("compaction", format!("{name}: {}", why.reason)));

@@ -148,7 +148,7 @@ impl Logs {
     /// [`Log::sync_and_publish`].
     ///
     /// After a full disk, this also recovers the other logs that it has poisoned, applies retention, and removes all deleted
-    /// files. Appends and new logs fail until `redrive-reserve` fits on the disk again, but markers do not. Drop each old handle,
+    /// files. It refuses new logs, and appends other than markers, until `redrive-reserve` fits on the disk again. Drop each old handle,
     /// because it keeps the space of its segments in use.
     ///
     /// # Errors
@@ -317,7 +317,7 @@ impl Logs {
     ///
     /// # Errors
     /// [`Error::Poisoned`]; [`Error::Io`] if a log's active segment was removed, or while a full disk stops appends; [`Error::Background`] until a job
-    /// that has failed succeeds, and for good after a job has panicked.
+    /// that has failed succeeds, and for good after a job has panicked, or a full disk has cost published records.
     pub fn check(&self) -> Result<(), Error> {
         self.jobs().root.check_process()?;
         self.jobs().check()?;

@@ -24,12 +24,13 @@ pub(crate) fn fill(storage: &dyn Storage, root: &LogManager) -> Result<(), Error
     let filled = storage.open_writable(&path).or_else(|_| storage.create_file(&path)).and_then(|file| {
         let steps = || file.written() / BYTES_MIN.get();
         let steps_before = steps();
-        while file.written() < wanted {
-            file.write_at(file.written(), &noise(file.written()))?;
+        let mut grown = Ok(());
+        while grown.is_ok() && file.written() < wanted {
+            grown = file.write_at(file.written(), &noise(file.written()));
         }
         // A power loss could give unsynced space to another program. It may take less than the margin, but nothing that the
         // partitions need.
-        if steps() > steps_before { file.sync_data() } else { Ok(()) }
+        if steps() > steps_before { grown.and(file.sync_data()) } else { grown }
     });
     filled
         .inspect_err(|error| tracing::warn!(?path, %error, "cannot reserve disk space for recovery"))
