@@ -45,11 +45,11 @@ fn run(b: &mut Bench) -> Outcome {
     setrlimit(Resource::RLIMIT_NOFILE, descriptors, descriptors)?;
     let partitions = b.size(20, 10_000, 10_000);
     b.note(format!("There are {partitions} partitions, and {descriptors} descriptors."));
-    commit(b, partitions)?;
+    commit(b, partitions, descriptors)?;
     open(b, partitions)
 }
 
-fn commit(b: &mut Bench, partitions: u32) -> Outcome {
+fn commit(b: &mut Bench, partitions: u32, descriptors: u64) -> Outcome {
     let dir = b.temp_dir()?;
     let disk = Arc::new((AtomicBool::new(false), AtomicU64::new(0)));
     let (is_slow, syncs) = &*disk;
@@ -61,7 +61,9 @@ fn commit(b: &mut Bench, partitions: u32) -> Outcome {
         }
         Ok(())
     });
-    let store = Store::options().storage(storage).open(&dir)?;
+    // As the guide advises for this size. Otherwise each append could evict a file, and cost a sync.
+    let open_files = (4 * u64::from(partitions)).min(descriptors / 4 * 3);
+    let store = Store::options().set("redrive.max.open.files", open_files).storage(storage).open(&dir)?;
     let topic = store.topic("orders", TopicConfig::partitions(partitions as i32))?;
     let producers = (0..PRODUCERS).map(|number| store.producer(&format!("producer-{number}")));
     let producers = producers.collect::<Result<Vec<_>, _>>()?;
