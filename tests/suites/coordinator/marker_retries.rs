@@ -105,16 +105,30 @@ fn check_slow_retry(code: i16) -> MarkerStats {
 }
 
 #[test]
-fn epoch_errors_are_counted_separately_and_retried_slowly() {
+fn an_invalid_producer_epoch_is_counted_separately_and_retried_slowly() {
     let stats = check_slow_retry(INVALID_PRODUCER_EPOCH);
     assert_eq!(stats.invalid_producer_epoch, 1);
     assert_eq!(stats.coordinator_fenced, 0);
     assert_eq!(stats.retried, 0);
+}
 
-    let stats = check_slow_retry(TRANSACTION_COORDINATOR_FENCED);
-    assert_eq!(stats.invalid_producer_epoch, 0);
-    assert_eq!(stats.coordinator_fenced, 1);
-    assert_eq!(stats.retried, 0);
+/// The transport may not know that this coordinator is deposed.
+#[test]
+fn a_fenced_marker_is_sent_again_only_after_the_next_election() {
+    let (broker, id) = decided(&[1, 2]);
+    let code = |partition| if partition == 1 { TRANSACTION_COORDINATOR_FENCED } else { REQUEST_TIMED_OUT };
+    broker.cluster.request().answer(code);
+    broker.poll();
+    broker.poll_after(2 * MAX_BACKOFF_MS);
+    assert!(broker.cluster.requests().is_empty());
+    assert_eq!(broker.state(&id), Some(PrepareCommit));
+    assert_eq!(broker.coordinator.markers().stats().coordinator_fenced, 1);
+
+    broker.elect(0, 1);
+    broker.poll();
+    broker.cluster.request().written();
+    broker.poll();
+    assert_eq!(broker.state(&id), Some(CompleteCommit));
 }
 
 #[test]

@@ -100,7 +100,7 @@ pub struct MarkerStats {
     /// Markers rejected with INVALID_PRODUCER_EPOCH, which needs an operator's attention. They are retried at the
     /// maximum backoff.
     pub invalid_producer_epoch: u64,
-    /// Markers rejected with TRANSACTION_COORDINATOR_FENCED.
+    /// Markers rejected with TRANSACTION_COORDINATOR_FENCED. As in Kafka, the next election sends them again.
     pub coordinator_fenced: u64,
     /// Markers with an unexpected or missing error code. They are retried at the maximum backoff.
     pub unexpected: u64,
@@ -572,7 +572,15 @@ impl MarkerChannels {
         if is_fenced {
             // Recheck leadership, and stop sending if it was lost.
             state.confirmed.remove(&transaction.shard.partition());
-            self.confirm_ownership(state, &transaction.shard);
+            if self.confirm_ownership(state, &transaction.shard) {
+                // The transport may be wrong. Once the producer has expired, no log remembers the newer coordinator, and
+                // a retry could end the producer's next transaction.
+                tracing::error!(
+                    broker,
+                    "a newer coordinator has fenced a marker; its transaction waits for the next election"
+                );
+                return;
+            }
         }
 
         let rejection =
