@@ -4,7 +4,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::append::CoordinatorRecord;
-use super::validate::AppendOrigin;
 use super::{AppendError, AppendInfo, LeaderRequest, Log, LogConfig, LogState, MarkerRequest, ReadUpTo};
 use crate::batch::{BatchBuilder, BatchFrame, EndTransactionMarker, NewRecord, TransactionMarker};
 use crate::durability::Durability;
@@ -41,14 +40,15 @@ fn batch(values: &[&str]) -> Vec<u8> {
     builder.build().expect("a batch")
 }
 
+fn transactional(producer_id: ProducerId) -> Vec<u8> {
+    let mut builder = BatchBuilder::new(Offset(0));
+    let record = NewRecord { timestamp: 500, key: Some(b"k"), value: Some(b"v"), headers: &[] };
+    builder.push(&record).expect("a record").producer(producer_id, 0, 0).transactional();
+    builder.build().expect("a batch")
+}
+
 fn append(log: &Log, values: &[&str]) -> AppendInfo {
-    let request = LeaderRequest {
-        origin: AppendOrigin::Client,
-        leader_epoch: 2,
-        now_ms: 1000,
-        verification_guard: None,
-        transaction_version: 0,
-    };
+    let request = LeaderRequest::new(2, 1000);
     log.append_as_leader(&mut batch(values), &request).expect("an append").expect("a batch").info
 }
 
@@ -163,13 +163,7 @@ fn a_refused_append_leaves_the_log_unchanged() {
     let log = open(&storage, &config, true);
     append(&log, &["a", "b", "c"]);
     let before = (log.segment_base_offsets(), log.leader_epochs(), log.log_end_offset());
-    let request = LeaderRequest {
-        origin: AppendOrigin::Client,
-        leader_epoch: 3,
-        now_ms: 1000,
-        verification_guard: None,
-        transaction_version: 0,
-    };
+    let request = LeaderRequest::new(3, 1000);
     // A producer that begins with a sequence it cannot have.
     let producer = |epoch, sequence| {
         let mut builder = BatchBuilder::new(Offset(0));
@@ -197,23 +191,11 @@ fn a_transaction_that_needs_verification_begins_only_with_its_guard() {
     let storage = storage();
     let log = open(&storage, &config(), true);
     log.set_transaction_verification(true);
-    let mut request = LeaderRequest {
-        origin: AppendOrigin::Client,
-        leader_epoch: 2,
-        now_ms: 1000,
-        verification_guard: None,
-        transaction_version: 0,
-    };
-    let transactional = || {
-        let mut builder = BatchBuilder::new(Offset(0));
-        let record = NewRecord { timestamp: 500, key: Some(b"k"), value: Some(b"v"), headers: &[] };
-        builder.push(&record).expect("a record").producer(ProducerId(7), 0, 0).transactional();
-        builder.build().expect("a batch")
-    };
-    assert!(log.append_as_leader(&mut transactional(), &request).is_err());
+    let mut request = LeaderRequest::new(2, 1000);
+    assert!(log.append_as_leader(&mut transactional(ProducerId(7)), &request).is_err());
     request.verification_guard = log.start_verification(ProducerId(7), 0, 0, false, 1000).expect("known");
     assert!(request.verification_guard.is_some());
-    log.append_as_leader(&mut transactional(), &request).expect("verified");
+    log.append_as_leader(&mut transactional(ProducerId(7)), &request).expect("verified");
     assert_eq!(log.start_verification(ProducerId(7), 1, 0, false, 1000), Ok(None));
     // An open transaction keeps its producer.
     assert_eq!((log.remove_expired_producers(i64::MAX), log.producer_state().len()), (0, 1));
@@ -297,14 +279,10 @@ fn the_savepoint_of_a_recovery_keeps_only_the_transactions_with_unreplicated_mar
     let log = open(&storage, &config(), true);
     // Each transaction has a record at an even offset, and its marker at the next.
     for producer_id in [7, 8, 9].map(ProducerId) {
-        let mut builder = BatchBuilder::new(Offset(0));
-        let record = NewRecord { timestamp: 500, key: Some(b"k"), value: Some(b"v"), headers: &[] };
-        builder.push(&record).expect("a record").producer(producer_id, 0, 0).transactional();
-        let mut batch = builder.build().expect("a batch");
         let verification_guard =
             log.start_verification(producer_id, 0, 0, false, 1000).expect("a new producer");
         let request = LeaderRequest { verification_guard, ..LeaderRequest::new(2, 1000) };
-        log.append_as_leader(&mut batch, &request).expect("an append");
+        log.append_as_leader(&mut transactional(producer_id), &request).expect("an append");
         let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
         let marker = TransactionMarker { producer_id, producer_epoch: 0, end };
         let appended = log
