@@ -266,7 +266,6 @@ impl Core {
         Offset(self.durable.load(Ordering::Acquire))
     }
 
-    /// Whether the log is in a synced mode, in which records become visible only once they are durable.
     pub(super) fn is_in_synced_mode(&self) -> bool {
         self.is_in_synced_mode.load(Ordering::Acquire)
     }

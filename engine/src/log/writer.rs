@@ -126,11 +126,6 @@ impl Writer {
         }
     }
 
-    /// Writes the coalesced appends.
-    pub(super) fn write_buffered(&self) -> Result<(), Error> {
-        self.active.as_ref().map_or(Ok(()), |active| active.segment().write_buffered())
-    }
-
     /// Whether the leader epochs of `epoch_batches` may be written to their file after the batches. That is safe only
     /// if they do not decrease, because recovery rebuilds only increasing epochs from the batches.
     pub(super) fn may_defer_epochs(&self) -> bool {
@@ -145,9 +140,9 @@ impl Writer {
         let mut deferred = self.deferred_epochs.lock();
         // Write the buffered appends first. An epoch that starts after the end of the segment file would look like
         // lost records.
-        let written = self
-            .write_buffered()
-            .and_then(|()| state_files::write_epochs(storage, &self.directory, &self.epochs));
+        let appends = self.active.as_ref().map_or(Ok(()), |active| active.segment().write_buffered());
+        let written =
+            appends.and_then(|()| state_files::write_epochs(storage, &self.directory, &self.epochs));
         self.are_epochs_dirty = written.is_err();
         *deferred = if written.is_err() && deferred.is_some() {
             // The epochs are still to be written, and the later attempt must write the current ones.

@@ -129,10 +129,7 @@ pub enum NeedsRecovery {
 }
 
 impl Segment {
-    /// Creates an empty segment, removing any files with its names. Index files are created on first write.
-    ///
-    /// # Errors
-    /// [`Error::Io`]
+    /// Creates the segment of [`SegmentWriter::create`](super::writer::SegmentWriter::create), with the file names of `state`.
     pub(super) fn create(
         storage: Arc<dyn Storage>,
         directory: &Path,
