@@ -464,7 +464,7 @@ fn check_small_files(
 ) -> Option<LeaderEpochFileCache> {
     let epochs = leader_epochs(storage, &log.directory, findings);
     let metadata = log.directory.join(PARTITION_METADATA);
-    if let Some(bytes) = read_optional(storage, &metadata, METADATA_BYTES_MAX, findings)
+    if let Some(bytes) = findings.optional_file(&metadata, read_small(storage, &metadata, METADATA_BYTES_MAX))
         && let Err(fault) = PartitionMetadata::parse(&bytes)
     {
         findings.push(Location::file(&metadata), FindingKind::Identity(fault));
@@ -577,7 +577,7 @@ fn leader_epochs(
     findings: &mut Findings,
 ) -> Option<LeaderEpochFileCache> {
     let path = directory.join(LEADER_EPOCHS);
-    let bytes = read_optional(storage, &path, LEADER_EPOCHS_BYTES_MAX, findings)?;
+    let bytes = findings.optional_file(&path, read_small(storage, &path, LEADER_EPOCHS_BYTES_MAX))?;
     match LeaderEpochCheckpoint::parse(&bytes) {
         Ok(checkpoint) => {
             if checkpoint.dropped > 0 {
@@ -588,23 +588,6 @@ fn leader_epochs(
         }
         Err(fault) => {
             findings.push(Location::file(&path), FindingKind::Checkpoint(fault));
-            None
-        }
-    }
-}
-
-fn read_optional(
-    storage: &dyn Storage,
-    path: &Path,
-    bytes_max: usize,
-    findings: &mut Findings,
-) -> Option<Vec<u8>> {
-    match read_small(storage, path, bytes_max) {
-        Ok(bytes) => Some(bytes),
-        Err(e) => {
-            if e.kind() != ErrorKind::NotFound {
-                findings.push_io(Location::file(path), &e);
-            }
             None
         }
     }

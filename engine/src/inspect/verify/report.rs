@@ -295,6 +295,16 @@ impl Findings {
         self.push(location, kind(error.to_string()));
     }
 
+    /// Returns the contents of an optional file. A failed read is reported, unless the file is missing.
+    pub(super) fn optional_file(&mut self, path: &Path, read: std::io::Result<Vec<u8>>) -> Option<Vec<u8>> {
+        if let Err(error) = &read
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            self.push_io(Location::file(path), error);
+        }
+        read.ok()
+    }
+
     pub(super) fn push_as(&mut self, severity: Severity, location: Location<'_>, kind: FindingKind) {
         if !self.files.contains_key(location.path) {
             self.files.insert(location.path.to_path_buf(), Tally::default());

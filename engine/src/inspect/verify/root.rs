@@ -2,7 +2,6 @@
 //! also compares the checkpointed offsets with the ends of the partitions' logs.
 
 use std::collections::{HashMap, HashSet};
-use std::io::ErrorKind;
 use std::path::Path;
 
 use super::finding::{FindingKind, Severity};
@@ -312,13 +311,5 @@ fn read(
         Ok(_) => read_small(storage, path, bytes_max),
         Err(e) => Err(e),
     };
-    match bytes {
-        Ok(bytes) => Some(bytes),
-        Err(e) => {
-            if e.kind() != ErrorKind::NotFound {
-                findings.push_io(Location::file(path), &e);
-            }
-            None
-        }
-    }
+    findings.optional_file(path, bytes)
 }
