@@ -12,7 +12,7 @@ use std::path::Path;
 
 use crate::batch::legacy::LegacyMessage;
 use crate::batch::{BatchFrame, Decompressor, Limits, Record, RecordError, Records};
-use crate::error::{BrokerView, Corruption, Error, Reason};
+use crate::error::{Error, Reason};
 use crate::io::Storage;
 use crate::log::LogListing;
 use crate::machine::prefetch::{fault_ahead, prefetch_far};
@@ -217,11 +217,9 @@ fn convert(message: LegacyMessage<'_>, limits: &Limits) -> Result<Vec<u8>, Reaso
     message.to_batch(Offset(0), limits).map_err(Reason::legacy)
 }
 
-/// The [error](Corruption::into_error) for a batch that cannot be read.
+/// The [error](crate::segment::corrupt) for a batch that cannot be read.
 pub(super) fn corrupt(path: &Path, position: u64, offset: Offset, reason: Reason) -> Error {
-    let path = path.to_path_buf();
-    let broker = BrokerView::Unknown;
-    Corruption { path, offset, position, reason, transactional_id: None, broker }.into_error()
+    crate::segment::corrupt(path.to_path_buf(), position, offset, reason)
 }
 
 #[cfg(all(test, feature = "gzip"))]

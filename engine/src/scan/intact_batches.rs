@@ -3,15 +3,10 @@
 //! A survivor after the damage proves that the damage is not a torn tail. A lenient load, which skips damage, continues
 //! at the survivor.
 
-use crate::batch::{HEADER_LEN, LOG_OVERHEAD};
+use crate::batch::{HEADER_LEN, LOG_OVERHEAD, layout};
 use crate::error::Error;
 use crate::io::storage::read_full_at;
 use crate::segment::{SegmentReader, Survivor, crc_of_range, find_survivor, search_budget};
-
-/// Positions in a batch header.
-const LENGTH_AT: usize = 8;
-const CRC_AT: usize = 17;
-const LAST_OFFSET_DELTA_AT: usize = 23;
 
 /// Inspects a segment's corrupt ranges within a byte budget, which keeps the total cost linear in the segment size.
 pub(crate) struct Inspection {
@@ -75,14 +70,14 @@ impl Inspection {
         position: u64,
     ) -> Result<Option<CompleteBatch>, Error> {
         let read_error = |source| Error::Io { operation: "read", path: reader.path().to_path_buf(), source };
-        let mut prefix = [0; LAST_OFFSET_DELTA_AT + 4];
+        let mut prefix = [0; layout::LAST_OFFSET_DELTA.end];
         let read = read_full_at(reader.file(), position, &mut prefix).map_err(read_error)?;
         if read != prefix.len() || position > reader.len() {
             return Ok(None);
         }
 
         let i32_at = |at: usize| i32::from_be_bytes(std::array::from_fn(|i| prefix[at + i]));
-        let size = LOG_OVERHEAD as u64 + i32_at(LENGTH_AT).max(0) as u64;
+        let size = LOG_OVERHEAD as u64 + i32_at(layout::LENGTH.start).max(0) as u64;
         if size < HEADER_LEN as u64 || size > reader.len() - position {
             return Ok(None);
         }
@@ -93,9 +88,9 @@ impl Inspection {
 
         let crc_start = position + crate::batch::CRC_START as u64;
         let computed_crc = crc_of_range(reader.file(), crc_start, position + size).map_err(read_error)?;
-        let stored_crc = i32_at(CRC_AT).cast_unsigned();
+        let stored_crc = i32_at(layout::CRC.start).cast_unsigned();
         let base_offset = i64::from_be_bytes(std::array::from_fn(|i| prefix[i]));
-        let last_offset = base_offset.wrapping_add(i64::from(i32_at(LAST_OFFSET_DELTA_AT)));
+        let last_offset = base_offset.wrapping_add(i64::from(i32_at(layout::LAST_OFFSET_DELTA.start)));
         Ok((computed_crc == stored_crc).then_some(CompleteBatch { last_offset }))
     }
 }
