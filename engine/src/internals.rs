@@ -87,8 +87,7 @@ pub fn note_arrival(broker: &crate::Broker, id: &[u8]) -> crate::Broker {
 }
 
 impl crate::log::Log {
-    /// Appends each record as its own batch, as a coordinator does, in a single write. Returns `None` if there are no
-    /// records.
+    /// Forwards to `append_as_coordinator`, which has the documentation.
     #[doc(hidden)]
     pub fn append_coordinator_records<'r>(
         &self,

@@ -1,8 +1,5 @@
 //! Reads the few fields of a `__transaction_state` value that a load's statistics need. The load has validated the
-//! value, so this skips over the rest.
-//!
-//! A value is a two-byte version, fixed fields that end with the status, a list of topics, and two timestamps. Each
-//! topic is a name and a list of four-byte partition ids.
+//! value, so this skips over the rest of its [layout](super#value).
 
 use super::value::{STATUS_POSITION, Value};
 

@@ -3,8 +3,7 @@
 //! It accepts only *plain* values, which have the form that coordinators write: short lengths, tags in order, and
 //! nothing that [`Value::parse`] would warn about. It builds no error. Any other value goes to that parser.
 //!
-//! A value is a two-byte version, fixed fields that end with the status, a list of topics, and two timestamps. Version
-//! 1 ends with a section of tagged fields. Each topic is a name and a list of four-byte partition ids.
+//! The parent module gives the [layout of a value](super#value).
 //!
 //! | entry point | result | caller |
 //! |---|---|---|

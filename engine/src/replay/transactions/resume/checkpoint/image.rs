@@ -117,8 +117,7 @@ impl Image {
         self.table_at + self.header.layout.bytes()
     }
 
-    /// Checks that the log starts with the bytes that the checkpoint covers. Returns true if all of those bytes were
-    /// compared, and false if a segment was accepted because it is still the same file.
+    /// Checks the log start offset, and then the covered segments with [`CoveredSegment::check_all`].
     pub(crate) fn check(
         &self,
         storage: &dyn Storage,
