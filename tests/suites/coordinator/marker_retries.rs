@@ -115,20 +115,26 @@ fn an_invalid_producer_epoch_is_counted_separately_and_retried_slowly() {
 /// The transport may not know that this coordinator is deposed.
 #[test]
 fn a_fenced_marker_is_sent_again_only_after_the_next_election() {
-    let (broker, id) = decided(&[1, 2]);
-    let code = |partition| if partition == 1 { TRANSACTION_COORDINATOR_FENCED } else { REQUEST_TIMED_OUT };
-    broker.cluster.request().answer(code);
-    broker.poll();
-    broker.poll_after(2 * MAX_BACKOFF_MS);
-    assert!(broker.cluster.requests().is_empty());
-    assert_eq!(broker.state(&id), Some(PrepareCommit));
-    assert_eq!(broker.coordinator.markers().stats().coordinator_fenced, 1);
+    for ownership in [Ownership::Confirmed, Ownership::Unconfirmed] {
+        let (broker, id) = decided(&[1, 2]);
+        let code =
+            |partition| if partition == 1 { TRANSACTION_COORDINATOR_FENCED } else { REQUEST_TIMED_OUT };
+        broker.cluster.set_ownership(ownership);
+        broker.cluster.request().answer(code);
+        broker.poll();
 
-    broker.elect(0, 1);
-    broker.poll();
-    broker.cluster.request().written();
-    broker.poll();
-    assert_eq!(broker.state(&id), Some(CompleteCommit));
+        broker.cluster.set_ownership(Ownership::Confirmed);
+        broker.poll_after(2 * MAX_BACKOFF_MS);
+        assert!(broker.cluster.requests().is_empty(), "{ownership:?}");
+        assert_eq!(broker.state(&id), Some(PrepareCommit));
+        assert_eq!(broker.coordinator.markers().stats().coordinator_fenced, 1);
+
+        broker.elect(0, 1);
+        broker.poll();
+        broker.cluster.request().written();
+        broker.poll();
+        assert_eq!(broker.state(&id), Some(CompleteCommit));
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use crate::coordinator::shard::{DecidedTransaction, Shard};
-use crate::machine::sync::Mutex;
+use crate::machine::sync::{AtomicBool, Mutex};
 use crate::types::TopicPartition;
 
 /// A backlog is divided one *window* at a time, which has this many times `markers_max` markers. That bounds the
@@ -32,6 +32,9 @@ pub(super) struct MarkedTransaction {
     pub(super) shard: Arc<Shard>,
     pub(super) decided: DecidedTransaction,
     pub(super) overtaken: Mutex<Overtaken>,
+    /// Whether a log knows a newer coordinator. It forgets that once the producer has expired, and a retry could then end
+    /// the producer's next transaction.
+    pub(super) is_fenced: AtomicBool,
 }
 
 /// Keeps a transaction from completing while a former leader may still get its marker. If the broker were elected

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::num::NonZero;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::backlog::{Backlog, MarkedTransaction, Markers, Rejection};
 use super::sender::{
@@ -23,7 +24,7 @@ use crate::coordinator::shard::{DecidedTransaction, Shard};
 use crate::coordinator::state_machine::PartitionSet;
 use crate::error::kafka;
 use crate::log_dir::EndedTransaction;
-use crate::machine::sync::{Mutex, SegQueue};
+use crate::machine::sync::{AtomicBool, Mutex, SegQueue};
 use crate::threshold::Threshold;
 use crate::types::TopicPartition;
 
@@ -391,8 +392,12 @@ impl MarkerChannels {
             shard.markers_written(&decided, &nonexistent.into_iter().collect(), now_ms);
         }
 
-        let transaction =
-            Arc::new(MarkedTransaction { shard: Arc::clone(shard), decided, overtaken: Mutex::default() });
+        let transaction = Arc::new(MarkedTransaction {
+            shard: Arc::clone(shard),
+            decided,
+            overtaken: Mutex::default(),
+            is_fenced: AtomicBool::new(false),
+        });
         self.route(state, Markers { transaction, partitions, failures: 0, rejection: None }, now_ms);
     }
 
@@ -404,6 +409,10 @@ impl MarkerChannels {
         let is_confirmed = self.confirm_ownership(state, &markers.transaction.shard);
         if !is_confirmed {
             return self.delay(state, markers, now_ms);
+        }
+        // The transport may confirm a coordinator that is deposed.
+        if markers.transaction.is_fenced.load(Ordering::Relaxed) {
+            return;
         }
 
         let Markers { transaction, partitions, failures, rejection } = markers;
@@ -572,15 +581,9 @@ impl MarkerChannels {
         if is_fenced {
             // Recheck leadership, and stop sending if it was lost.
             state.confirmed.remove(&transaction.shard.partition());
-            if self.confirm_ownership(state, &transaction.shard) {
-                // The transport may be wrong. Once the producer has expired, no log remembers the newer coordinator, and
-                // a retry could end the producer's next transaction.
-                tracing::error!(
-                    broker,
-                    "a newer coordinator has fenced a marker; its transaction waits for the next election"
-                );
-                return;
-            }
+            self.confirm_ownership(state, &transaction.shard);
+            transaction.is_fenced.store(true, Ordering::Relaxed);
+            tracing::warn!(broker, "a newer coordinator has fenced a marker, which is not retried");
         }
 
         let rejection =
