@@ -42,13 +42,8 @@ struct InodeIdentity {
 }
 
 impl FileId {
-    pub(super) fn in_memory<T: Any + Send + Sync>(inode: &Arc<T>) -> Self {
-        let kind = FileIdKind::Memory { inode: Arc::<T>::downgrade(inode), content_id: None };
-        Self { kind, len: None }
-    }
-
-    /// The identity of an in-memory file with a simulated birth time, which must be unique within the storage.
-    pub(super) fn in_memory_since<T: Any + Send + Sync>(inode: &Arc<T>, birth: Option<u64>) -> Self {
+    /// The identity of an in-memory file. Its simulated birth time, if it has one, must be unique within the storage.
+    pub(super) fn in_memory<T: Any + Send + Sync>(inode: &Arc<T>, birth: Option<u64>) -> Self {
         // There is no inode number, so the unique birth time serves as one too.
         let content_id = birth.map(|birth| [birth, birth]);
         Self { kind: FileIdKind::Memory { inode: Arc::<T>::downgrade(inode), content_id }, len: None }
