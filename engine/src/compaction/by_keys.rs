@@ -12,7 +12,7 @@ use super::key_map::KeyMap;
 use super::parts::{PartReader, bounded_end};
 use super::plan::{Plan, Planner, Step};
 use super::record_flags::RecordFlags;
-use super::records::{Decompressed, RecordReader};
+use super::records::{Decompressed, Outcome, RecordReader};
 use super::scanner::{Scanned, Scanner};
 use super::sweep::{Liveness, SegmentSweep};
 use super::transactions::{BatchRole, CleanedTransactions};
@@ -189,7 +189,7 @@ impl PlanWriter<'_, '_, '_, '_, '_> {
         let Frame::Batch(frame) = &batch.frame else { return Ok(None) };
         let role = batch.role(self.transactions)?;
         if role == BatchRole::Data {
-            if step.outcome.is_drop() && self.rules.drops_markers {
+            if matches!(step.outcome, Outcome::Drop) && self.rules.drops_markers {
                 self.transactions.discount(frame);
             }
             return Ok(None);

@@ -107,12 +107,6 @@ pub(super) enum Outcome {
     Replace(Range<usize>),
 }
 
-impl Outcome {
-    pub(super) fn is_drop(&self) -> bool {
-        matches!(self, Self::Drop)
-    }
-}
-
 /// Whether a batch is the last that a [`RecordReader`] has read, so that the reader has it decompressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Decompressed {
