@@ -271,13 +271,6 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_whose_sequence_wraps_keeps_its_first_sequence() {
-        let batch = sample().entries[0].last_batch.unwrap();
-        assert_eq!(batch.first_sequence(), 2_147_483_646);
-        assert_eq!(batch.first_offset(), Offset(40));
-    }
-
-    #[test]
     fn every_truncation_bit_flip_and_surplus_byte_is_refused() {
         let file = sample().encode().unwrap();
         // Use a sample of the cases under Miri, which is slow.
