@@ -249,36 +249,24 @@ fn a_truncation_into_the_range_cancels_the_pass_and_loses_nothing() {
 /// anything.
 #[test]
 fn a_range_chosen_before_a_truncation_cancels_the_pass() {
-    let log = memory().0.open(&notation::compacted());
-    let mut writer = notation::NotationWriter::default();
-    writer.append(&log, "n a | n b | n c |");
-    let range = cleanable_from(&log, 0);
+    for (case, before, truncated_to, after, high_watermark, records) in [
+        ("the range has unreplicated records", "n a | n b | n c |", 0, "n a | n a | n d |", 1, 0..3),
+        ("the range ends inside a rewritten segment", "n a | n b |", 1, "n b; n b; n a |", 3, 0..4),
+    ] {
+        let log = memory().0.open(&notation::compacted());
+        let mut writer = notation::NotationWriter::default();
+        writer.append(&log, before);
+        let range = cleanable_from(&log, 0);
 
-    log.truncate_to(Offset(0), 0).expect("a truncation");
-    writer.append(&log, "n a | n a | n d |");
-    log.update_high_watermark(Offset(1)).expect("an offset");
+        log.truncate_to(Offset(truncated_to), 0).expect("a truncation");
+        writer.append(&log, after);
+        log.update_high_watermark(Offset(high_watermark)).expect("an offset");
 
-    let mut cleaner = Cleaner::new(&with_map_for(10)).expect("a cleaner");
-    let result = cleaner.clean(&log, range, 0, &unthrottled);
-    assert!(matches!(result, Err(Error::Cancelled)), "{result:?}");
-    assert_eq!(notation::records(&log), [0, 1, 2]);
-}
-
-#[test]
-fn a_range_that_ends_inside_a_rewritten_segment_cancels_the_pass() {
-    let log = memory().0.open(&notation::compacted());
-    let mut writer = notation::NotationWriter::default();
-    writer.append(&log, "n a | n b |");
-    let range = cleanable_from(&log, 0);
-
-    log.truncate_to(Offset(1), 0).expect("a truncation");
-    writer.append(&log, "n b; n b; n a |");
-    log.update_high_watermark(Offset(3)).expect("an offset");
-
-    let mut cleaner = Cleaner::new(&with_map_for(10)).expect("a cleaner");
-    let result = cleaner.clean(&log, range, 0, &unthrottled);
-    assert!(matches!(result, Err(Error::Cancelled)), "{result:?}");
-    assert_eq!(notation::records(&log), [0, 1, 2, 3]);
+        let mut cleaner = Cleaner::new(&with_map_for(10)).expect("a cleaner");
+        let result = cleaner.clean(&log, range, 0, &unthrottled);
+        assert!(matches!(result, Err(Error::Cancelled)), "{case}: {result:?}");
+        assert_eq!(notation::records(&log), Vec::<i64>::from_iter(records), "{case}");
+    }
 }
 
 #[test]

@@ -14,14 +14,10 @@ fn cleaned_batches() -> Vec<u8> {
 /// The batches after a completed swap. Offsets 8 and 9 are in the active segment.
 const CLEANED: [(i64, i64); 6] = [(1, 1), (3, 3), (5, 5), (7, 7), (8, 8), (9, 9)];
 
-fn write_original_segments(dir: &Fixture) {
-    write_closed_log(dir, &[0, 4, 8], 10);
-}
-
-/// Writes these files of the replacement, with `state` appended to their names.
-fn put_cleaned(dir: &Fixture, kinds: &[&str], state: &str) {
-    for kind in kinds {
-        let bytes = if *kind == "log" { cleaned_batches() } else { Vec::new() };
+/// Writes the replacement's log file, offset index and time index, with `states` appended to their names.
+fn put_cleaned(dir: &Fixture, states: [&str; 3]) {
+    for (kind, state) in ["log", "index", "timeindex"].into_iter().zip(states) {
+        let bytes = if kind == "log" { cleaned_batches() } else { Vec::new() };
         dir.put(format!("{:020}.{kind}{state}", 0), &bytes);
     }
 }
@@ -31,13 +27,32 @@ fn original_files() -> Vec<String> {
     [files_of(0), files_of(4)].concat()
 }
 
-fn mark_originals_as_deleted(dir: &Fixture) {
+fn remove_originals(dir: &Fixture) {
+    original_files().into_iter().for_each(|name| dir.remove(name));
+}
+
+fn mark_as_deleted(dir: &Fixture) {
     for name in original_files() {
         dir.rename(&name, format!("{name}.deleted"));
     }
 }
 
-fn assert_recovers_to(dir: &Fixture, expected: &[(i64, i64)]) {
+fn assert_recovers_to(
+    case: &str,
+    change_originals: fn(&Fixture),
+    states: [&str; 3],
+    expected: &[(i64, i64)],
+) {
+    println!("{case}");
+    for dir in places() {
+        write_closed_log(&dir, &[0, 4, 8], 10);
+        change_originals(&dir);
+        put_cleaned(&dir, states);
+        assert_opens_with(&dir, expected);
+    }
+}
+
+fn assert_opens_with(dir: &Fixture, expected: &[(i64, i64)]) {
     for is_clean in [false, true] {
         let (log, report) = dir.open_as(&every_batch(), &state(is_clean));
         assert_eq!(bounds(&log), expected, "{report:?}");
@@ -59,65 +74,20 @@ fn assert_recovers_to(dir: &Fixture, expected: &[(i64, i64)]) {
 }
 
 #[test]
-fn cleaned_files_are_discarded() {
-    for dir in places() {
-        write_original_segments(&dir);
-        put_cleaned(&dir, &["log", "index", "timeindex"], ".cleaned");
-        assert_recovers_to(&dir, &singles(0..10));
+fn a_swap_is_rolled_back_while_any_file_is_still_named_cleaned() {
+    for (case, states) in [
+        ("no file has been renamed", [".cleaned"; 3]),
+        ("only the time index has been renamed", [".cleaned", ".cleaned", ".swap"]),
+        ("only the log file has been renamed", [".swap", ".cleaned", ".cleaned"]),
+    ] {
+        assert_recovers_to(case, |_| {}, states, &singles(0..10));
     }
 }
 
 #[test]
-fn a_partial_rename_to_swap_is_rolled_back() {
-    for (swap, cleaned) in [(&["timeindex"][..], &["log", "index"][..]), (&["log"], &["index", "timeindex"])]
-    {
-        for dir in places() {
-            write_original_segments(&dir);
-            put_cleaned(&dir, swap, ".swap");
-            put_cleaned(&dir, cleaned, ".cleaned");
-            assert_recovers_to(&dir, &singles(0..10));
-        }
-    }
-}
-
-#[test]
-fn a_complete_set_of_swap_files_replaces_the_old_segments() {
-    for dir in places() {
-        write_original_segments(&dir);
-        put_cleaned(&dir, &["log", "index", "timeindex"], ".swap");
-        assert_recovers_to(&dir, &CLEANED);
-    }
-}
-
-#[test]
-fn swap_files_are_installed_when_the_old_segments_are_marked_as_deleted() {
-    for dir in places() {
-        write_original_segments(&dir);
-        mark_originals_as_deleted(&dir);
-        put_cleaned(&dir, &["log", "index", "timeindex"], ".swap");
-        assert_recovers_to(&dir, &CLEANED);
-    }
-}
-
-#[test]
-fn a_last_remaining_swap_file_is_installed() {
-    for dir in places() {
-        write_original_segments(&dir);
-        for name in original_files() {
-            dir.remove(name);
-        }
-        put_cleaned(&dir, &["log", "index"], "");
-        put_cleaned(&dir, &["timeindex"], ".swap");
-        assert_recovers_to(&dir, &CLEANED);
-    }
-}
-
-#[test]
-fn old_segments_left_after_a_completed_swap_are_removed() {
-    for dir in places() {
-        write_original_segments(&dir);
-        mark_originals_as_deleted(&dir);
-        put_cleaned(&dir, &["log", "index", "timeindex"], "");
-        assert_recovers_to(&dir, &CLEANED);
-    }
+fn a_swap_is_completed_once_no_file_is_named_cleaned() {
+    assert_recovers_to("the old segments are in place", |_| {}, [".swap"; 3], &CLEANED);
+    assert_recovers_to("the old segments are marked", mark_as_deleted, [".swap"; 3], &CLEANED);
+    assert_recovers_to("one swap file remains", remove_originals, ["", "", ".swap"], &CLEANED);
+    assert_recovers_to("only the marked segments remain", mark_as_deleted, [""; 3], &CLEANED);
 }

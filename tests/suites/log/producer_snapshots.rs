@@ -250,40 +250,22 @@ fn corrupt_snapshots_fall_back_to_an_older_one() {
     }
 }
 
-/// Opens a log with these segments and snapshots, and checks which snapshots remain.
 /// A snapshot is stray if no segment starts at its offset.
-fn assert_snapshots_after_open(bases: &[i64], end: i64, before: &[i64], after: &[i64]) {
-    for dir in places() {
-        write_closed_log(&dir, bases, end);
-        put_snapshots(&dir, before);
-        let log = dir.open(&every_batch());
-        assert_eq!(snapshots(&dir), after);
-        assert_eq!(log.log_end_offset(), Offset(end));
+#[test]
+fn stray_snapshots_are_deleted_at_startup_except_the_newest() {
+    for (case, bases, end, before, after) in [
+        ("one is below the first segment", &[3, 5][..], 42, &[2, 5, 42][..], &[5, 42][..]),
+        ("two are below the last segment", &[3, 42], 42, &[2, 5, 42], &[42]),
+        ("two are above the last segment's base", &[0, 1, 2], 4, &[1, 2, 3, 4], &[1, 2, 4]),
+    ] {
+        for dir in places() {
+            write_closed_log(&dir, bases, end);
+            put_snapshots(&dir, before);
+            let log = dir.open(&every_batch());
+            assert_eq!(snapshots(&dir), after, "{case}");
+            assert_eq!(log.log_end_offset(), Offset(end), "{case}");
+        }
     }
-}
-
-#[test]
-fn a_stray_snapshot_below_the_first_segment_is_deleted_at_startup() {
-    let bases = [3, 5];
-    let end = 42;
-    let before = [2, 5, 42];
-    assert_snapshots_after_open(&bases, end, &before, &[5, 42]);
-}
-
-#[test]
-fn stray_snapshots_below_the_last_segment_are_deleted_at_startup() {
-    let bases = [3, 42];
-    let end = 42;
-    let before = [2, 5, 42];
-    assert_snapshots_after_open(&bases, end, &before, &[42]);
-}
-
-#[test]
-fn only_the_newest_stray_snapshot_is_kept_at_startup() {
-    let bases = [0, 1, 2];
-    let end = 4;
-    let before = [1, 2, 3, 4];
-    assert_snapshots_after_open(&bases, end, &before, &[1, 2, 4]);
 }
 
 #[test]

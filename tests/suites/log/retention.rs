@@ -102,37 +102,21 @@ fn freeing_a_prefix_keeps_the_later_records_however_old_they_are() {
 }
 
 #[test]
-fn a_log_over_its_size_limit_loses_its_oldest_segment() {
-    let config = LogConfig { retention_bytes: 10 * batch_bytes(), ..unlimited(CleanupPolicy::DELETE) };
-    assert_retains(&config, FRESH, &[5, 10]);
-}
-
-#[test]
-fn a_log_at_its_size_limit_loses_nothing() {
-    let config = LogConfig { retention_bytes: 15 * batch_bytes(), ..unlimited(CleanupPolicy::DELETE) };
-    assert_retains(&config, FRESH, &[0, 5, 10]);
-}
-
-#[test]
-fn a_fully_expired_log_loses_all_segments() {
-    assert_retains(&expiring(CleanupPolicy::DELETE), EXPIRED, &[15]);
-}
-
-#[test]
-fn records_exactly_as_old_as_the_limit_are_kept() {
-    assert_retains(&expiring(CleanupPolicy::DELETE), RETENTION_MS, &[0, 5, 10]);
-}
-
-#[test]
-fn the_compact_policy_keeps_expired_segments() {
-    assert_retains(&expiring(CleanupPolicy::COMPACT), EXPIRED, &[0, 5, 10]);
-}
-
-#[test]
-fn the_compact_and_delete_policy_deletes_expired_segments() {
-    let config =
-        LogConfig { retention_bytes: 12 * batch_bytes(), ..expiring(CleanupPolicy::COMPACT_AND_DELETE) };
-    assert_retains(&config, EXPIRED, &[15]);
+fn retention_deletes_the_segments_beyond_a_limit_if_the_policy_allows_it() {
+    let sized = |batches: i64, config| LogConfig { retention_bytes: batches * batch_bytes(), ..config };
+    let delete = CleanupPolicy::DELETE;
+    let both = CleanupPolicy::COMPACT_AND_DELETE;
+    for (case, config, age, expected) in [
+        ("a log over its size loses a segment", sized(10, unlimited(delete)), FRESH, &[5, 10][..]),
+        ("a log at its size loses nothing", sized(15, unlimited(delete)), FRESH, &[0, 5, 10]),
+        ("a fully expired log loses all segments", expiring(delete), EXPIRED, &[15]),
+        ("records as old as the limit are kept", expiring(delete), RETENTION_MS, &[0, 5, 10]),
+        ("compact keeps expired segments", expiring(CleanupPolicy::COMPACT), EXPIRED, &[0, 5, 10]),
+        ("compact with delete deletes expired segments", sized(12, expiring(both)), EXPIRED, &[15]),
+    ] {
+        println!("{case}");
+        assert_retains(&config, age, expected);
+    }
 }
 
 #[test]

@@ -24,11 +24,27 @@ fn timeless() -> BatchSpec {
 }
 
 #[test]
-fn an_empty_segment_does_not_roll_by_age() {
-    for dir in places() {
-        let log = dir.open(&hourly());
-        lead_at(&log, &timeless(), 0, NOW + HOUR + 1).expect("an append");
-        assert_eq!(log.segments_count(), 1);
+fn the_first_batch_decides_whether_a_segment_ages_by_timestamps_or_by_the_clock() {
+    let late = NOW + HOUR + 1;
+    // Each append has the record's timestamp and the time of the clock.
+    for (case, appends, segments) in [
+        ("an empty segment does not roll", &[(NO_TIMESTAMP, late)][..], 1),
+        (
+            "a timestamp does not roll a segment whose first batch has none",
+            &[(NO_TIMESTAMP, late), (NO_TIMESTAMP, late), (NOW + 3 * HOUR, late)],
+            2,
+        ),
+        ("the clock does not roll a segment with timestamps", &[(NOW, NOW), (NOW, late)], 1),
+        ("a timestamp segment.ms after the first does not roll", &[(NOW, NOW), (NOW + HOUR, NOW)], 1),
+        ("a later timestamp rolls", &[(NOW, NOW), (NOW + HOUR, NOW), (late, NOW)], 2),
+    ] {
+        for dir in places() {
+            let log = dir.open(&hourly());
+            for &(timestamp, now) in appends {
+                lead_at(&log, &timed(0, &[timestamp]), 0, now).expect("an append");
+            }
+            assert_eq!(log.segments_count(), segments, "{case}");
+        }
     }
 }
 
@@ -40,40 +56,6 @@ fn a_segment_without_timestamps_rolls_by_the_clock() {
             lead_at(&log, &timeless(), 0, now).expect("an append");
         }
         assert_eq!(bases(&log), [0, 2]);
-    }
-}
-
-#[test]
-fn a_record_timestamp_does_not_roll_a_segment_whose_first_batch_has_none() {
-    for dir in places() {
-        let log = dir.open(&hourly());
-        lead_at(&log, &timeless(), 0, NOW + HOUR + 1).expect("an append");
-        lead_at(&log, &timeless(), 0, NOW + HOUR + 1).expect("an append");
-        lead_at(&log, &timed(0, &[NOW + 3 * HOUR]), 0, NOW + HOUR + 1).expect("an append");
-        assert_eq!(log.segments_count(), 2);
-    }
-}
-
-#[test]
-fn a_segment_with_timestamps_does_not_roll_by_the_clock() {
-    for dir in places() {
-        let log = dir.open(&hourly());
-        lead(&log, &timed(0, &[NOW]));
-        lead_at(&log, &timed(0, &[NOW]), 0, NOW + HOUR + 1).expect("an append");
-        assert_eq!(log.segments_count(), 1);
-    }
-}
-
-#[test]
-fn a_timestamp_more_than_segment_ms_after_the_first_rolls() {
-    for dir in places() {
-        let log = dir.open(&hourly());
-        lead(&log, &timed(0, &[NOW]));
-        lead_at(&log, &timed(0, &[NOW + HOUR]), 0, NOW).expect("an append");
-        assert_eq!(log.segments_count(), 1);
-
-        lead_at(&log, &timed(0, &[NOW + HOUR + 1]), 0, NOW).expect("an append");
-        assert_eq!(log.segments_count(), 2);
     }
 }
 
