@@ -40,12 +40,7 @@ fn increasingly_dirty() -> TestLogDir {
 }
 
 #[test]
-fn the_dirtiest_log_is_chosen() {
-    assert_eq!(ManualCleaner::new(&[&increasingly_dirty()]).clean_successfully(), Some(2));
-}
-
-#[test]
-fn the_next_dirtiest_log_is_chosen_if_the_dirtiest_is_paused() {
+fn the_dirtiest_log_that_is_not_paused_is_chosen() {
     let log_dir = increasingly_dirty();
     for (paused, chosen) in [(&[][..], Some(2)), (&[2], Some(1)), (&[1, 2], None)] {
         let mut cleaner = ManualCleaner::new(&[&log_dir]);

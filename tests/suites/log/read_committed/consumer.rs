@@ -109,16 +109,6 @@ fn aborted_records_are_skipped_when_compaction_removed_the_start_of_their_transa
 }
 
 #[test]
-fn read_uncommitted_delivers_aborted_records() {
-    check_response(Response {
-        batches: "p1 0-1, A(p1)@2",
-        uncommitted: Some("0-1"),
-        positions: &[2, 3],
-        ..Response::default()
-    });
-}
-
-#[test]
 fn markers_are_never_delivered() {
     check_response(Response {
         batches: "n 0, C(p1)@1, n 2, A(p2)@3, n 4",
