@@ -6,22 +6,14 @@ use std::path::Path;
 
 use redrive::io::{Storage, WritableFile};
 use redrive::testing::{CrashFault, CrashStorage};
+use redrive_tests::harness::faults::disk_with;
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
-
-/// A disk with the durable directory `/d`.
-fn storage(seed: u64) -> CrashStorage {
-    let storage = CrashStorage::new(seed);
-    storage.create_dir(Path::new("/d")).expect("a directory");
-    storage.sync_directory(Path::new("/")).expect("synced");
-    storage.kill();
-    storage
-}
 
 /// The distinct contents of a file over many power losses. `None` means that the file is missing.
 fn outcomes(path: &str, change: impl Fn(&CrashStorage)) -> BTreeSet<Option<Vec<u8>>> {
     let outcome = |seed| {
-        let storage = storage(seed);
+        let storage = disk_with("/d", seed);
         change(&storage);
         storage.power_loss(seed);
         storage.content(path)
@@ -93,7 +85,7 @@ fn an_unsynced_overwrite_is_atomic_per_sector() {
 fn any_subset_of_unsynced_renames_may_survive() {
     let mut found = BTreeSet::new();
     for seed in 0..300 {
-        let storage = storage(seed);
+        let storage = disk_with("/d", seed);
         for name in ["/d/a", "/d/b"] {
             create(&storage, name);
         }
@@ -117,7 +109,7 @@ fn any_subset_of_unsynced_renames_may_survive() {
 fn a_failed_sync_marks_pages_clean_without_persisting_them() {
     let mut found = BTreeSet::new();
     for seed in 0..100 {
-        let storage = storage(seed);
+        let storage = disk_with("/d", seed);
         let file = create(&storage, "/d/a");
         storage.sync_directory(Path::new("/d")).expect("synced");
         file.write_at(0, &[1; 100]).expect("written");
@@ -149,7 +141,7 @@ fn a_write_after_a_failed_sync_dirties_the_whole_page_again() {
 
 #[test]
 fn a_kill_keeps_written_data_and_invalidates_handles_and_locks() {
-    let storage = storage(3);
+    let storage = disk_with("/d", 3);
     let file = create(&storage, "/d/a");
     file.write_at(0, b"abc").expect("written");
     let lock = storage.lock_file(Path::new("/d/lock")).expect("a lock");
@@ -169,7 +161,7 @@ fn a_kill_keeps_written_data_and_invalidates_handles_and_locks() {
 
 #[test]
 fn an_io_error_fails_one_operation() {
-    let disk = storage(0);
+    let disk = disk_with("/d", 0);
     disk.set_fault(0, CrashFault::Io);
     assert!(disk.create_file(Path::new("/d/a")).is_err());
     create(&disk, "/d/a");
@@ -177,7 +169,7 @@ fn an_io_error_fails_one_operation() {
 
 #[test]
 fn a_read_only_file_system_fails_every_later_change() {
-    let disk = storage(0);
+    let disk = disk_with("/d", 0);
     disk.set_fault(0, CrashFault::ReadOnly);
     for name in ["/d/a", "/d/b"] {
         let error = disk.create_file(Path::new(name)).expect_err("read-only");
@@ -190,7 +182,7 @@ fn a_read_only_file_system_fails_every_later_change() {
 #[test]
 fn a_full_disk_fails_writes_and_file_creation_but_allows_syncs_and_truncation() {
     for seed in 0..50 {
-        let full = storage(seed);
+        let full = disk_with("/d", seed);
         let file = create(&full, "/d/a");
         full.set_fault(full.operations(), CrashFault::DiskFull);
         let error = file.write_at(0, &[1; 3]).expect_err("full");
@@ -206,7 +198,7 @@ fn a_full_disk_fails_writes_and_file_creation_but_allows_syncs_and_truncation() 
 
 #[test]
 fn after_a_stop_every_operation_fails() {
-    let stopped = storage(0);
+    let stopped = disk_with("/d", 0);
     let file = create(&stopped, "/d/a");
     stopped.set_fault(stopped.operations(), CrashFault::Stop);
     assert!(file.set_len(5).is_err());
@@ -226,7 +218,7 @@ enum Change {
 fn a_power_loss_keeps_synced_files_and_leaves_only_written_bytes_or_zeros_in_others() {
     for seed in 0..scaled(30, 200) {
         let rng = &mut Rng::new(seed);
-        let storage = storage(seed);
+        let storage = disk_with("/d", seed);
         let names = ["/d/a", "/d/b", "/d/c"];
         let files = names.map(|name| create(&storage, name));
         storage.sync_directory(Path::new("/d")).expect("synced");

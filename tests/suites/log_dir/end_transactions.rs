@@ -13,18 +13,15 @@ use redrive::log_dir::{EndedResult, EndedTransaction, LedLog, LogManager, Marker
 use redrive::producer_state::Isolation;
 use redrive::testing::CrashStorage;
 use redrive::types::{Offset, ProducerId, TopicPartition};
-use redrive_tests::harness::faults::{POWER_LOSS, Sweep};
+use redrive_tests::harness::faults::{POWER_LOSS, Sweep, disk_with};
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{Fixture, NOW, every_batch, request, transactional};
 use redrive_tests::logs::Rng;
 
+use super::support::partition;
 use crate::support::{ABORT, COMMIT, from_producer, open_options};
 
 const PARTITIONS: i32 = 4;
-
-fn partition(number: i32) -> TopicPartition {
-    TopicPartition::new("t", number)
-}
 
 fn config() -> LogConfig {
     LogConfig { segment_bytes: 2000, index_interval_bytes: 4096, ..every_batch() }
@@ -91,17 +88,9 @@ fn ended(producer_id: i64, committed: bool, partitions: impl IntoIterator<Item =
     }
 }
 
-fn storage(seed: u64) -> CrashStorage {
-    let storage = CrashStorage::new(seed);
-    storage.create_dir(Path::new("/d")).expect("a directory");
-    storage.sync_directory(Path::new("/")).expect("synced");
-    storage.kill();
-    storage
-}
-
 #[test]
 fn each_partition_gets_its_own_result() {
-    let broker = Broker::open(&storage(0), Durability::PageCache);
+    let broker = Broker::open(&disk_with("/d", 0), Durability::PageCache);
     assert!(broker.write(7, 0, &[0, 1]));
     assert!(broker.write(8, 0, &[1]));
     let mut first = ended(7, ABORT, [0, 1]);
@@ -145,7 +134,7 @@ fn each_partition_gets_its_own_result() {
 
 #[test]
 fn a_ticket_completes_when_its_last_marker_is_durable() {
-    let broker = Broker::open(&storage(0), Durability::OnFlush);
+    let broker = Broker::open(&disk_with("/d", 0), Durability::OnFlush);
     assert!(broker.write(7, 0, &[0, 1]));
     assert!(broker.write(8, 0, &[1]));
     let mut results = broker.end(&[ended(7, COMMIT, [0, 1]), ended(8, COMMIT, [1])]).into_iter();
@@ -284,7 +273,7 @@ fn an_acknowledged_transaction_has_ended_on_all_its_partitions_after_a_crash() {
     for seed in 0..6 {
         for (number, durability) in modes.into_iter().enumerate() {
             Sweep::of(&[POWER_LOSS]).until_unreached(|case| {
-                let storage = storage(seed);
+                let storage = disk_with("/d", seed);
                 let broker = Broker::open(&storage, durability);
                 let fault = case.inject(&storage);
                 let history = run_transactions(&broker, durability, seed);
@@ -335,7 +324,7 @@ fn the_syncs_of_all_partitions_overlap_for_a_new_leader_epoch_and_for_the_marker
             }
             Ok(())
         };
-        let disk = hooked(Arc::new(storage(0)), meet);
+        let disk = hooked(Arc::new(disk_with("/d", 0)), meet);
         let open =
             |number| Arc::new(Fixture::on(Arc::clone(&disk), format!("/d/t-{number}")).open(&config()));
         let logs = Vec::from_iter((0..PARTITIONS).map(open));

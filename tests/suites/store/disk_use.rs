@@ -10,23 +10,16 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use redrive::io::{EntryKind, Storage};
-use redrive::store::{Store, StoreOptions, Topic, TopicConfig};
+use redrive::store::{Store, StoreOptions, Topic};
 use redrive::testing::CrashStorage;
 use redrive_tests::scale::scratch_dir;
 
 use super::hooked::hooked;
 use super::layout::MARKER_BYTES;
 use super::support::{DIR, Outcome, START_MS, STATE, assert_verifies, clock, commit, eventually, on, values};
+use super::upkeep::{compacted, defaults};
 
 const MB: u64 = 1_000_000;
-
-fn defaults(disk: &CrashStorage) -> StoreOptions {
-    Store::options().set("log.index.size.max.bytes", 1 << 16).storage(Arc::new(disk.clone()))
-}
-
-fn compacted() -> TopicConfig {
-    TopicConfig::partitions(1).compacted()
-}
 
 /// The sizes of the files of a topic's first partition whose names contain `part`.
 fn sizes(disk: &CrashStorage, topic: &str, part: &str) -> Vec<u64> {

@@ -25,11 +25,11 @@ const MB: u64 = 1_000_000;
 const ESTIMATE: &str = "redrive-cleaner-estimate";
 
 /// The default options, under which the cleaner's first look comes a second after the start.
-fn defaults(disk: &CrashStorage) -> StoreOptions {
+pub(super) fn defaults(disk: &CrashStorage) -> StoreOptions {
     Store::options().set("log.index.size.max.bytes", 1 << 16).storage(Arc::new(disk.clone()))
 }
 
-fn compacted() -> TopicConfig {
+pub(super) fn compacted() -> TopicConfig {
     TopicConfig::partitions(1).compacted()
 }
 
