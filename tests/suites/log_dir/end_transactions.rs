@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::durability::{Durability, GroupCommit, Syncer};
-use redrive::io::Storage;
 use redrive::log::{Log, LogConfig};
 use redrive::log_dir::{EndedResult, EndedTransaction, LedLog, LogManager, MarkerError, end_transactions};
 use redrive::producer_state::Isolation;
