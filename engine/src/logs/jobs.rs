@@ -100,7 +100,7 @@ pub(super) struct Jobs {
     /// The high watermarks at the open, if the previous lifetime has ended in a crash.
     published_before_crash: BTreeMap<TopicPartition, Offset>,
     /// The name of the first job that has panicked, and the message.
-    lasting_failure: OnceLock<(&'static str, String)>,
+    panic: OnceLock<(&'static str, String)>,
 }
 
 impl Jobs {
@@ -134,7 +134,7 @@ impl Jobs {
             is_reserve_short: AtomicBool::new(false),
             next_release: Mutex::new(Instant::now()),
             reopening_losses: Mutex::default(),
-            lasting_failure: OnceLock::new(),
+            panic: OnceLock::new(),
         });
 
         jobs.cleaner.add_root(Arc::clone(&jobs.root));
@@ -197,7 +197,7 @@ impl Jobs {
         }
         let uncleanable = self.cleaner.metrics().uncleanable.pop_first();
         let compaction = uncleanable.map(|(name, why)| ("compaction", format!("{name}: {}", why.reason)));
-        match self.lasting_failure.get().cloned().or(self.scheduler.failure()).or(compaction) {
+        match self.panic.get().cloned().or(self.scheduler.failure()).or(compaction) {
             Some((task, reason)) => Err(Error::Background { task, reason }),
             None => Ok(()),
         }
@@ -349,7 +349,7 @@ impl Runner<Job> for Jobs {
 
     fn panicked(&self, name: &'static str, reason: String) {
         tracing::error!(job = name, reason, "a background job has panicked");
-        let _ = self.lasting_failure.set((name, reason));
+        let _ = self.panic.set((name, reason));
     }
 }
 
