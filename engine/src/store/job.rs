@@ -66,8 +66,7 @@ pub(crate) enum Job {
     ExpireIds,
     /// Writes Kafka's files of recovery points, log start offsets and high watermarks.
     CheckpointDirectory,
-    /// Bounds the bytes that crash recovery has to scan in all logs together. If there are too many, it writes recovery
-    /// checkpoints for the logs that have grown the most since their last one.
+    /// Runs [`checkpoint_longest_logs`](super::maintenance::checkpoint_longest_logs).
     CheckpointLongestLogs,
     /// Removes the directories of deleted topics.
     RemoveTopics,

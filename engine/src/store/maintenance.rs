@@ -1,5 +1,4 @@
-//! The upkeep that only a store has: its checkpoints and deleted topics. [`upkeep`](crate::upkeep) has the rest.
-//! A function that returns a `Due` is a background job, and the result says when it should run again.
+//! The upkeep that only a store has: its checkpoints and deleted topics. [`upkeep`](crate::upkeep) has the rest, and defines a job's result.
 //!
 //! Crash recovery has to scan each log's [tail](crate::checkpoint), so the recovery checkpoints bound its work. *The
 //! minimum* in the constants below is the setting `redrive.checkpoint.min.bytes`.

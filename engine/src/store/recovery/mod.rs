@@ -9,7 +9,6 @@
 //! | `recovery` | checks the directory and recovers its logs |
 //! | `interrupted`, `topics` | undo or complete topic changes, and match the logs with the settings file |
 //! | `consistency`, `copied`, `log_start` | check logs that the journal does not cover, and sync a copied directory |
-//! | `replica` | checks the logs of a store with replicas for holes |
 //! | `new_journal`, `policies` | start the next journal |
 //! | `transactions` | ends the unfinished transactions, once the store runs |
 //! | `offline`, `read_only` | close the directory instead of running a store, or recover it in memory |
