@@ -148,7 +148,11 @@ fn killed(disk: &CrashStorage) -> Image {
 fn use_ids_in_steps(store: &Store, disk: &CrashStorage, numbers: Range<u32>) -> Outcome<Image> {
     for first in numbers.clone().step_by(20) {
         use_ids(store, first..numbers.end.min(first + 20))?;
-        store.metrics();
+        // The metrics do not wait for a job that holds the index.
+        eventually(|| {
+            store.metrics();
+            store.broker().coordinator().standby_status()[&0].lag == 0
+        });
     }
     // This makes the store look at the index that the metrics have advanced.
     init(&store.broker(), b"other")?;
