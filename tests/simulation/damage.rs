@@ -300,8 +300,8 @@ impl Image {
                 StoreFileKind::TopicId,
                 Damage::FlippedBit { position: TOPIC_ID_AT.., .. } | Damage::Older { .. },
             ) => {
-                has_crashed
-                    && (!self.has_records_beside(name) || self.kinds().contains(&StoreFileKind::TopicChanges))
+                let is_changing = self.kinds().contains(&StoreFileKind::TopicChanges);
+                is_changing || (has_crashed && !self.has_records_beside(name))
             }
             // The loss of the last frames looks like a torn write.
             (
