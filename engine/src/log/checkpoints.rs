@@ -61,7 +61,7 @@ impl Log {
         let is_file_intact = matches!(writer.recovery_checkpoint, CheckpointFile::At(_));
         let checkpoint = RecoveryCheckpoint { point, producers: writer.producers.clone() };
         // A store's journal has a digest of each transaction index, against which recovery checks that index.
-        let has_new_aborts = self.queue_abort_digest(&segment)?;
+        let has_aborts = self.queue_abort_digest(&segment)?;
         segment.write_buffered()?;
         writer.recovery_checkpoint = CheckpointFile::At(point);
         // This lock keeps truncations out until the file is written.
@@ -86,7 +86,8 @@ impl Log {
         let earlier_file = written_file.take().filter(|_| is_file_intact);
         let written = flushed.and_then(|()| {
             // Recovery does not rebuild the transaction index below the checkpoint, so its digest must be durable.
-            if has_new_aborts {
+            // An unchanged digest may not be, because the call that queued it may have failed.
+            if has_aborts {
                 self.sync_facts()?;
             }
             // The log may have rolled, and deferred another snapshot, since the start of this call.

@@ -63,12 +63,13 @@ impl Log {
     }
 
     /// Adds the new entries of a segment's transaction index to the digest of that index, and queues the digest.
-    /// Returns whether there were any. The caller holds the writer lock.
+    /// Returns whether the digest covers any entry. The caller holds the writer lock.
     pub(super) fn queue_abort_digest(&self, segment: &Segment) -> Result<bool, Error> {
         let Some(log) = self.core.journal.get() else { return Ok(false) };
         let known = log.aborts(segment.base_offset());
         let digest = segment.aborted_after(known.count as usize)?.fold(known, AbortDigest::with);
-        Ok(log.queue_fact(Fact::Aborts(segment.base_offset(), digest)))
+        log.queue_fact(Fact::Aborts(segment.base_offset(), digest));
+        Ok(digest.count > 0)
     }
 
     /// Drops the digest of a segment that is being deleted or replaced.

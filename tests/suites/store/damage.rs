@@ -1,16 +1,20 @@
 //! Bytes without a checksum decide neither what a store shows nor what it deletes.
 
+use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use redrive::inspect::verify::Verify;
 use redrive::io::{FileSystem, Overlay, Storage};
+use redrive::store::Partition;
 use redrive::testing::{CrashStorage, Operation};
 use redrive::{Store, StoreOptions, TopicConfig, TransactionVersion, block_on};
 use redrive_tests::corpus::fixtures;
+use redrive_tests::harness::hooked::hooked;
 
+use super::hooked::fail_if;
 use super::image::{Ending, Image, capture, kill, lose_power, restore, restore_into, without_journal};
 use super::journal::open_manager;
 use super::layout::{LEADER_EPOCH_AT, MARKER_BYTES, PRODUCER_ID_AT, WITNESS};
@@ -41,6 +45,18 @@ fn options(storage: &CrashStorage) -> StoreOptions {
     quiet(storage).set("log.cleaner.threads", 0)
 }
 
+/// Appends a record in a transaction that is then aborted.
+fn abort(store: &Store, partition: &Partition) -> Outcome {
+    let broker = store.broker();
+    let doomed = init(&broker, b"doomed")?;
+    let mut records = batch(doomed, "key", "aborted");
+    append_as_client(&broker, partition, &mut records, b"doomed", TransactionVersion::V2)?;
+    block_on(broker.end_transaction(b"doomed", doomed, ABORT, TransactionVersion::V2))?;
+    // This waits for the marker.
+    init(&broker, b"doomed")?;
+    Ok(())
+}
+
 /// `events` starts at offset 2, and has an aborted transaction in each of its two segments. `prices` is compacted up to
 /// offset 2, and has then got a second partition.
 fn directory(ending: Ending) -> Outcome<Image> {
@@ -51,29 +67,13 @@ fn directory(ending: Ending) -> Outcome<Image> {
     let partition = events.partition(0)?;
     let producer = store.producer("p")?;
 
-    let abort = || -> Outcome {
-        let broker = store.broker();
-        let doomed = init(&broker, b"doomed")?;
-        append_as_client(
-            &broker,
-            &partition,
-            &mut batch(doomed, "key", "aborted"),
-            b"doomed",
-            TransactionVersion::V2,
-        )?;
-        block_on(broker.end_transaction(b"doomed", doomed, ABORT, TransactionVersion::V2))?;
-        // This waits for the marker.
-        init(&broker, b"doomed")?;
-        Ok(())
-    };
-
     commit(&producer, &events, "deleted")?;
     commit(&producer, &events, "a")?;
-    abort()?;
+    abort(&store, &partition)?;
     commit(&producer, &events, "b")?;
     partition.log().roll(START_MS)?;
     commit(&producer, &events, "c")?;
-    abort()?;
+    abort(&store, &partition)?;
     partition.log().checkpoint_recovery(0)?;
 
     let prices = store.topic("prices", TopicConfig::partitions(1).compacted())?;
@@ -287,6 +287,33 @@ fn a_log_that_the_journal_does_not_list_keeps_only_a_cleaner_offset_that_its_seg
         let checkpoint = text(content(&storage, CLEANER_OFFSETS).as_deref());
         assert_eq!(checkpoint.contains(entry), is_kept, "{entry}: {checkpoint}");
     }
+    Ok(())
+}
+
+#[test]
+fn a_checkpoint_that_is_retried_after_a_failed_journal_leaves_no_transaction_index_unchecked() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let is_failing = Arc::new(AtomicBool::new(false));
+    let fails = Arc::clone(&is_failing);
+    let failing = hooked(Arc::new(storage.clone()), move |_, path| {
+        let is_journal = path.to_string_lossy().contains("redrive-journal");
+        fail_if(is_journal && fails.load(Ordering::SeqCst), ErrorKind::Other)
+    });
+    let store = options(&storage).storage(failing).open(DIR)?;
+    let config = TopicConfig::partitions(1).set("retention.ms", -1).set("segment.ms", i64::MAX);
+    let partition = store.topic("events", config)?.partition(0)?;
+    abort(&store, &partition)?;
+
+    is_failing.store(true, Ordering::SeqCst);
+    assert!(partition.log().checkpoint_recovery(0).is_err());
+    let retried = partition.log().checkpoint_recovery(0);
+    kill(&storage, &store);
+
+    // This is a byte of the entry's producer id.
+    let damaged = changed(&capture(&storage), SEALED_ABORTS, |bytes| bytes[5] ^= 1);
+    let store = options(&restore(&damaged)).open(DIR)?;
+    assert_eq!(values_of(&store, "events", 0)?, [""; 0]);
+    assert!(retried.is_err());
     Ok(())
 }
 
