@@ -16,6 +16,7 @@ use crate::lookups::frames;
 use crate::model::Model;
 use crate::observe::{Access, Observer};
 use crate::offline::{OPENED, check_opened};
+use crate::routes::Harm;
 use crate::rules::{Checked, Invariant};
 use crate::tables::check_tables;
 use crate::world::{DIRECTORY, World};
@@ -440,11 +441,17 @@ pub(crate) fn check_routes(world: &World, images: &[Image], random: &mut Rng) ->
         image.write(&world.disk.storage, copy, name, bytes.as_deref()).expect("a disk without faults");
     }
 
-    let has_damaged_batches = chosen.is_some_and(|(name, _)| {
-        kind_of(name) == StoreFileKind::Segment && !bytes.unwrap_or_default().starts_with(&image.files[name])
-    });
+    let harm = match chosen.map(|(name, damage)| (kind_of(name), damage)) {
+        Some((StoreFileKind::Segment, _)) if !bytes.unwrap_or_default().starts_with(&image.files[name]) => {
+            Harm::Batches
+        }
+        Some((StoreFileKind::TopicId, damage)) if image.may_lack_evidence(name, damage, earlier) => {
+            Harm::UnnoticedId
+        }
+        _ => Harm::Other,
+    };
     world.scheduler.reseed(random.draw());
-    routes::check(world, recovered, salvaged, has_damaged_batches).map_err(|violation| {
+    routes::check(world, recovered, salvaged, harm).map_err(|violation| {
         let has_closed = image.kinds().contains(&StoreFileKind::CleanShutdown);
         violation.invariant.violated(format!("{chosen:?}, clean shutdown {has_closed}: {}", violation.detail))
     })

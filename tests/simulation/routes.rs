@@ -31,15 +31,25 @@ enum Route {
     Salvage,
 }
 
-/// `directory` and `salvaged` are two copies. `has_damaged_batches` says whether a segment has lost or changed a byte.
-pub(crate) fn check(world: &World, directory: &Path, salvaged: &Path, has_damaged_batches: bool) -> Checked {
+/// The damage to a directory, as far as it changes what the routes may do.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Harm {
+    /// A segment has lost or changed a byte.
+    Batches,
+    /// A partition has a wrong topic id, and the journal does not have the right one.
+    UnnoticedId,
+    Other,
+}
+
+/// `directory` and `salvaged` are two copies.
+pub(crate) fn check(world: &World, directory: &Path, salvaged: &Path, harm: Harm) -> Checked {
     // Until its first open has finished, a directory is left to Kafka's rules.
     let found = LogDir::open(world.disk.mount(), directory);
     let Some(found) = found.ok().filter(|found| can_salvage(found).is_ok_and(|is_stores| is_stores)) else {
         return Ok(());
     };
-    check_recover(world, &found, has_damaged_batches)?;
-    check_salvage(world, salvaged, has_damaged_batches)
+    check_recover(world, &found, harm == Harm::Batches)?;
+    check_salvage(world, salvaged, harm)
 }
 
 /// `recover` accepts what an open accepts, and leaves what that open shows.
@@ -66,7 +76,7 @@ fn check_recover(world: &World, found: &LogDir, has_damaged_batches: bool) -> Ch
 }
 
 /// A salvaged store opens, and a second salvage finds nothing and changes nothing.
-fn check_salvage(world: &World, directory: &Path, has_damaged_batches: bool) -> Checked {
+fn check_salvage(world: &World, directory: &Path, harm: Harm) -> Checked {
     if let Err(error) = run_after_dry_run(world, directory, Route::Salvage)? {
         // A flipped bit can raise a file's version.
         let is_newer = error.to_string().contains("needs a newer release");
@@ -81,8 +91,11 @@ fn check_salvage(world: &World, directory: &Path, has_damaged_batches: bool) -> 
         report.logs.values().all(|log| log.lost_offsets.is_empty() && log.repaired_batches == 1)
     };
     let has_changed_epochs = changes.keys().any(|path| path.ends_with("leader-epoch-checkpoint"));
-    let finds_epoch = has_damaged_batches && has_changed_epochs && second.as_ref().is_ok_and(only_repairs);
-    Invariant::Routes.require((finds_nothing && changes.is_empty()) || finds_epoch, || {
+    let finds_epoch = harm == Harm::Batches && has_changed_epochs && second.as_ref().is_ok_and(only_repairs);
+    // The first salvage records one id for the topic. Only then can a partition be seen to have another.
+    let has_changed_id = changes.keys().any(|path| path.ends_with("partition.metadata"));
+    let finds_id = harm == Harm::UnnoticedId && has_changed_id && finds_nothing;
+    Invariant::Routes.require((finds_nothing && changes.is_empty()) || finds_epoch || finds_id, || {
         format!("a second salvage returns {second:?}, and changes {changes:?}")
     })?;
 
