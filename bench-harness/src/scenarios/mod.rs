@@ -95,6 +95,7 @@ pub const PUBLISHED: &[&str] = &[
     "markers",
     "committed",
     "event-log",
+    "broker-size",
     "truncation",
     "compaction",
     "commits",
