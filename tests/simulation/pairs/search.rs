@@ -59,6 +59,10 @@ const REGRESSIONS: &[(&str, &str)] = &[
     ("a pass writes to a closed log", "manager-each-append/compact/close-log/Create/ok"),
     ("a roll syncs the directory of a deleted log", "logs-page-cache/compact/replace/Sync/ok"),
     ("a pass over deleted records counts as failed", "logs-page-cache/compact/delete-prefix/Create/ok"),
+    (
+        "a deleted partition loses files before its rename is durable",
+        "manager-preallocate/replace-other/truncate/SyncDirectory/TooManyFiles",
+    ),
 ];
 
 /// The search in one setting.

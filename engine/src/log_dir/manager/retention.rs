@@ -177,7 +177,7 @@ impl LogManager {
     /// [`Log::remove_deleted`](crate::log::Log::remove_deleted) on every log.
     ///
     /// # Errors
-    /// The first failure, after everything was tried.
+    /// The first failure. Everything is tried, except that no partition is removed if the directory cannot be synced.
     pub fn remove_deleted(&self, now_ms: i64) -> Result<usize, Error> {
         let freeing = Freeing::default();
         let removed = self.unlink_deleted(now_ms, &freeing);
@@ -201,6 +201,7 @@ impl LogManager {
         deleted.retain(|name, _| {
             entries.iter().any(|entry| entry.name == *name && entry.kind == EntryKind::Directory)
         });
+        let mut are_renames_durable = false;
         for entry in entries {
             let name = entry.name.to_str().and_then(DirectoryName::parse);
             let is_deleted = name.is_some_and(|name| name.state == DirectoryState::Delete);
@@ -216,6 +217,15 @@ impl LogManager {
                 if pending.due_ms > now_ms {
                     continue;
                 }
+            }
+
+            // The sync after the rename may have failed. A power loss would then bring the old name back, with
+            // only some of its files.
+            if !are_renames_durable {
+                if let Err(error) = self.storage.sync_directory(&self.path) {
+                    return result.and(Err(Error::sync(&self.path)(error)));
+                }
+                are_renames_durable = true;
             }
 
             match unlink_tree(&*self.storage, &self.path.join(&entry.name), Some(freeing)) {
