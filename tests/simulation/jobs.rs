@@ -18,7 +18,7 @@ const WORK_TIME: Duration = Duration::from_secs(20);
 const QUIET_TIME: Duration = Duration::from_secs(8);
 /// Deadlines may still pass in the quiet time, but a job that polls runs more often than this.
 const QUIET_RUNS_MAX: u64 = 20;
-/// How often the quiet time may begin again, so that a compaction that never ends is still found.
+/// How often the quiet time may begin again, so that work that never ends is still found.
 const QUIET_REPEATS_MAX: u32 = 2;
 /// These jobs have work in each of their intervals while there are many producers or ids, which some histories pretend.
 const PERIODIC: [&str; 2] = ["ExpireProducers", "ExpireIds"];
@@ -70,14 +70,17 @@ pub(crate) fn check_rest(world: &World, store: &Store) -> Checked {
     Ok(())
 }
 
-/// Waits for the quiet time, and returns the jobs that ran too often in it. After a compaction, it tries up to `repeats`
-/// more times.
+/// Waits for the quiet time, and returns the jobs that ran too often in it. After a compaction or a change of a log, it
+/// tries up to `repeats` more times.
 fn polling_jobs(world: &World, repeats: u32) -> BTreeMap<String, u64> {
     take_runs();
     thread::sleep(QUIET_TIME);
     let mut busy = take_runs();
 
-    let has_compacted = busy.keys().any(|job| job.starts_with("Partition(Compact,"));
+    let has_run = |kind: &str| busy.keys().any(|job| job.starts_with(&format!("Partition({kind},")));
+    // A compaction of many passes can outlast the work time, and each pass leaves segments to remove. The abort of a
+    // timed-out transaction can start the id offsets, for which some histories take a step per batch.
+    let had_work = has_run("Compact") || has_run("Follow");
     busy.retain(|job, runs| {
         *runs > QUIET_RUNS_MAX && !PERIODIC.iter().any(|periodic| job.contains(periodic))
     });
@@ -87,8 +90,7 @@ fn polling_jobs(world: &World, repeats: u32) -> BTreeMap<String, u64> {
         busy.remove("RemoveTopics").and_then(|_| busy.remove("Free"));
     }
 
-    // A compaction of many passes can outlast the work time, and each pass leaves segments to remove.
-    if !busy.is_empty() && has_compacted && repeats > 0 {
+    if !busy.is_empty() && had_work && repeats > 0 {
         return polling_jobs(world, repeats - 1);
     }
     busy
