@@ -516,6 +516,27 @@ fn a_raised_length_in_a_damaged_batch_does_not_drop_the_next_ones() -> Outcome {
 }
 
 #[test]
+fn after_an_unfinished_pass_and_a_lost_last_segment_a_second_salvage_changes_nothing() -> Outcome {
+    let (disk, store) = new_store(1024, "producer")?;
+    // Each record fills a segment.
+    for key in ["a", "b", "c"] {
+        store.get_topic("table").ok_or("no topic")?.append(0, key, vec![7; 700])?;
+    }
+    Ending::Closed.apply(&disk, &store)?;
+
+    let mut image = capture(&disk);
+    image.insert("table-0/redrive-compacting-3".into(), Vec::new());
+    image.remove(Path::new("table-0/00000000000000000002.log")).ok_or("no segment")?;
+    let disk = restore(&image);
+    assert!(run_salvage(disk.clone())?.has_loss());
+
+    let salvaged = capture(&disk);
+    run_salvage(disk.clone())?;
+    assert!(capture(&disk) == salvaged, "the second salvage has changed a file");
+    Ok(())
+}
+
+#[test]
 fn a_damaged_policy_is_dropped_and_reported_also_after_an_interruption() -> Outcome {
     let mut image = three_appends(b"middle", Ending::Closed)?;
     let settings = image.get_mut(Path::new("redrive-store.conf")).ok_or("no settings")?;

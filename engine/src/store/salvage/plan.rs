@@ -23,7 +23,7 @@ pub(super) struct LogPlan {
     pub(super) segments: Vec<SegmentPlan>,
     /// The new transaction markers by offset. Each is in a gap or replaces another marker.
     pub(super) markers: BTreeMap<i64, TransactionMarker>,
-    /// The end of the offsets that compaction may have removed, if the log was ever compacted.
+    /// The end of the offsets that compaction may have removed, unless a file in the partition shows it already.
     pub(super) compacted_below: Option<Offset>,
     pub(super) report: SalvagedLog,
 }

@@ -70,14 +70,14 @@ impl Survey<'_> {
         let KnownOffsets { start, end, mut existed } = self.known_offsets(&listing, entry)?;
 
         // The cleaner's checkpoint, or a file that compaction has left in the partition, shows how far it has come.
-        let compacted_below =
-            self.dir.cleaner_offsets.get(&listing.topic_partition).max(compacting_below(&files));
-        let is_dense = self.keeps_all_keys && compacted_below.is_none();
+        let first_dirty = self.dir.cleaner_offsets.get(&listing.topic_partition);
+        let marked = compacting_below(&files);
+        let is_dense = self.keeps_all_keys && first_dirty.is_none() && marked.is_none();
         let mut log = LogPlan {
             partition: self.partition.clone(),
             segments: self.scan_segments(&listing, end.0, is_dense, &mut existed)?,
             markers: BTreeMap::new(),
-            compacted_below: compacted_below.min(last_base),
+            compacted_below: first_dirty.min(last_base).filter(|end| Some(*end) > marked),
             report: SalvagedLog::default(),
         };
         log.report.repaired_batches = edits(&log).filter(|edit| !edit.batches.is_empty()).count();
