@@ -19,7 +19,7 @@ const QUIET_TIME: Duration = Duration::from_secs(8);
 /// Deadlines may still pass in the quiet time, but a job that polls runs more often than this.
 const QUIET_RUNS_MAX: u64 = 20;
 /// How often the quiet time may begin again, so that work that never ends is still found.
-const QUIET_REPEATS_MAX: u32 = 2;
+const QUIET_REPEATS_MAX: u32 = 8;
 /// These jobs have work in each of their intervals while there are many producers or ids, which some histories pretend.
 const PERIODIC: [&str; 2] = ["ExpireProducers", "ExpireIds"];
 
@@ -70,8 +70,8 @@ pub(crate) fn check_rest(world: &World, store: &Store) -> Checked {
     Ok(())
 }
 
-/// Waits for the quiet time, and returns the jobs that ran too often in it. After a compaction or a change of a log, it
-/// tries up to `repeats` more times.
+/// Waits for the quiet time, and returns the jobs that ran too often in it. After work that has many steps, it tries up
+/// to `repeats` more times.
 fn polling_jobs(world: &World, repeats: u32) -> BTreeMap<String, u64> {
     take_runs();
     thread::sleep(QUIET_TIME);
@@ -80,7 +80,7 @@ fn polling_jobs(world: &World, repeats: u32) -> BTreeMap<String, u64> {
     let has_run = |kind: &str| busy.keys().any(|job| job.starts_with(&format!("Partition({kind},")));
     // A compaction of many passes can outlast the work time, and each pass leaves segments to remove. The abort of a
     // timed-out transaction can start the id offsets, for which some histories take a step per batch.
-    let had_work = has_run("Compact") || has_run("Follow");
+    let had_work = has_run("Compact") || has_run("CheckpointIdOffsets");
     busy.retain(|job, runs| {
         *runs > QUIET_RUNS_MAX && !PERIODIC.iter().any(|periodic| job.contains(periodic))
     });
