@@ -46,11 +46,15 @@ pub(crate) fn promises_of(world: &World, store: &Store) -> Vec<Promise> {
         let name = partition.topic_partition().clone();
         let topic_id = store.get_topic(&name.topic)?.id();
         let log = partition.log();
+
+        // A log that ends in a gap ends at its last batch after a restart, as in Kafka.
+        let gap = lock(&world.truncated_gaps).get(&name).cloned().unwrap_or_default();
+        let before_gap = |offset| if gap.start < offset && offset <= gap.end { gap.start } else { offset };
         Some(Promise {
             name,
             topic_id,
-            durable_offset: log.durable_offset(),
-            recovery_point: log.recovery_point(),
+            durable_offset: before_gap(log.durable_offset()),
+            recovery_point: before_gap(log.recovery_point()),
         })
     };
     store.broker().partitions().iter().filter_map(promise).collect()

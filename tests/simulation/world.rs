@@ -1,11 +1,12 @@
 //! What outlives the store's processes: the disk, the model and the remote clients.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use redrive::{Durability, GroupCommit, Store, StoreOptions};
+use redrive::{Durability, GroupCommit, Offset, Store, StoreOptions, TopicPartition};
 
 use crate::disk::Disk;
 use crate::faults::FaultKind;
@@ -31,6 +32,9 @@ pub(crate) struct World<'a> {
     pub(crate) leader_epoch: Mutex<i32>,
     /// The batches that a truncated follower has yet to get from its leader.
     pub(crate) unfetched: Mutex<Option<Unfetched>>,
+    /// For each partition, the offsets between its last batch and the offset to which it was last truncated after it had
+    /// diverged. Compaction has removed their batches.
+    pub(crate) truncated_gaps: Mutex<BTreeMap<TopicPartition, Range<Offset>>>,
     pub(crate) coverage: Mutex<Coverage>,
 }
 
@@ -75,6 +79,7 @@ impl<'a> World<'a> {
             set_back_ms: AtomicI64::new(0),
             leader_epoch: Mutex::new(0),
             unfetched: Mutex::new(None),
+            truncated_gaps: Mutex::default(),
             coverage: Mutex::default(),
         }
     }

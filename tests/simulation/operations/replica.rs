@@ -124,6 +124,12 @@ pub(crate) fn catch_up(world: &World, store: &Store) -> Result<(), StoreError> {
         let partition = store.broker().partition(&name.topic, name.partition)?;
         if let Some(offset) = diverged_at {
             partition.truncate_to(offset)?;
+            // No other compacted topic diverges.
+            if name.topic == "__consumer_offsets" {
+                let gap = end_of_batches(&partition)?..offset;
+                trace(|| format!("  {name} has no batch at {gap:?}"));
+                lock(&world.truncated_gaps).insert(name.clone(), gap);
+            }
         }
         for (base_offset, batch) in batches {
             if base_offset >= partition.offsets().log_end_offset {
@@ -311,6 +317,14 @@ impl Action<'_> {
         }
         catch_up(self.world, self.store())
     }
+}
+
+/// The offset after a partition's last batch.
+fn end_of_batches(partition: &Partition) -> Result<Offset, StoreError> {
+    Ok(match read_batches(partition)?.last() {
+        Some((_, batch)) => Offset(BatchFrame::parse(batch).expect("a whole batch").0.last_offset().0 + 1),
+        None => partition.offsets().log_start_offset,
+    })
 }
 
 /// Returns the batches that start at or after the log start offset.
