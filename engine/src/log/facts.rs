@@ -22,6 +22,10 @@ impl Log {
         self.core.journal.get().is_some()
     }
 
+    pub(crate) fn has_failed_journal(&self) -> bool {
+        self.core.journal.get().is_some_and(|log| log.journal.check().is_err())
+    }
+
     /// Queues a fact for the journal's next frame, and returns whether it is new.
     pub(crate) fn queue_fact(&self, fact: Fact) -> bool {
         self.core.journal.get().is_some_and(|log| log.queue_fact(fact))
@@ -30,6 +34,13 @@ impl Log {
     /// Makes the queued facts durable.
     pub(crate) fn sync_facts(&self) -> Result<(), Error> {
         self.core.journal.get().map_or(Ok(()), |log| log.journal.sync())
+    }
+
+    /// Makes a fact durable. An unchanged one takes no sync, so whoever queues a fact of this kind must also sync it.
+    pub(crate) fn record_fact(&self, fact: Fact) -> Result<(), Error> {
+        let Some(log) = self.core.journal.get() else { return Ok(()) };
+        // An unchanged fact is not durable if the sync of the call that queued it has failed.
+        if log.queue_fact(fact) { log.journal.sync() } else { log.journal.check() }
     }
 
     /// Records the id of a topic that had none when the log joined the journal.

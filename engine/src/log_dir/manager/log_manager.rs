@@ -459,8 +459,8 @@ impl LogManager {
         let _writing = self.checkpoints.recovery_points.lock();
         let start = self.log_start_entry(log, log.log_start_offset().min(log.recovery_point()));
         // The journal must have the new offset before the file does.
-        if start.is_some() && log.queue_fact(Fact::LogStart(start)) {
-            log.sync_facts()?;
+        if start.is_some() {
+            log.record_fact(Fact::LogStart(start))?;
         }
         self.checkpoints.set_log_start(partition, start)
     }
@@ -522,6 +522,11 @@ impl LogManager {
         // The journal must have the new offsets before the file does. There is one journal, so one sync is enough.
         if let Some(log) = log_with_new_fact {
             log.sync_facts()?;
+        }
+        // A failed journal may lack an offset that an earlier call has queued. That is no error here, because a deletion
+        // must still free a full disk.
+        if logs.values().any(|log| log.has_failed_journal()) {
+            self.checkpoints.cap_at_stored_log_starts(&mut offsets.log_starts)?;
         }
         self.checkpoints.write_offsets(&mut recovery_file, offsets, threads)?;
         self.stale.lock().retain(|partition| logs.contains_key(partition));

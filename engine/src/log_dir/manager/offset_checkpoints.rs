@@ -146,6 +146,16 @@ impl OffsetCheckpoints {
         file.entries.get(partition).copied().filter(|_| !file.is_outdated)
     }
 
+    /// Lowers or removes the entries that would raise a log start offset. The caller must lock `self.recovery_points`.
+    pub(super) fn cap_at_stored_log_starts(&self, entries: &mut Entries) -> Result<(), Error> {
+        let stored = read_checkpoint(&*self.storage, &self.path.join(LOG_STARTS))?;
+        entries.retain(|partition, _| stored.contains_key(partition));
+        for (partition, offset) in &stored {
+            lower(entries, partition, *offset);
+        }
+        Ok(())
+    }
+
     /// Replaces or removes one log start offset. The caller must lock `self.recovery_points`.
     pub(super) fn set_log_start(
         &self,

@@ -333,10 +333,7 @@ impl Catalog {
         let old_checksum = directory.file.topics.get(name).map(policies::checksum);
         let new_checksum = Some(policies::checksum(&config));
         if old_checksum != new_checksum {
-            let is_queued = first_log.queue_fact(Fact::Policy(None));
-            if is_queued {
-                first_log.sync_facts()?;
-            }
+            first_log.record_fact(Fact::Policy(None))?;
         }
         directory.file.set_topic(&**storage, root.path(), name, Some(&config))?;
         directory.end_change(context, name)?;

@@ -259,3 +259,33 @@ impl Topic {
         Ok(log.log_start_offset().0)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::io::crash::{CrashFault, CrashStorage};
+    use crate::store::{Store, TopicConfig};
+
+    #[test]
+    fn a_log_start_that_a_failed_checkpoint_has_queued_does_not_count_as_saved() -> Result<()> {
+        let disk = CrashStorage::new(0);
+        let store = Store::options().storage(Arc::new(disk.clone())).open("/store")?;
+        let orders = store.topic("orders", TopicConfig::partitions(1))?;
+        orders.append(0, "key", "value")?;
+        let log = Arc::clone(orders.partition(0)?.log());
+        log.flush(Offset(1))?;
+
+        // These are the steps of `delete_records`, with a periodic checkpoint between them.
+        let directory = orders.engine.catalog().directory()?;
+        log.increment_log_start_offset(Offset(1))?;
+        disk.set_fault(disk.operations(), CrashFault::IoFromHere);
+        assert!(directory.root.checkpoint().is_err());
+        disk.clear_fault();
+
+        // A later checkpoint succeeds, but does not put the file ahead of the journal.
+        directory.root.checkpoint()?;
+        assert_eq!(disk.content("/store/log-start-offset-checkpoint").as_deref(), Some(&b"0\n0\n"[..]));
+        assert!(directory.root.checkpoint_log_start(&log).is_err());
+        Ok(())
+    }
+}
