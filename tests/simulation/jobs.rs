@@ -79,8 +79,9 @@ fn polling_jobs(world: &World, repeats: u32) -> BTreeMap<String, u64> {
 
     let has_run = |kind: &str| busy.keys().any(|job| job.starts_with(&format!("Partition({kind},")));
     // A compaction of many passes can outlast the work time, and each pass leaves segments to remove. The abort of a
-    // timed-out transaction can start the id offsets, for which some histories take a step per batch.
-    let had_work = has_run("Compact") || has_run("CheckpointIdOffsets");
+    // timed-out transaction can start the id offsets, for which some histories take a step per batch. Retention can
+    // delete segments at any time, and their space is freed in steps too.
+    let had_work = has_run("Compact") || has_run("CheckpointIdOffsets") || busy.contains_key("Free");
     busy.retain(|job, runs| {
         *runs > QUIET_RUNS_MAX && !PERIODIC.iter().any(|periodic| job.contains(periodic))
     });

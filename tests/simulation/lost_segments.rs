@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use redrive::Offset;
 use redrive::io::{Overlay, Storage};
 use redrive::log::LogListing;
 use redrive::log_dir::{LogDir, MissingRecords, PartitionDir};
@@ -58,7 +59,7 @@ pub(crate) fn check(world: &World, random: &mut Rng) -> Checked {
                 continue;
             };
             if !std::mem::replace(&mut has_tried_open, true) {
-                check_refused(world, damaged)?;
+                check_refused(world, damaged, partition, log.segments[number + 1].base_offset)?;
             }
         }
     }
@@ -173,12 +174,24 @@ fn size_after_swap(manifest: &[u8], base_offset: i64) -> Option<Option<u64>> {
     replaced.contains(&base_offset).then_some(size)
 }
 
-/// A store of the history's kind refuses the directory.
-fn check_refused(world: &World, damaged: Arc<dyn Storage>) -> Checked {
-    let options = if world.is_replicated() { world.options().replicated() } else { world.options() };
-    let opened = options.storage(damaged).open(DIRECTORY).map(drop);
+/// A store of the history's kind refuses the directory, whose damaged segment ends at `end`.
+fn check_refused(world: &World, damaged: Arc<dyn Storage>, partition: &PartitionDir, end: Offset) -> Checked {
+    let open = |storage: Arc<dyn Storage>| {
+        let options = if world.is_replicated() { world.options().replicated() } else { world.options() };
+        options.storage(storage).open(DIRECTORY)
+    };
+    let is_refused = open(damaged).is_err();
     world.count_event("refused replicas", world.is_replicated().into());
-    Invariant::Losses.require(opened.is_err(), || "a store opens without a segment".to_owned())
+
+    // A deletion of records that has failed may be only in the journal. A segment below it has no record to lose.
+    let is_deleted = || {
+        let name = &partition.topic_partition;
+        open(Arc::new(Overlay::new(Arc::new(world.disk.storage.clone())))).is_ok_and(|intact| {
+            let partition = intact.broker().partition(&name.topic, name.partition);
+            partition.is_ok_and(|partition| partition.offsets().log_start_offset >= end)
+        })
+    };
+    Invariant::Losses.require(is_refused || is_deleted(), || "a store opens without a segment".to_owned())
 }
 
 fn files_of(world: &World, partition: &PartitionDir) -> Vec<PathBuf> {
