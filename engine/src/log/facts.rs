@@ -36,7 +36,7 @@ impl Log {
         self.core.journal.get().map_or(Ok(()), |log| log.journal.sync())
     }
 
-    /// Makes a fact durable. An unchanged one takes no sync, so whoever queues a fact of this kind must also sync it.
+    /// Makes a fact durable. It skips the sync for an unchanged fact, so other code must not queue that value unsynced.
     pub(crate) fn record_fact(&self, fact: Fact) -> Result<(), Error> {
         let Some(log) = self.core.journal.get() else { return Ok(()) };
         // An unchanged fact is not durable if the sync of the call that queued it has failed.
