@@ -7,6 +7,9 @@
 //! Writes are checked against a counter, `requested`, which only grows. Each measurement of the disk sets the limit for
 //! that counter to its current value plus the spare bytes.
 //!
+//! A follower lags, so it reports more spare bytes than it will have. The leader therefore notes a [`Mark`] in its log,
+//! waits for a report from a follower that has passed the mark, and deducts all that it has admitted since the mark.
+//!
 //! Another program can still fill the disk. The next startup then frees the store's *reserve*, which is disk space that
 //! the store has set aside.
 
@@ -52,6 +55,8 @@ pub(crate) struct DiskSpace {
     requested: AtomicU64,
     /// Writes are refused while `requested` is above this.
     requested_max: AtomicU64,
+    /// The part of `requested` that was not refused.
+    admitted: AtomicU64,
     reports: Mutex<BTreeMap<NodeId, Report>>,
     /// Whether less than twice the margin is free, so that large batches may already be refused.
     is_low: AtomicBool,
@@ -63,6 +68,16 @@ struct Report {
     /// The value of `requested` at which the follower's spare bytes are used up.
     requested_max: u64,
     at: Instant,
+    /// The end of the leader's log at that time, which the follower must pass before its next report counts.
+    mark: Mark,
+}
+
+/// A position in the leader's Raft log.
+#[derive(Clone, Copy)]
+struct Mark {
+    index: Option<u64>,
+    /// The value of `admitted` when the log ended there.
+    admitted: u64,
 }
 
 impl DiskSpace {
@@ -81,6 +96,7 @@ impl DiskSpace {
             spare: 0.into(),
             requested: 0.into(),
             requested_max: 0.into(),
+            admitted: 0.into(),
             reports: Mutex::default(),
             is_low: false.into(),
             is_reserve_released: is_full.into(),
@@ -101,7 +117,11 @@ impl DiskSpace {
             let sum = requested + bytes;
             (sum <= self.requested_max.load(Relaxed)).then_some(sum)
         };
-        self.requested.fetch_update(Relaxed, Relaxed, add_if_it_fits).is_ok()
+        let fits = self.requested.fetch_update(Relaxed, Relaxed, add_if_it_fits).is_ok();
+        if fits {
+            self.admitted.fetch_add(bytes, Relaxed);
+        }
+        fits
     }
 
     /// Whether there is space for a coordinator's small records. They may use the margin, so that consumers continue.
@@ -113,7 +133,11 @@ impl DiskSpace {
     /// batch could be admitted at once if it were smaller, and overtake the refused one.
     fn admits(&self, bytes: u64) -> bool {
         let requested = self.requested.fetch_add(bytes, Relaxed) + bytes;
-        requested <= self.requested_max.load(Relaxed)
+        let fits = requested <= self.requested_max.load(Relaxed);
+        if fits {
+            self.admitted.fetch_add(bytes, Relaxed);
+        }
+        fits
     }
 
     pub(super) fn available_bytes(&self) -> u64 {
@@ -124,10 +148,23 @@ impl DiskSpace {
         self.spare.load(Relaxed)
     }
 
-    /// Records a follower's [`spare_bytes`](Self::spare_bytes).
-    pub(super) fn report(&self, node: NodeId, spare_bytes: u64) {
-        let requested_max = self.requested.load(Relaxed).saturating_add(spare_bytes);
-        self.reports.lock().insert(node, Report { requested_max, at: Instant::now() });
+    /// Records a follower's [`spare_bytes`](Self::spare_bytes). The indexes are those of its last entry and of this
+    /// node's. A follower that has not passed its mark counts as silent, and its earlier report stays in force.
+    pub(super) fn report(&self, node: NodeId, spare_bytes: u64, matched: Option<u64>, last: Option<u64>) {
+        let mut reports = self.reports.lock();
+        let mark = Mark { index: last, admitted: self.admitted.load(Relaxed) };
+        let unwritten = match reports.get(&node) {
+            // Within this time, the follower may not have measured its disk since the mark.
+            Some(previous) if previous.at.elapsed() < 2 * MEASURE_INTERVAL => return,
+            // Another leader may have truncated this node's log below the mark.
+            Some(previous) if matched < previous.mark.index.min(last) => return,
+            Some(previous) => mark.admitted - previous.mark.admitted,
+            None => 0,
+        };
+
+        let requested_max =
+            self.requested.load(Relaxed).saturating_add(spare_bytes.saturating_sub(unwritten));
+        reports.insert(node, Report { requested_max, at: Instant::now(), mark });
     }
 
     pub(super) async fn run(self: Arc<Self>) -> Result {

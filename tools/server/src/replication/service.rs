@@ -19,7 +19,7 @@ use super::messages::{AppendRange, AppendResponse, VoteRequest};
 use super::snapshot::{Download, Piece, Snapshot, SnapshotData};
 use super::state_machine::{Raft, StateMachine};
 use super::transport::{Channel, MAX_FRAME_BYTES, Peers, Request};
-use super::types::{Command, State, Types, Vote};
+use super::types::{Command, NodeId, State, Types, Vote};
 
 const MAX_CONNECTIONS: usize = 256;
 /// Long enough for the leader to scan a partition between two pieces of a snapshot.
@@ -79,7 +79,7 @@ impl Service {
                     respond(channel, raft.handle_transfer_leader(request).await).await
                 }
                 Request::ReadIndex { spare_bytes } => {
-                    self.disk.report(hello.node_id, spare_bytes);
+                    self.note_spare_bytes(hello.node_id, spare_bytes);
                     // Wait for a while, because a node that has just won an election starts to lead in a moment.
                     let end = timeout(self.peers.election_timeout, self.freshness.read_index()).await;
                     channel.send(&end.ok()).await
@@ -92,6 +92,13 @@ impl Service {
                 }
             }?;
         }
+    }
+
+    fn note_spare_bytes(&self, node: NodeId, spare_bytes: u64) {
+        let receiver = self.raft.metrics();
+        let metrics = receiver.borrow_watched();
+        let matched = metrics.replication.as_ref().and_then(|followers| *followers.get(&node)?);
+        self.disk.report(node, spare_bytes, matched.map(|entry| entry.index), metrics.last_log_index);
     }
 
     async fn append(&self, request: AppendEntriesRequest<Types>) -> io::Result<AppendResponse> {

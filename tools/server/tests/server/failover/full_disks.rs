@@ -1,6 +1,7 @@
 //! Followers whose disks are smaller than the leader's.
 
 use super::cluster::{Cluster, REPLICAS, TOPIC, client, until};
+use super::proxy::Link;
 use crate::harness::require_kcat;
 use crate::outcome::HasOutcome;
 use crate::programs::produce_mib;
@@ -24,8 +25,12 @@ fn a_leader_refuses_records_before_the_followers_that_it_needs_are_full() {
     cluster.elect(0);
 
     client(&cluster.addresses).create_topic(TOPIC, 1, REPLICAS, &[]).unwrap();
+
+    // Node 2 lags, so it reports more free space than node 1, and more than it will have once it has caught up.
+    *cluster.link(0, 2) = Link::DelayMs(200);
     let printed = produce_mib(&cluster.addresses, TOPIC, 20).unwrap_err();
     assert!(printed.contains("Disk error"), "{printed}");
+    cluster.reconnect();
 
     assert_eq!(cluster.connect(cluster.leader()).ask(&delete_topics(&[TOPIC])).outcome(), Ok(()));
     until("there is space again", || produce_mib(&cluster.addresses, "later", 1).is_ok());
