@@ -22,6 +22,9 @@ const QUIET_RUNS_MAX: u64 = 20;
 const QUIET_REPEATS_MAX: u32 = 8;
 /// These jobs have work in each of their intervals while there are many producers or ids, which some histories pretend.
 const PERIODIC: [&str; 2] = ["ExpireProducers", "ExpireIds"];
+/// These jobs work in many steps, and a deadline can start them at any time: the abort of a timed-out transaction starts
+/// the id offsets, and retention leaves space to free.
+const STEPPED: [&str; 2] = ["CheckpointIdOffsets", "Free"];
 
 /// The runs of each job, by its debug text.
 static RUNS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
@@ -77,11 +80,8 @@ fn polling_jobs(world: &World, repeats: u32) -> BTreeMap<String, u64> {
     thread::sleep(QUIET_TIME);
     let mut busy = take_runs();
 
-    let has_run = |kind: &str| busy.keys().any(|job| job.starts_with(&format!("Partition({kind},")));
-    // A compaction of many passes can outlast the work time, and each pass leaves segments to remove. The abort of a
-    // timed-out transaction can start the id offsets, for which some histories take a step per batch. Retention can
-    // delete segments at any time, and their space is freed in steps too.
-    let had_work = has_run("Compact") || has_run("CheckpointIdOffsets") || busy.contains_key("Free");
+    // A compaction of many passes can outlast the work time, and each pass starts the jobs that follow the log.
+    let is_compacting = busy.keys().any(|job| job.starts_with("Partition(Compact,"));
     busy.retain(|job, runs| {
         *runs > QUIET_RUNS_MAX && !PERIODIC.iter().any(|periodic| job.contains(periodic))
     });
@@ -91,7 +91,8 @@ fn polling_jobs(world: &World, repeats: u32) -> BTreeMap<String, u64> {
         busy.remove("RemoveTopics").and_then(|_| busy.remove("Free"));
     }
 
-    if !busy.is_empty() && had_work && repeats > 0 {
+    let has_only_steps = busy.keys().all(|job| STEPPED.iter().any(|stepped| job.contains(stepped)));
+    if !busy.is_empty() && (is_compacting || has_only_steps) && repeats > 0 {
         return polling_jobs(world, repeats - 1);
     }
     busy
