@@ -480,12 +480,13 @@ impl SimulatedThread {
             Timeout::After(time) => state.now.saturating_add(time),
             Timeout::At(time) => time,
         });
+        let may_hang = deadline.is_none() || !state.has_timeouts && matches!(event, Event::Futex(_));
         let slot = state.slot(self.number);
         slot.thread.get_or_insert_with(thread::current);
         slot.blocked_on = Some(event);
         slot.deadline = deadline;
         slot.has_timed_out = false;
-        slot.backtrace = (is_tracing() && deadline.is_none()).then(Backtrace::force_capture);
+        slot.backtrace = (is_tracing() && may_hang).then(Backtrace::force_capture);
         self.scheduler.switch(state);
         !self.wait_for_turn().slot(self.number).has_timed_out
     }
