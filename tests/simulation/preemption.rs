@@ -115,6 +115,11 @@ pub(crate) fn visit(site: &'static Location<'static>) {
     if rate == 0 && COUNTDOWN.load(Relaxed) == 0 {
         return;
     }
+    // A thread reads the clock before it locks a throttle. If others passed it there, it would wait for about as long as
+    // it was held back, which a round without timeouts takes for a hang.
+    if site.file().ends_with("/throttle.rs") {
+        return;
+    }
 
     let seed = SEED.load(Relaxed);
     let path = site.file().as_bytes();
@@ -133,9 +138,7 @@ pub(crate) fn visit(site: &'static Location<'static>) {
         Strategy::FewFiles if Rng::new(seed ^ file).once_in(6) => 2 + count * count / 16,
         Strategy::FewFiles => return,
     };
-    // A thread has read the clock before it locks a throttle. If others passed it there, it would wait for as long as it
-    // was held back, which a round without timeouts takes for a hang.
-    if Rng::new(seed ^ (count << 12) ^ index as u64).once_in(odds) && !path.ends_with(b"/throttle.rs") {
+    if Rng::new(seed ^ (count << 12) ^ index as u64).once_in(odds) {
         trace(|| format!("    [{}] is held back at {site}", thread::current().name().unwrap_or("main")));
         hold_back();
     }
