@@ -37,6 +37,8 @@ const MARGIN_BYTES_MAX: u64 = 64 << 20;
 /// An empty partition's files, and its share of the store's reserve.
 const PARTITION_BYTES: u64 = 48 << 10;
 const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
+/// The time that a follower needs to apply an entry, and then to measure its disk.
+const SETTLE_TIME: Duration = MEASURE_INTERVAL.saturating_mul(2);
 /// After this time, a silent follower no longer limits the writes.
 const REPORT_LIFETIME: Duration = Duration::from_secs(60);
 
@@ -44,7 +46,7 @@ pub(crate) struct DiskSpace {
     store: Store,
     dir: PathBuf,
     majority: usize,
-    /// A follower that has not reported for this long may be down.
+    /// A follower that has no accepted report for this long may be down, or far behind.
     silence_max: Duration,
     /// The free bytes at the last measurement.
     available: AtomicU64,
@@ -63,21 +65,40 @@ pub(crate) struct DiskSpace {
     is_reserve_released: AtomicBool,
 }
 
-/// A follower's last report of its spare bytes.
+/// A follower's last accepted report of its spare bytes.
 struct Report {
     /// The value of `requested` at which the follower's spare bytes are used up.
     requested_max: u64,
     at: Instant,
-    /// The end of the leader's log at that time, which the follower must pass before its next report counts.
+    /// A first report has no mark before it, so its lag is unknown.
+    is_first: bool,
+    /// The end of the leader's log at the time of the report.
     mark: Mark,
 }
 
 /// A position in the leader's Raft log.
-#[derive(Clone, Copy)]
 struct Mark {
     index: Option<u64>,
-    /// The value of `admitted` when the log ended there.
+    /// The value of `admitted` when the log ended there. The margin covers the writes that were still on their way.
     admitted: u64,
+    /// When the follower was first seen to have reached the position.
+    reached_at: Option<Instant>,
+}
+
+/// The indexes of the last Raft entries of a follower and of its leader.
+#[derive(Clone, Copy)]
+pub(super) struct LogEnds {
+    pub follower: Option<u64>,
+    pub leader: Option<u64>,
+}
+
+impl Mark {
+    /// Notes the follower's progress, and returns whether it has had the time to measure its disk since it got here.
+    fn is_measured(&mut self, ends: LogEnds, now: Instant) -> bool {
+        // Another leader may have truncated this node's log below the mark.
+        let has_reached = ends.follower >= self.index.min(ends.leader);
+        has_reached && now - *self.reached_at.get_or_insert(now) >= SETTLE_TIME
+    }
 }
 
 impl DiskSpace {
@@ -91,7 +112,7 @@ impl DiskSpace {
             store,
             dir: dir.to_owned(),
             majority: voters / 2 + 1,
-            silence_max: election_timeout * 2,
+            silence_max: election_timeout * 2 + SETTLE_TIME,
             available: 0.into(),
             spare: 0.into(),
             requested: 0.into(),
@@ -148,23 +169,22 @@ impl DiskSpace {
         self.spare.load(Relaxed)
     }
 
-    /// Records a follower's [`spare_bytes`](Self::spare_bytes). The indexes are those of its last entry and of this
-    /// node's. A follower that has not passed its mark counts as silent, and its earlier report stays in force.
-    pub(super) fn report(&self, node: NodeId, spare_bytes: u64, matched: Option<u64>, last: Option<u64>) {
+    /// Records a follower's [`spare_bytes`](Self::spare_bytes), unless they may be older than its mark.
+    pub(super) fn report(&self, node: NodeId, spare_bytes: u64, ends: LogEnds, now: Instant) {
         let mut reports = self.reports.lock();
-        let mark = Mark { index: last, admitted: self.admitted.load(Relaxed) };
-        let unwritten = match reports.get(&node) {
-            // Within this time, the follower may not have measured its disk since the mark.
-            Some(previous) if previous.at.elapsed() < 2 * MEASURE_INTERVAL => return,
-            // Another leader may have truncated this node's log below the mark.
-            Some(previous) if matched < previous.mark.index.min(last) => return,
-            Some(previous) => mark.admitted - previous.mark.admitted,
-            None => 0,
-        };
+        if reports.get_mut(&node).is_some_and(|previous| !previous.mark.is_measured(ends, now)) {
+            return;
+        }
 
-        let requested_max =
-            self.requested.load(Relaxed).saturating_add(spare_bytes.saturating_sub(unwritten));
-        reports.insert(node, Report { requested_max, at: Instant::now(), mark });
+        // The follower may have written some of these bytes already. They then count twice, until the next report.
+        let admitted = self.admitted.load(Relaxed);
+        let since_mark = reports.get(&node).map(|previous| admitted - previous.mark.admitted);
+        let spare_bytes = spare_bytes.saturating_sub(since_mark.unwrap_or(0));
+
+        let requested_max = self.requested.load(Relaxed).saturating_add(spare_bytes);
+        let reached_at = (ends.follower >= ends.leader).then_some(now);
+        let mark = Mark { index: ends.leader, admitted, reached_at };
+        reports.insert(node, Report { requested_max, at: now, is_first: since_mark.is_none(), mark });
     }
 
     pub(super) async fn run(self: Arc<Self>) -> Result {
@@ -220,11 +240,37 @@ impl DiskSpace {
         let mut reports = self.reports.lock();
         reports.retain(|_, report| report.at.elapsed() < REPORT_LIFETIME);
         // Pick the followers with the most space. A silent follower may be down, so it ranks below all that have
-        // reported recently, and is picked only if too few of those are left for a majority.
-        let rank = |report: &Report| (report.at.elapsed() < self.silence_max, report.requested_max);
+        // reported recently, and is picked only if too few of those are left for a majority. So does a first report.
+        let is_current = |report: &Report| !report.is_first && report.at.elapsed() < self.silence_max;
+        let rank = |report: &Report| (is_current(report), report.requested_max);
         let mut ranked: Vec<_> = reports.values().map(rank).collect();
         ranked.sort_unstable();
         let needed = ranked.into_iter().rev().take(self.majority - 1);
         needed.map(|(_, requested_max)| requested_max).fold(own, u64::min)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lagging_follower_gives_no_space_that_it_will_need_to_catch_up() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = DiskSpace::open(Store::open(dir.path()).unwrap(), dir.path(), 3, REPORT_LIFETIME).unwrap();
+        let start = Instant::now();
+        let limit_after = |step: u32, node, spare_bytes, follower, leader| {
+            let ends = LogEnds { follower: Some(follower), leader: Some(leader) };
+            disk.report(node, spare_bytes, ends, start + SETTLE_TIME * step);
+            disk.majority_limit(u64::MAX)
+        };
+
+        assert_eq!(limit_after(0, 1, 1000, 5, 5), 1000);
+        assert!(disk.admits(600));
+        assert_eq!(limit_after(1, 1, 1000, 5, 9), 1000, "the bytes since the mark are deducted");
+        assert_eq!(limit_after(2, 1, 1000, 8, 9), 1000, "the follower is below the mark");
+        assert_eq!(limit_after(3, 1, 1000, 9, 9), 1000, "it has only just reached the mark");
+        assert_eq!(limit_after(4, 1, 700, 9, 9), 1300, "it has freed 300 bytes");
+        assert_eq!(limit_after(4, 2, 9000, 0, 9), 1300, "another follower's lag is unknown");
     }
 }

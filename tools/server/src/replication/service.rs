@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, VoteResponse};
@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinSet, block_in_place, spawn_blocking};
 use tokio::time::timeout;
 
-use super::disk_space::DiskSpace;
+use super::disk_space::{DiskSpace, LogEnds};
 use super::error::Result;
 use super::freshness::Freshness;
 use super::messages::{AppendRange, AppendResponse, VoteRequest};
@@ -98,7 +98,8 @@ impl Service {
         let receiver = self.raft.metrics();
         let metrics = receiver.borrow_watched();
         let matched = metrics.replication.as_ref().and_then(|followers| *followers.get(&node)?);
-        self.disk.report(node, spare_bytes, matched.map(|entry| entry.index), metrics.last_log_index);
+        let ends = LogEnds { follower: matched.map(|entry| entry.index), leader: metrics.last_log_index };
+        self.disk.report(node, spare_bytes, ends, Instant::now());
     }
 
     async fn append(&self, request: AppendEntriesRequest<Types>) -> io::Result<AppendResponse> {
