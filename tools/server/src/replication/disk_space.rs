@@ -37,16 +37,16 @@ const MARGIN_BYTES_MAX: u64 = 64 << 20;
 /// An empty partition's files, and its share of the store's reserve.
 const PARTITION_BYTES: u64 = 48 << 10;
 const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
-/// The time that a follower needs to apply an entry, and then to measure its disk.
+/// The time that a follower is allowed to apply an entry, and then to measure its disk.
 const SETTLE_TIME: Duration = MEASURE_INTERVAL.saturating_mul(2);
-/// After this time, a silent follower no longer limits the writes.
+/// After this time, a report no longer limits the writes.
 const REPORT_LIFETIME: Duration = Duration::from_secs(60);
 
 pub(crate) struct DiskSpace {
     store: Store,
     dir: PathBuf,
     majority: usize,
-    /// A follower that has no accepted report for this long may be down, or far behind.
+    /// A follower that has not reported for this long may be down.
     silence_max: Duration,
     /// The free bytes at the last measurement.
     available: AtomicU64,
@@ -70,6 +70,8 @@ struct Report {
     /// The value of `requested` at which the follower's spare bytes are used up.
     requested_max: u64,
     at: Instant,
+    /// When the follower last sent a report, accepted or not.
+    heard_at: Instant,
     /// A first report has no mark before it, so its lag is unknown.
     is_first: bool,
     /// The end of the leader's log at the time of the report.
@@ -79,7 +81,8 @@ struct Report {
 /// A position in the leader's Raft log.
 struct Mark {
     index: Option<u64>,
-    /// The value of `admitted` when the log ended there. The margin covers the writes that were still on their way.
+    /// The value of `admitted` when the log ended there. It includes writes that were not yet in the log, which
+    /// are never deducted. The margin usually covers them.
     admitted: u64,
     /// When the follower was first seen to have reached the position.
     reached_at: Option<Instant>,
@@ -169,11 +172,15 @@ impl DiskSpace {
         self.spare.load(Relaxed)
     }
 
-    /// Records a follower's [`spare_bytes`](Self::spare_bytes), unless they may be older than its mark.
+    /// Records a follower's [`spare_bytes`](Self::spare_bytes), unless it may have measured them before it reached
+    /// its mark.
     pub(super) fn report(&self, node: NodeId, spare_bytes: u64, ends: LogEnds, now: Instant) {
         let mut reports = self.reports.lock();
-        if reports.get_mut(&node).is_some_and(|previous| !previous.mark.is_measured(ends, now)) {
-            return;
+        if let Some(previous) = reports.get_mut(&node) {
+            previous.heard_at = now;
+            if !previous.mark.is_measured(ends, now) {
+                return;
+            }
         }
 
         // The follower may have written some of these bytes already. They then count twice, until the next report.
@@ -184,7 +191,8 @@ impl DiskSpace {
         let requested_max = self.requested.load(Relaxed).saturating_add(spare_bytes);
         let reached_at = (ends.follower >= ends.leader).then_some(now);
         let mark = Mark { index: ends.leader, admitted, reached_at };
-        reports.insert(node, Report { requested_max, at: now, is_first: since_mark.is_none(), mark });
+        let is_first = since_mark.is_none();
+        reports.insert(node, Report { requested_max, at: now, heard_at: now, is_first, mark });
     }
 
     pub(super) async fn run(self: Arc<Self>) -> Result {
@@ -239,14 +247,15 @@ impl DiskSpace {
     fn majority_limit(&self, own: u64) -> u64 {
         let mut reports = self.reports.lock();
         reports.retain(|_, report| report.at.elapsed() < REPORT_LIFETIME);
-        // Pick the followers with the most space. A silent follower may be down, so it ranks below all that have
-        // reported recently, and is picked only if too few of those are left for a majority. So does a first report.
+        // Pick the followers with the most space. One that may be far behind is picked only if too few others are left
+        // for a majority, and one that may be down is picked last.
         let is_current = |report: &Report| !report.is_first && report.at.elapsed() < self.silence_max;
-        let rank = |report: &Report| (is_current(report), report.requested_max);
+        let is_up = |report: &Report| report.heard_at.elapsed() < self.silence_max;
+        let rank = |report: &Report| (is_current(report), is_up(report), report.requested_max);
         let mut ranked: Vec<_> = reports.values().map(rank).collect();
         ranked.sort_unstable();
         let needed = ranked.into_iter().rev().take(self.majority - 1);
-        needed.map(|(_, requested_max)| requested_max).fold(own, u64::min)
+        needed.map(|(.., requested_max)| requested_max).fold(own, u64::min)
     }
 }
 
@@ -257,7 +266,8 @@ mod tests {
     #[test]
     fn a_lagging_follower_gives_no_space_that_it_will_need_to_catch_up() {
         let dir = tempfile::tempdir().unwrap();
-        let disk = DiskSpace::open(Store::open(dir.path()).unwrap(), dir.path(), 3, REPORT_LIFETIME).unwrap();
+        let timeout = REPORT_LIFETIME / 4;
+        let disk = DiskSpace::open(Store::open(dir.path()).unwrap(), dir.path(), 3, timeout).unwrap();
         let start = Instant::now();
         let limit_after = |step: u32, node, spare_bytes, follower, leader| {
             let ends = LogEnds { follower: Some(follower), leader: Some(leader) };
@@ -272,5 +282,13 @@ mod tests {
         assert_eq!(limit_after(3, 1, 1000, 9, 9), 1000, "it has only just reached the mark");
         assert_eq!(limit_after(4, 1, 700, 9, 9), 1300, "it has freed 300 bytes");
         assert_eq!(limit_after(4, 2, 9000, 0, 9), 1300, "another follower's lag is unknown");
+
+        let long_ago = start - disk.silence_max;
+        disk.reports
+            .lock()
+            .values_mut()
+            .for_each(|report| (report.at, report.heard_at) = (long_ago, long_ago));
+        disk.reports.lock().get_mut(&1).unwrap().mark.index = Some(12);
+        assert_eq!(limit_after(5, 1, 700, 9, 12), 1300, "a follower that lags ranks above one that is down");
     }
 }
