@@ -107,9 +107,9 @@
 //! | the margin | Produce, CreateTopics and CreatePartitions get `KAFKA_STORAGE_ERROR` (56); consumers keep working |
 //! | 1 MiB | JoinGroup, offset commits and InitProducerId with a transactional id get `COORDINATOR_NOT_AVAILABLE` (15) |
 //!
-//! Writes resume within a second after DeleteTopics, DeleteRecords or retention has freed space, or in a cluster within
-//! about an election timeout. There, the leader also refuses these writes unless a majority of the nodes has its margin
-//! free. Because a follower lags, it also needs room for the records of about four election timeouts. A follower
+//! Writes resume within a second after DeleteTopics, DeleteRecords or retention has freed space. A cluster takes about
+//! an election timeout longer. Its leader also refuses these writes unless a majority of the nodes has its margin
+//! free. A follower lags, so it also needs room for the records of about four election timeouts. A follower
 //! outside that majority exits when its disk is full, and needs more space or replacing.
 //!
 //! A node exits if a write or sync fails, as when another program has filled the disk. Start it again, and if the disk

@@ -39,7 +39,7 @@ const PARTITION_BYTES: u64 = 48 << 10;
 const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 /// The time that a follower is allowed to apply an entry, and then to measure its disk.
 const SETTLE_TIME: Duration = MEASURE_INTERVAL.saturating_mul(2);
-/// After this time, a report no longer limits the writes.
+/// After this time, a silent follower no longer limits the writes.
 const REPORT_LIFETIME: Duration = Duration::from_secs(60);
 
 pub(crate) struct DiskSpace {
@@ -80,6 +80,7 @@ struct Report {
 
 /// A position in the leader's Raft log.
 struct Mark {
+    term: u64,
     index: Option<u64>,
     /// The value of `admitted` when the log ended there. It includes writes that were not yet in the log, which
     /// are never deducted. The margin usually covers them.
@@ -93,14 +94,14 @@ struct Mark {
 pub(super) struct LogEnds {
     pub follower: Option<u64>,
     pub leader: Option<u64>,
+    /// The leader's current term.
+    pub term: u64,
 }
 
 impl Mark {
     /// Notes the follower's progress, and returns whether it has had the time to measure its disk since it got here.
     fn is_measured(&mut self, ends: LogEnds, now: Instant) -> bool {
-        // Another leader may have truncated this node's log below the mark.
-        let has_reached = ends.follower >= self.index.min(ends.leader);
-        has_reached && now - *self.reached_at.get_or_insert(now) >= SETTLE_TIME
+        ends.follower >= self.index && now - *self.reached_at.get_or_insert(now) >= SETTLE_TIME
     }
 }
 
@@ -176,6 +177,10 @@ impl DiskSpace {
     /// its mark.
     pub(super) fn report(&self, node: NodeId, spare_bytes: u64, ends: LogEnds, now: Instant) {
         let mut reports = self.reports.lock();
+        // Since a mark of an earlier term, another leader may have admitted writes, or truncated this node's log.
+        if reports.get(&node).is_some_and(|previous| previous.mark.term != ends.term) {
+            reports.remove(&node);
+        }
         if let Some(previous) = reports.get_mut(&node) {
             previous.heard_at = now;
             if !previous.mark.is_measured(ends, now) {
@@ -190,7 +195,7 @@ impl DiskSpace {
 
         let requested_max = self.requested.load(Relaxed).saturating_add(spare_bytes);
         let reached_at = (ends.follower >= ends.leader).then_some(now);
-        let mark = Mark { index: ends.leader, admitted, reached_at };
+        let mark = Mark { term: ends.term, index: ends.leader, admitted, reached_at };
         let is_first = since_mark.is_none();
         reports.insert(node, Report { requested_max, at: now, heard_at: now, is_first, mark });
     }
@@ -246,21 +251,28 @@ impl DiskSpace {
     /// The highest limit that suits this node and enough followers for a majority. The other followers may fill up.
     fn majority_limit(&self, own: u64) -> u64 {
         let mut reports = self.reports.lock();
-        reports.retain(|_, report| report.at.elapsed() < REPORT_LIFETIME);
-        // Pick the followers with the most space. One that may be far behind is picked only if too few others are left
-        // for a majority, and one that may be down is picked last.
+        reports.retain(|_, report| report.heard_at.elapsed() < REPORT_LIFETIME);
+
+        let needed = self.majority - 1;
+        let is_up = |report: &&Report| report.heard_at.elapsed() < self.silence_max;
         let is_current = |report: &Report| !report.is_first && report.at.elapsed() < self.silence_max;
-        let is_up = |report: &Report| report.heard_at.elapsed() < self.silence_max;
-        let rank = |report: &Report| (is_current(report), is_up(report), report.requested_max);
-        let mut ranked: Vec<_> = reports.values().map(rank).collect();
+        let rank = |report: &Report| (is_current(report), report.requested_max);
+        let mut ranked: Vec<_> = reports.values().filter(is_up).map(rank).collect();
+        if ranked.len() < needed {
+            // A silent follower is down, or is catching up. Any of them may complete the majority, so all set the limit.
+            return reports.values().map(|report| report.requested_max).fold(own, u64::min);
+        }
+
+        // Pick the followers with the most space. One that may be far behind is picked only if too few others are left.
         ranked.sort_unstable();
-        let needed = ranked.into_iter().rev().take(self.majority - 1);
-        needed.map(|(.., requested_max)| requested_max).fold(own, u64::min)
+        ranked.into_iter().rev().take(needed).map(|(_, requested_max)| requested_max).fold(own, u64::min)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
 
     #[test]
@@ -269,8 +281,9 @@ mod tests {
         let timeout = REPORT_LIFETIME / 4;
         let disk = DiskSpace::open(Store::open(dir.path()).unwrap(), dir.path(), 3, timeout).unwrap();
         let start = Instant::now();
+        let term = Cell::new(1);
         let limit_after = |step: u32, node, spare_bytes, follower, leader| {
-            let ends = LogEnds { follower: Some(follower), leader: Some(leader) };
+            let ends = LogEnds { follower: Some(follower), leader: Some(leader), term: term.get() };
             disk.report(node, spare_bytes, ends, start + SETTLE_TIME * step);
             disk.majority_limit(u64::MAX)
         };
@@ -288,7 +301,17 @@ mod tests {
             .lock()
             .values_mut()
             .for_each(|report| (report.at, report.heard_at) = (long_ago, long_ago));
+        assert_eq!(disk.majority_limit(u64::MAX), 1300, "either silent follower may be the one that returns");
+
         disk.reports.lock().get_mut(&1).unwrap().mark.index = Some(12);
         assert_eq!(limit_after(5, 1, 700, 9, 12), 1300, "a follower that lags ranks above one that is down");
+        disk.reports.lock().get_mut(&1).unwrap().at = start - REPORT_LIFETIME;
+        assert_eq!(limit_after(6, 1, 700, 9, 12), 1300, "its limit lasts for as long as it reports");
+
+        term.set(3);
+        assert_eq!(limit_after(7, 1, 700, 20, 20), 1300);
+        assert_eq!(limit_after(8, 1, 700, 20, 20), 1300);
+        assert_eq!(limit_after(7, 2, 9000, 9, 20), 1300);
+        assert_eq!(limit_after(8, 2, 9000, 9, 20), 1300, "it has passed only a mark of an earlier term");
     }
 }

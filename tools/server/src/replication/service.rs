@@ -98,7 +98,8 @@ impl Service {
         let receiver = self.raft.metrics();
         let metrics = receiver.borrow_watched();
         let matched = metrics.replication.as_ref().and_then(|followers| *followers.get(&node)?);
-        let ends = LogEnds { follower: matched.map(|entry| entry.index), leader: metrics.last_log_index };
+        let follower = matched.map(|entry| entry.index);
+        let ends = LogEnds { follower, leader: metrics.last_log_index, term: metrics.current_term };
         self.disk.report(node, spare_bytes, ends, Instant::now());
     }
 
