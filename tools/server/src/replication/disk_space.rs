@@ -39,8 +39,6 @@ const PARTITION_BYTES: u64 = 48 << 10;
 const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 /// The time that a follower is allowed to apply an entry, and then to measure its disk.
 const SETTLE_TIME: Duration = MEASURE_INTERVAL.saturating_mul(2);
-/// After this time, a silent follower no longer limits the writes.
-const REPORT_LIFETIME: Duration = Duration::from_secs(60);
 
 pub(crate) struct DiskSpace {
     store: Store,
@@ -250,9 +248,7 @@ impl DiskSpace {
 
     /// The highest limit that suits this node and enough followers for a majority. The other followers may fill up.
     fn majority_limit(&self, own: u64) -> u64 {
-        let mut reports = self.reports.lock();
-        reports.retain(|_, report| report.heard_at.elapsed() < REPORT_LIFETIME);
-
+        let reports = self.reports.lock();
         let needed = self.majority - 1;
         let is_up = |report: &&Report| report.heard_at.elapsed() < self.silence_max;
         let is_current = |report: &Report| !report.is_first && report.at.elapsed() < self.silence_max;
@@ -278,7 +274,7 @@ mod tests {
     #[test]
     fn a_lagging_follower_gives_no_space_that_it_will_need_to_catch_up() {
         let dir = tempfile::tempdir().unwrap();
-        let timeout = REPORT_LIFETIME / 4;
+        let timeout = Duration::from_secs(60);
         let disk = DiskSpace::open(Store::open(dir.path()).unwrap(), dir.path(), 3, timeout).unwrap();
         let start = Instant::now();
         let term = Cell::new(1);
@@ -296,7 +292,7 @@ mod tests {
         assert_eq!(limit_after(4, 1, 700, 9, 9), 1300, "it has freed 300 bytes");
         assert_eq!(limit_after(4, 2, 9000, 0, 9), 1300, "another follower's lag is unknown");
 
-        let long_ago = start - disk.silence_max;
+        let long_ago = start - disk.silence_max * 10;
         disk.reports
             .lock()
             .values_mut()
@@ -305,8 +301,6 @@ mod tests {
 
         disk.reports.lock().get_mut(&1).unwrap().mark.index = Some(12);
         assert_eq!(limit_after(5, 1, 700, 9, 12), 1300, "a follower that lags ranks above one that is down");
-        disk.reports.lock().get_mut(&1).unwrap().at = start - REPORT_LIFETIME;
-        assert_eq!(limit_after(6, 1, 700, 9, 12), 1300, "its limit lasts for as long as it reports");
 
         term.set(3);
         assert_eq!(limit_after(7, 1, 700, 20, 20), 1300);
