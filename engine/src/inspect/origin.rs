@@ -1,8 +1,7 @@
 //! The program that wrote a log directory.
 
-use super::server_nodes::{RAFT_LOG, RAFT_STATE};
 use crate::error::Error;
-use crate::log_dir::LogDir;
+use crate::log_dir::{LogDir, RAFT_LOG, RAFT_STATE};
 
 /// The program that wrote a log directory, according to the files that it keeps there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

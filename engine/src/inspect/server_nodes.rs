@@ -6,19 +6,11 @@
 //! caught up. The follower's files do not show whether it has caught up.
 
 use std::collections::BTreeSet;
-use std::io::{self, ErrorKind};
 
 use crate::error::Error;
-use crate::io::storage::read_small;
-use crate::log_dir::LogDir;
-use crate::offsets_log::wire::Reader;
+use crate::log_dir::{LogDir, RaftState};
 
-pub(super) const RAFT_STATE: &str = "redrive-raft-state";
-pub(super) const RAFT_LOG: &str = "redrive-raft-log";
 pub(super) const RAFT_SNAPSHOT: &str = "redrive-raft-snapshot";
-const MAGICS: [&[u8]; 2] = [b"RDRAFT\0\x01", b"RDRAFT\0\x02"];
-/// The state file grows with the topics and their partitions.
-const STATE_BYTES_MAX: usize = 64 << 20;
 
 /// What the inputs may lack because a node has not caught up with its leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,61 +45,18 @@ impl ServerLag {
         let mut given = BTreeSet::new();
         let mut nodes = 0;
         for dir in dirs {
-            let membership = match Membership::read(dir) {
-                Ok(Some(membership)) => membership,
+            let state = match RaftState::read(dir) {
+                Ok(Some(state)) => state,
                 Ok(None) => continue,
                 // The state file cannot be read, so assume that this is one node of several.
                 Err(_) => return Self::Ids,
             };
             if !dir.is_single_partition() {
-                given.insert(membership.node_id);
+                given.insert(state.node_id);
             }
-            nodes = nodes.max(membership.nodes);
+            nodes = nodes.max(state.nodes);
         }
         if nodes > 1 && given.len() < nodes { Self::Ids } else { Self::None }
-    }
-}
-
-/// A node's place in its cluster.
-struct Membership {
-    node_id: i32,
-    nodes: usize,
-}
-
-impl Membership {
-    /// Returns `None` for a directory that is not a server's.
-    fn read(dir: &LogDir) -> Result<Option<Self>, Error> {
-        let path = dir.root().join(RAFT_STATE);
-        let bytes = match read_small(&**dir.storage(), &path, STATE_BYTES_MAX) {
-            Ok(bytes) => bytes,
-            Err(e) if e.kind() == ErrorKind::NotFound && !may_have_file(dir, RAFT_LOG) => return Ok(None),
-            Err(e) => return Err(Error::io("read", path)(e)),
-        };
-        let Some(membership) = Self::parse(&bytes) else {
-            let damaged = io::Error::new(ErrorKind::InvalidData, "it is damaged, or from a later release");
-            return Err(Error::io("read", path)(damaged));
-        };
-        Ok(Some(membership))
-    }
-
-    /// Parses the state file. Both versions have the magic, the body's length and CRC, a CRC of those two, and the
-    /// body. The body starts with two varints: the node's id and the number of nodes.
-    fn parse(bytes: &[u8]) -> Option<Self> {
-        let frame = MAGICS.iter().find_map(|magic| bytes.strip_prefix(*magic))?;
-        let (length, rest) = frame.split_first_chunk()?;
-        let (body_crc, rest) = rest.split_first_chunk()?;
-        let (_header_crc, rest) = rest.split_first_chunk::<4>()?;
-        let body = rest.get(..u32::from_be_bytes(*length) as usize)?;
-        if crc32c::crc32c(body) != u32::from_be_bytes(*body_crc) {
-            return None;
-        }
-
-        let is_flexible = true;
-        let mut fields = Reader::new(body, is_flexible);
-        let node_id = fields.varint("node id").ok()?;
-        let nodes = fields.varint("number of nodes").ok()?;
-        let nodes = usize::try_from(nodes).ok().filter(|nodes| *nodes > 0)?;
-        Some(Self { node_id, nodes })
     }
 }
 
@@ -116,7 +65,7 @@ impl Membership {
 /// # Errors
 /// [`Error::Io`] if it is a server's, but its state file is missing, damaged or unreadable.
 pub fn is_replicated_by_servers(dir: &LogDir) -> Result<bool, Error> {
-    Ok(Membership::read(dir)?.is_some_and(|membership| membership.nodes > 1))
+    Ok(RaftState::read(dir)?.is_some_and(|state| state.nodes > 1))
 }
 
 /// Whether a server is known to be replacing its partitions with the leader's, one at a time.

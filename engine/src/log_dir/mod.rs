@@ -37,7 +37,7 @@ pub use view::{
     Cluster, Completion, Completions, EPOCH_FOR_EACH_TRANSACTION, LogCopy, LogDir, Notice, NoticeKind,
     PartitionDir, PinnedLog, Replica,
 };
-pub(crate) use view::{Lengths, RootOwner, lock_root, refuse_symlink};
+pub(crate) use view::{Lengths, RAFT_LOG, RAFT_STATE, RaftState, RootOwner, lock_root, refuse_symlink};
 
 #[doc(no_inline)]
 #[doc(hidden)]

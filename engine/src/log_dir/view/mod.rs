@@ -2,7 +2,8 @@
 //!
 //! Start with `log_dir`, which lists partitions with the help of `segments`, `pinned_log` and `foreign_directories`.
 //! `log_copy` opens a log for reading, `completion` looks up its markers, `missing_segments` detects lost records, and
-//! `cluster` chooses among replicas. `notice` has the remarks about skipped files.
+//! `cluster` chooses among replicas. `notice` has the remarks about skipped files, and `raft_state` reads a server's
+//! state file.
 
 mod cluster;
 mod completion;
@@ -12,6 +13,7 @@ mod log_dir;
 mod missing_segments;
 mod notice;
 mod pinned_log;
+mod raft_state;
 mod segments;
 
 pub use cluster::{Cluster, Replica};
@@ -24,4 +26,5 @@ pub(crate) use log_dir::{lock_root, refuse_symlink};
 pub(crate) use missing_segments::Examined;
 pub use notice::{Notice, NoticeKind};
 pub use pinned_log::PinnedLog;
+pub(crate) use raft_state::{RAFT_LOG, RAFT_STATE, RaftState};
 pub(super) use segments::end_of;
