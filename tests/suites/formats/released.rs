@@ -10,13 +10,14 @@ use std::sync::{Arc, Mutex};
 
 use redrive::coordinator::{CoordinatorObserver, ProducerIdFile, ProducerIds as _};
 use redrive::io::FileSystem;
-use redrive::log::{CleanupPolicy, LogConfig};
+use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::log_dir::{LogDir, LogRoot, OpenOptions, RootRecovery};
 use redrive::producer_state::Isolation;
 use redrive::replay::Checkpoints;
 use redrive::store::{Store, StoreError, block_on};
 use redrive::transaction_log::TransactionState;
 use redrive::types::{Offset, ProducerId, TopicPartition};
+use redrive::{Logs, LogsOptions};
 use redrive_tests::files::copy_tree;
 use tempfile::TempDir;
 
@@ -104,6 +105,10 @@ fn a_directory_with_a_failed_sync_recovers() {
 
 /// The stores that version 0.1.0 wrote.
 const FIRST_STORES: [&str; 2] = ["released-56e8cf9/store-clean", "released-56e8cf9/store-killed"];
+
+/// The releases from 0.3.0 on, whose stores all have the same contents.
+const RELEASES_WITH_TABLES: [&str; 8] =
+    ["49cd147e", "5ba78d9e", "a07e51fe", "03efdfc9", "bb092c73", "e254acb6", "b56e8656", "26bd1c9d"];
 
 /// The clock stands still, so that no transaction times out and no id expires.
 fn open_with_transactions_kept(path: &Path) -> Result<Store, StoreError> {
@@ -219,9 +224,7 @@ fn a_store_with_a_journal_and_its_backup_open_with_their_records_and_positions()
 -> Result<(), Box<dyn std::error::Error>> {
     let names =
         |release| ["store-clean", "store-killed", "backup"].map(|name| format!("released-{release}/{name}"));
-    let releases =
-        ["8f83a6d", "49cd147e", "5ba78d9e", "a07e51fe", "03efdfc9", "bb092c73", "e254acb6", "b56e8656"];
-    for name in releases.into_iter().flat_map(names) {
+    for name in ["8f83a6d"].into_iter().chain(RELEASES_WITH_TABLES).flat_map(names) {
         let dir = copy(&name);
         let store = Store::open(&dir)?;
         let orders = store.get_topic("orders").ok_or("no topic")?;
@@ -246,8 +249,7 @@ fn a_store_with_a_journal_and_its_backup_open_with_their_records_and_positions()
 fn a_compacted_table_opens_with_its_latest_values() -> Result<(), Box<dyn std::error::Error>> {
     let names =
         |release| ["store-clean", "store-killed", "backup"].map(|name| format!("released-{release}/{name}"));
-    let releases = ["49cd147e", "5ba78d9e", "a07e51fe", "03efdfc9", "bb092c73", "e254acb6", "b56e8656"];
-    for name in releases.into_iter().flat_map(names) {
+    for name in RELEASES_WITH_TABLES.into_iter().flat_map(names) {
         let dir = copy(&name);
         let table = Store::open(&dir)?.get_topic("stock").ok_or("no topic")?.table()?;
         assert_eq!(table.len()?, 3, "{name}");
@@ -256,6 +258,73 @@ fn a_compacted_table_opens_with_its_latest_values() -> Result<(), Box<dyn std::e
         {
             assert_eq!(table.get(key)?.as_deref(), value.map(str::as_bytes), "{name}: {key}");
         }
+    }
+    Ok(())
+}
+
+/// The values that a consumer with `read_committed` gets from a log.
+fn committed_values(log: &Log) -> Vec<String> {
+    let mut records = log.records(Offset(0), Isolation::ReadCommitted);
+    let mut values = Vec::new();
+    while let Some(record) = records.next().expect("readable") {
+        values.push(String::from_utf8_lossy(record.value.unwrap_or(b"null")).into_owned());
+    }
+    values
+}
+
+#[test]
+fn a_replica_opens_with_every_record_and_can_lead() -> Result<(), Box<dyn std::error::Error>> {
+    for name in ["released-26bd1c9d/replica-clean", "released-26bd1c9d/replica-killed"] {
+        let dir = copy(name);
+        let store = Store::options().replicated().open(&dir)?;
+        assert!(store.suspected_losses()?.is_empty(), "{name}");
+        let broker = store.broker();
+        let orders = store.get_topic("orders").ok_or("no topic")?;
+        let log = |topic, index| broker.partition(topic, index).map(|partition| partition.log().clone());
+
+        // No other replica has confirmed the last record, which this one appended as the leader of epoch 5.
+        assert_eq!(log("orders", 1)?.leader_epochs().latest_epoch(), Some(5), "{name}");
+        assert!(log("orders", 1)?.high_watermark() < Offset(10), "{name}");
+
+        for partition in broker.partitions() {
+            partition.become_leader(6)?;
+            partition.set_high_watermark(partition.offsets().log_end_offset)?;
+        }
+        let numbered = |count, fruit| Vec::from_iter((0..count).map(|n| format!("{n} {fruit}")));
+        assert_eq!(committed_values(&*log("orders", 0)?), numbered(4, "apples"), "{name}");
+        assert_eq!(committed_values(&*log("orders", 1)?), numbered(6, "pears"), "{name}");
+        assert_eq!(committed_values(&*log("stock", 0)?), ["1", "4", "5", "null", "6", "7"], "{name}");
+        assert_eq!(store.position("shipping", &orders, 0)?, Some(3), "{name}");
+        let billing = block_on(broker.describe_transaction(b"billing"))?;
+        assert_eq!(billing.producer().producer_epoch, 4, "{name}");
+        store.close()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn bare_logs_open_with_their_records_and_transactions() -> Result<(), Box<dyn std::error::Error>> {
+    let kept = LogConfig { retention_ms: -1, ..LogConfig::default() };
+    let compacted = LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..kept.clone() };
+    for name in ["released-26bd1c9d/logs-clean", "released-26bd1c9d/logs-killed"] {
+        let dir = copy(name);
+        let logs = Logs::open(&dir, LogsOptions::new(kept.clone()).topic("stock", compacted.clone()))?;
+        assert!(logs.suspected_losses().is_empty(), "{name}");
+
+        // The killed process had not checkpointed its last high watermark.
+        let orders = logs.log("orders", 0)?;
+        orders.sync_and_publish()?;
+        assert_eq!(
+            (orders.last_stable_offset(), orders.log_end_offset()),
+            (Offset(10), Offset(11)),
+            "{name}"
+        );
+        assert_eq!(committed_values(&orders), ["0 apples", "2 apples", "4 apples"], "{name}");
+        assert_eq!(committed_values(&*logs.log("stock", 0)?), ["2", "3"], "{name}");
+
+        let billing = logs.replay()?.get("billing")?.ok_or("no id")?.metadata()?;
+        assert_eq!((billing.producer_id, billing.producer_epoch), (ProducerId(7), 2), "{name}");
+        logs.close()?;
     }
     Ok(())
 }

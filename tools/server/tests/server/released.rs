@@ -1,4 +1,4 @@
-//! Directories written by a released server must always open. See `tests/fixtures/released-56e8cf9/README.md`.
+//! Directories written by a released server must always open. See `tests/fixtures/released-*/README.md`.
 
 use std::fs;
 use std::process::Command;
@@ -9,17 +9,20 @@ use crate::harness::{Socket, eventually};
 use crate::program::{start, stop_and_verify};
 use crate::requests::describe;
 
-/// In both fixtures, "billing" and "shipping" have committed, with producer epochs 3 and 1. Partitions 0 and 1 of
+/// In every fixture, "billing" and "shipping" have committed, with producer epochs 3 and 1. Partitions 0 and 1 of
 /// "orders" hold "apples" and "plums", and partition 0 also holds "crates".
 #[test]
 fn a_released_directory_is_served_with_its_records_and_transactions() {
     // The killed node truncates its partitions to its last snapshot, so "crates" comes from the Raft log.
-    for name in ["server-clean", "server-killed"] {
-        let (fixture, dir) =
-            (redrive_tests::corpus::fixtures().join("released-56e8cf9"), tempfile::tempdir().unwrap());
-        assert!(
-            Command::new("cp").arg("-rT").arg(fixture.join(name)).arg(dir.path()).status().unwrap().success()
-        );
+    for name in [
+        "released-56e8cf9/server-clean",
+        "released-56e8cf9/server-killed",
+        "released-26bd1c9d/server-clean",
+        "released-26bd1c9d/server-killed",
+    ] {
+        let fixture = redrive_tests::corpus::fixtures().join(name);
+        let dir = tempfile::tempdir().unwrap();
+        assert!(Command::new("cp").arg("-rT").arg(fixture).arg(dir.path()).status().unwrap().success());
         let config = || fs::read_to_string(dir.path().join("redrive-store.conf")).unwrap();
         let stored = config();
 
