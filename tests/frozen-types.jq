@@ -1,7 +1,6 @@
 # Prints the public structs and enums that are new since the last release, and that can never gain a field or a variant.
 #
 # The input is a crate's rustdoc JSON, with private items. $released is an array of the same for the last release.
-# It is empty if the crate is new.
 
 # Yields a { path, item } for this item and for each public item below it. Re-exports and type aliases are followed, so a
 # type appears once for each of its paths. $ancestors ends a cycle of re-exports.
@@ -40,7 +39,7 @@ INDEX($released[] | crate_exports; .path) as $released_paths
 | .index as $index
 | [crate_exports | select(.item | is_frozen($index))]
 | group_by(.item.id)[]
-# A type that was renamed or moved keeps its old path too, so it does not count as new.
+# A type that has only gained a path does not count as new.
 | select(any(.path | in($released_paths)) | not)
 | first
 | "\(.item.span.filename):\(.item.span.begin[0]): \(.path)"
