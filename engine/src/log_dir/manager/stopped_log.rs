@@ -18,7 +18,7 @@ use crate::batch::BatchFrame;
 use crate::error::Error;
 use crate::io::storage::{read_small, remove_if_there};
 use crate::io::{FileLock, Overlay, Storage};
-use crate::log::{AppendError, Log, LogOffsets, MarkerRequest, ReadUpTo};
+use crate::log::{AppendError, Log, LogOffsets, MarkerRequest, ReadUpTo, read_epochs};
 use crate::log_dir::JournalRecovery;
 use crate::log_dir::files::layout::CLEAN_SHUTDOWN;
 use crate::log_dir::view::{LogCopy, LogDir, PartitionDir, RootOwner, lock_root, refuse_symlink};
@@ -111,7 +111,10 @@ impl StoppedLog {
         let Self { log, changes, storage, _lock } = self;
         log.roll(now_ms)?;
         let base_offset = log.log_end_offset();
-        let leader_epoch = match log.leader_epochs().latest_epoch() {
+        // A leader that has written nothing leaves an epoch that starts at the log end. The open has dropped it, but only
+        // in memory, so the file assigns the markers' offsets to it.
+        let stored_epoch = read_epochs(&*storage, &log.directory())?.epoch_for_offset(base_offset);
+        let leader_epoch = match log.leader_epochs().latest_epoch().max(stored_epoch) {
             Some(epoch) => epoch,
             None => last_batch_epoch(&log)?,
         };
