@@ -32,6 +32,7 @@ pub use crate::log_dir::changed_files::{ChangeTracker, FileChange};
 pub use crate::log_dir::files::identity::java_properties;
 pub use crate::log_dir::journal_recovery::mark_compacted_copy;
 pub use crate::log_dir::manager::open_for_recovery;
+pub use crate::machine::lease::{FileUsers, is_open_elsewhere};
 pub use crate::machine::mapping::evict_file;
 pub use crate::machine::memory::{free_container_memory, memory_limit};
 pub use crate::machine::memory_bound::{
@@ -57,6 +58,7 @@ pub use crate::segment::config::SegmentConfig;
 pub use crate::segment::index::live::{IndexRefusal, LiveOffsetIndex, LiveTimeIndex};
 pub use crate::segment::recover::{Recovered, RecoveryError};
 pub use crate::segment::segment::{BatchPosition, Segment, SegmentRead, TimestampOffset};
+pub use crate::segment::torn_tail::has_intact_batch;
 pub use crate::segment::writer::{BatchFacts, Incoming, RollReason, SegmentAppendError, SegmentWriter};
 pub use crate::store::config_file::stored_topics;
 pub use crate::store::partitioner::partition_for as partition_for_key;

@@ -10,20 +10,14 @@
 //! mappings, so a lease on one of those would prove nothing.
 //!
 //! Only ext4, XFS and Btrfs are trusted. On overlayfs, for example, a mapping does not prevent a lease.
-#![expect(unsafe_code, reason = "these commands of fcntl have no safe form here")]
 
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 
-use nix::errno::Errno;
-use nix::libc;
-
+use super::lease::{self, FileUsers};
 use super::sending::{evict_split_folio, folio_bytes_max, is_on_evicting_file_system};
-
-/// The command that chooses the signal for a lease break.
-pub(super) const F_SETSIG: libc::c_int = 10;
 
 /// Opens a file again for writing, if it has no name left and its file system is trusted.
 pub(crate) fn reopen(file: &File) -> Option<File> {
@@ -44,7 +38,8 @@ pub(crate) fn reopen(file: &File) -> Option<File> {
 /// # Errors
 /// Any I/O error. That includes a refused lease: leases can be disabled, and need the file's owner.
 pub(crate) fn shorten(file: &File, len: u64) -> io::Result<Option<u64>> {
-    if !is_sole_description(file)? {
+    // Without a name, the file can gain a user only through `/proc`, so the lease need not be held.
+    if !lease::is_granted(file, FileUsers::All)? {
         return Ok(None);
     }
     // The file has no mapping, so no page table needs a change.
@@ -52,20 +47,4 @@ pub(crate) fn shorten(file: &File, len: u64) -> io::Result<Option<u64>> {
     let len = if is_between_folios { len } else { len - len % folio_bytes_max()? };
     file.set_len(len)?;
     Ok(Some(len))
-}
-
-/// Takes a write lease, and gives it up at once. Without a name, the file can gain a user only through `/proc`.
-fn is_sole_description(file: &File) -> io::Result<bool> {
-    // SAFETY: the descriptor is open, and these commands take and return only integers.
-    let control =
-        |command, argument: libc::c_int| unsafe { libc::fcntl(file.as_raw_fd(), command, argument) };
-    // An open during the lease sends a signal. The default, SIGIO, would end the process, whereas SIGURG is ignored.
-    // The kernel forgets this choice with each lease.
-    Errno::result(control(F_SETSIG, libc::SIGURG))?;
-    match Errno::result(control(libc::F_SETLEASE, libc::F_WRLCK)) {
-        Err(Errno::EAGAIN) => return Ok(false),
-        leased => leased?,
-    };
-    Errno::result(control(libc::F_SETLEASE, libc::F_UNLCK))?;
-    Ok(true)
 }

@@ -8,7 +8,7 @@ use std::thread;
 
 use nix::libc;
 
-use super::deleted::F_SETSIG;
+use super::lease::F_SETSIG;
 
 /// Calls `work` while a read lease is held on a file. The lease is released once an open of the file is waiting for it.
 pub(crate) fn with_read_lease<T: Send>(path: &Path, work: impl FnOnce() -> T + Send) -> T {

@@ -4,8 +4,8 @@
 //! here is specific to Kafka. `interpose.rs` is not part of the crate: the simulation includes it.
 //!
 //! The files are independent. `cpu`, `crc`, `prefetch` and `counted` serve the hot loops, `lines` and `pages`
-//! allocate their tables, `mapping`, `uring` and `residency` read files, `sending` passes them to sockets, and
-//! `deleted` shortens them. The `*_probe` files are for tests.
+//! allocate their tables, `mapping`, `uring` and `residency` read files, `sending` passes them to sockets, `lease`
+//! finds their other users, and `deleted` shortens them. The `*_probe` files are for tests.
 
 #[cfg(target_arch = "x86_64")]
 mod clmul;
@@ -17,6 +17,7 @@ pub(crate) mod descriptors;
 pub(crate) mod fork;
 #[cfg(test)]
 pub(crate) mod kernel_probe;
+pub(crate) mod lease;
 #[cfg(test)]
 pub(crate) mod lease_probe;
 pub(crate) mod lines;

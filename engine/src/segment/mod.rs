@@ -51,7 +51,7 @@ mod swap;
 #[cfg(test)]
 mod tests;
 mod time;
-mod torn_tail;
+pub(crate) mod torn_tail;
 mod truncate;
 mod walk;
 pub(crate) mod writer;

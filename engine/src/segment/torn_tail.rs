@@ -84,6 +84,25 @@ pub(crate) fn find_survivor(
     Ok(Survivor::None)
 }
 
+/// Whether the bytes from `from` to the end of the file have an intact batch, or may have. They are then no torn tail.
+///
+/// # Errors
+/// Any read error.
+pub fn has_intact_batch(file: &dyn StorageFile, from: u64) -> io::Result<bool> {
+    let len = file.size()?;
+    if find_survivor(file, from, len, &mut search_budget(len), &|| false)? != Survivor::None {
+        return Ok(true);
+    }
+
+    // The CRC does not cover a batch's length and magic, so a last batch can be intact but for those.
+    let mut header = [0; HEADER_LEN];
+    if read_full_at(file, from, &mut header)? < HEADER_LEN || header == [0; HEADER_LEN] {
+        return Ok(false);
+    }
+    let crc = crc_of_range(file, from + CRC_START as u64, len)?;
+    Ok(header[layout::CRC] == crc.to_be_bytes())
+}
+
 /// The size of the batch, if `header` is a valid header and the batch fits in the `left` bytes that remain.
 fn plausible_size(header: &[u8], left: u64) -> Option<u64> {
     let length = i32::from_be_bytes(*header[layout::LENGTH].first_chunk()?);
