@@ -110,14 +110,15 @@ pub enum Command {
     /// Recover a log directory after an unclean shutdown
     ///
     /// Like a starting broker, truncates each log at its first bad batch, deletes later segments, and rebuilds indexes and
-    /// producer snapshots. The broker must be stopped. File owners and modes are preserved.
+    /// producer snapshots. Removing more than a torn tail needs --accept-data-loss, and keeps a copy. The broker must be
+    /// stopped. File owners and modes are preserved.
     #[command(after_help = recover::EXIT_STATUS)]
     Recover(recover::RecoverArgs),
     /// Estimate the gain from compaction, or write a compacted copy
     ///
     /// Keeps the newest record of each key. Unlike Kafka's cleaner, it also compacts the active segment, up to its first
-    /// open transaction or unreplicated record. The copy has only the selected partitions, whose directories can replace
-    /// those of a stopped broker. LOG_DIR is never changed.
+    /// open transaction or unreplicated record. The topic's own settings apply. The copy has only the selected partitions,
+    /// whose directories can replace those of a stopped broker. LOG_DIR is never changed.
     #[command(after_help = compact::EXIT_STATUS)]
     Compact(compact::CompactArgs),
     /// Print a shell completion script
@@ -140,8 +141,8 @@ pub(super) enum AddedCommand {
     /// Copy the coordinators' logs or other topics from a live cluster
     ///
     /// Fetches the raw batches of __transaction_state, __consumer_offsets or --topic from each leader into a log directory
-    /// that the other commands can read. Run it again to resume or update the copy. It needs READ on those topics, and
-    /// never changes the cluster.
+    /// that the other commands can read. Run it again to resume or update the copy; records that an update removes are
+    /// kept in DIR.redrive-backup.N. It needs READ on those topics, and never changes the cluster.
     #[command(after_help = help::CLUSTER_EXIT_STATUS)]
     Mirror(mirror::MirrorArgs),
     /// Record when a live cluster's coordinators are unavailable

@@ -10,6 +10,7 @@ use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
 use super::help::with_examples;
 use crate::commands::abort::AbortFlags;
+use crate::commands::compact::CompactFlags;
 use crate::commands::describe::DescribeFlags;
 use crate::commands::dump::DumpFlags;
 use crate::commands::find_hanging::FindHangingFlags;
@@ -94,7 +95,7 @@ fn with_own_flags(command: Command) -> Command {
         "checkpoint" => ["lenient", "identity", "checkpoint"]
             .into_iter()
             .fold(command, |command, id| command.mut_arg(id, |arg| arg.hide(true))),
-        "compact" => add::<LimitFlags>(command),
+        "compact" => add::<CompactFlags>(command),
         "verify" => add::<LimitFlags>(command),
         "profile" => add::<ProfileFlags>(command).mut_arg("directories", |dirs| {
             dirs.required(false).required_unless_present_any(["broker_log", "bootstrap_server"])

@@ -11,6 +11,7 @@ use super::definition::definition;
 pub use super::definition::{CompletionsArgs, ManArgs};
 use crate::failure::{Failure, Status};
 use crate::output::console::Console;
+use crate::output::destination::check_outside_logs;
 
 /// Prints the completions of a shell.
 ///
@@ -50,7 +51,7 @@ pub fn man(args: &ManArgs, console: &mut Console) -> Result<Status, Failure> {
 }
 
 fn write_pages(dir: &Path, pages: &[(String, clap::Command)]) -> Result<(), Failure> {
-    fs::create_dir_all(dir).map_err(|e| Failure::writing(dir, e))?;
+    fs::create_dir_all(check_outside_logs(dir, &[])?).map_err(|e| Failure::writing(dir, e))?;
     for (name, page) in pages {
         let path = dir.join(format!("{name}.1"));
         let mut text = Vec::new();

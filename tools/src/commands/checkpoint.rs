@@ -14,8 +14,9 @@ use serde::Serialize;
 use crate::failure::{Failure, Status};
 use crate::input::coverage::Coverage;
 use crate::input::load::{Format, IdentityArg, LoadArgs, LoadFlags, shown_path};
-use crate::input::paths::{Access, is_inside, resolve};
+use crate::input::paths::{Access, resolve};
 use crate::output::console::{Console, Style};
+use crate::output::destination::{check_outside_logs, create_private_directory, with_private_files};
 use crate::output::json::{ErrorJson, RefusedJson, path_text, write_line};
 use crate::output::text::{counted, size};
 use crate::process::memory;
@@ -30,7 +31,7 @@ pub(crate) struct CheckpointArgs {
     #[arg(value_name = "LOG_DIR", required = true)]
     directories: Vec<PathBuf>,
 
-    /// Directory for the checkpoints, outside LOG_DIR; created if missing
+    /// Directory for the checkpoints, which only this user can read; created if missing
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
 
@@ -74,20 +75,16 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
 
     let directories = resolve(&args.directories, Access::Partitions, console)?;
     let mut loader = args.load.open(&directories, &args.flags, console)?;
-    let out = shown_path(&args.out);
-    // A broker refuses to start if its log directory has an unknown subdirectory.
-    if let Some(dir) = loader.replay.directories()?.iter().find(|dir| is_inside(&args.out, dir.root())) {
-        let root = shown_path(dir.root());
-        return Err(Failure::Usage(format!("{out} is inside {root}: choose an --out directory outside it")));
-    }
+    let inputs = loader.replay.directories()?;
+    let out = check_outside_logs(&args.out, &Vec::from_iter(inputs.iter().map(|dir| dir.root())))?;
 
     loader.replay = loader.replay.durable_only(true);
     let counts_live_bytes = false;
     let load = loader.run(counts_live_bytes, console)?;
     let view = load.report(console);
-    std::fs::create_dir_all(&args.out).map_err(|source| Failure::Output { to: out, source })?;
+    create_private_directory(&out)?;
 
-    let checkpoints = Checkpoints::In(args.out.clone());
+    let checkpoints = Checkpoints::In(out);
     let stop_if_cancelled =
         |_| if load.cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
     // Returns the partition's number with the result of its write, or `None` if the load refused the partition.
@@ -102,8 +99,10 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
             .map(|bytes| WrittenCheckpoint { partition, ids, end_offset, covered_bytes, bytes });
         Some((partition, written))
     };
-    let results: Vec<_> =
-        load.pool()?.install(|| load.loaded.partitions.par_iter().filter_map(|one| write(one)).collect());
+    let pool = load.pool()?;
+    let results: Vec<_> = with_private_files(|| {
+        pool.install(|| load.loaded.partitions.par_iter().filter_map(|one| write(one)).collect())
+    });
     load.check_interrupt()?;
     memory::restart_if_cause_of(results.iter().filter_map(|(_, result)| result.as_ref().err()));
 

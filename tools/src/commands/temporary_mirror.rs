@@ -16,6 +16,7 @@ use crate::exit::DeleteOnExit;
 use crate::failure::Failure;
 use crate::input::load::{LoadArgs, Loader, QueryFlags};
 use crate::output::console::Console;
+use crate::output::destination::{PRIVATE, check_outside_logs};
 
 /// A fresh copy of the coordinators' topics, which is deleted when this is dropped.
 pub(crate) struct TemporaryMirror {
@@ -34,9 +35,11 @@ pub(crate) struct MirrorPlace {
 
 impl MirrorPlace {
     pub(crate) fn create() -> Result<Self, Failure> {
-        // Reading the topic needs an ACL, so other users must not see the copy.
-        let parent = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
-        let parent = parent.map_err(|error| mirror::unusable(&env::temp_dir(), &error.to_string()))?;
+        let directory = env::temp_dir();
+        check_outside_logs(&directory, &[])
+            .map_err(|error| mirror::unusable(&directory, &error.to_string()))?;
+        let parent = tempfile::Builder::new().permissions(Permissions::from_mode(PRIVATE)).tempdir();
+        let parent = parent.map_err(|error| mirror::unusable(&directory, &error.to_string()))?;
         Ok(Self { _on_exit: DeleteOnExit::new(parent.path()), parent })
     }
 

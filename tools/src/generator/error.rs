@@ -3,13 +3,13 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::output::staging::StagingError;
+use crate::output::destination::OutputError;
 
 /// A generator error. Nothing was changed unless the variant says otherwise.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum GenerateError {
-    /// The specification is invalid.
+    /// The specification is invalid, or the output would do harm where it is.
     #[error("{0}")]
     Spec(String),
     /// The output exists and is not an empty directory.
@@ -66,11 +66,12 @@ impl GenerateError {
     }
 }
 
-impl From<StagingError> for GenerateError {
-    fn from(error: StagingError) -> Self {
+impl From<OutputError> for GenerateError {
+    fn from(error: OutputError) -> Self {
         match error {
-            StagingError::Occupied { path } => Self::Occupied { path },
-            StagingError::Io { operation, path, source } => Self::Io { operation, path, source },
+            OutputError::InLogDirectory { .. } | OutputError::Shared { .. } => Self::Spec(error.to_string()),
+            OutputError::Occupied { path } => Self::Occupied { path },
+            OutputError::Io { operation, path, source } => Self::Io { operation, path, source },
         }
     }
 }

@@ -26,7 +26,6 @@ use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use redrive::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 
-use super::backup::back_up;
 use super::error::GenerateError;
 use super::offsets::{OffsetsPlan, OffsetsSpec};
 use super::out::{end_offsets, finish_partition};
@@ -38,6 +37,7 @@ use super::spec::Spec;
 use super::summary::Summary;
 use super::workload::Workload;
 use crate::input::preflight::preflight;
+use crate::output::backup::back_up;
 
 /// Replaces all segments of `__transaction_state` in a stopped broker's log directory, holding the broker's lock.
 ///
@@ -98,7 +98,7 @@ fn replace(
     // Read and validate everything before the first write.
     let destinations = destinations(&storage, &partitions)?;
     let checkpoints = Checkpoints::read(dir.root())?;
-    let old_files = partitions.iter().map(|path| Ok((*path, log_files(path)?)));
+    let old_files = partitions.iter().map(|path| Ok((path.to_path_buf(), log_files(path)?)));
     let old_files = old_files.collect::<Result<Vec<_>, GenerateError>>()?;
 
     let assignment = assign(workload, observer)?;
@@ -106,7 +106,8 @@ fn replace(
     let written = write_all(workload, &assignment, &destinations, observer)?;
 
     let root = dir.root();
-    let backup = back_up(root, &old_files)?;
+    let root_files = [RECOVERY_POINTS, HIGH_WATERMARKS, LOG_STARTS, CLEANER_OFFSETS, CLEAN_SHUTDOWN];
+    let backup = back_up(root, &root_files.map(|name| root.join(name)), &old_files)?;
     tracing::info!(?backup, layout.topic, "backed up the log");
     observer.backed_up(&backup);
 

@@ -11,9 +11,8 @@
 //! 1. `spec` says what to generate, and `plan` derives the counts and assigns `ids` to partitions.
 //! 2. `run` writes the partitions in parallel. In each, `schedule` interleaves transactions, `life` gives the states of
 //!    one transaction, and `batch` encodes them. `offsets` does all that for `__consumer_offsets`.
-//! 3. `segments` writes the files. `out` puts them in a new directory, and `into` in a broker's, after a `backup`.
+//! 3. `segments` writes the files. `out` puts them in a new directory, and `into` in a broker's, after a backup.
 
-mod backup;
 mod batch;
 mod error;
 mod ids;

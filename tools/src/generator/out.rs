@@ -24,7 +24,7 @@ use super::segments::{Destination, write_file, write_snapshots};
 use super::spec::Spec;
 use super::summary::Summary;
 use super::workload::Workload;
-use crate::output::staging::Target;
+use crate::output::staging::{Content, Target};
 
 /// The number of the random stream from which the topic id is drawn.
 const STREAM: u64 = u64::MAX - 1;
@@ -63,9 +63,9 @@ fn create(
     observer: &mut dyn Observer,
 ) -> Result<Summary, GenerateError> {
     let LogLayout { topic, seed, partitions, .. } = workload.layout();
-    let target = Target::find(out)?;
+    let target = Target::find(out, &[])?;
     let assignment = assign(workload, observer)?;
-    let staging = target.stage("generating")?;
+    let staging = target.stage("generating", Content::Synthetic)?;
     let root = staging.directory();
 
     let topic_id = topic_id(seed);

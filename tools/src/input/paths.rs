@@ -13,7 +13,6 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
@@ -491,24 +490,4 @@ fn search(top: &Path) -> Result<Vec<PathBuf>, Failure> {
         return Err(hint.unwrap_or_else(|| not_a_log_dir(top, advice)));
     }
     Ok(found)
-}
-
-/// Whether a path, which need not exist, is inside a log directory or its partitions, through any symlinks and mounts.
-pub(crate) fn is_inside(path: &Path, root: &Path) -> bool {
-    // A directory is identified by its device and inode, which are the same under each of its paths.
-    let identity = |path: &Path| {
-        let found = fs::metadata(path).ok().filter(fs::Metadata::is_dir)?;
-        Some((found.dev(), found.ino()))
-    };
-    let below = fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());
-    let directories: HashSet<_> = std::iter::once(root.to_path_buf())
-        .chain(below)
-        .filter_map(|directory| identity(&directory))
-        .collect();
-
-    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
-    let Some(nearest_existing) = path.ancestors().find_map(|above| above.canonicalize().ok()) else {
-        return false;
-    };
-    nearest_existing.ancestors().filter_map(identity).any(|directory| directories.contains(&directory))
 }

@@ -4,9 +4,12 @@
 //!   `html` builds reports.
 //! - For programs: `json`, `row` (the state of one id), `metrics` and `hlog` (histograms).
 //! - `markers` shows the markers of a prepared transaction in both forms.
-//! - `staging` creates the directory of an `--out` option.
+//! - For files: `destination` has the rules for their place and permissions, `staging` creates the directory of an `--out`
+//!   option, and `backup` keeps the logs that a command replaces.
 
+pub(crate) mod backup;
 pub mod console;
+pub(crate) mod destination;
 pub(crate) mod hlog;
 pub mod html;
 pub mod json;

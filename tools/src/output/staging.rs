@@ -3,43 +3,27 @@
 //! A command writes into a hidden *staging* directory, and *publishes* it when it is complete. So a failed or
 //! interrupted run leaves no partial output.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use super::destination::{
+    OutputError, PRIVATE, check_not_shared, check_parent_outside_logs, create_private_directory, make_private,
+};
 use crate::exit::DeleteOnExit;
-use crate::failure::Failure;
 use crate::restart;
 
 /// Created by `mkfs.ext4`, and readable only by root.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// The directory could not be created.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum StagingError {
-    /// The path is occupied.
-    #[error("{} is not an empty directory: choose a new or empty one", path.display())]
-    Occupied {
-        /// The path as the user gave it.
-        path: PathBuf,
-    },
-    /// The operating system refused.
-    #[error("cannot {operation} {}: {source}", path.display())]
-    Io {
-        /// The failed operation, as a verb.
-        operation: &'static str,
-        /// The file or directory.
-        path: PathBuf,
-        /// The operating system error.
-        source: io::Error,
-    },
-}
-
-impl StagingError {
-    fn io(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        let path = path.to_path_buf();
-        move |source| Self::Io { operation, path, source }
-    }
+/// Whether other users may read an output.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Content {
+    /// It has a log's records.
+    Private,
+    /// It is made up, so the umask decides.
+    Synthetic,
 }
 
 /// The canonical output path, which is absent or an empty directory.
@@ -50,12 +34,14 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Validates the path. Its parent must exist.
-    pub(crate) fn find(out: &Path) -> Result<Self, StagingError> {
-        let occupied = || StagingError::Occupied { path: out.to_path_buf() };
+    /// Validates the path. Its parent must exist. `inputs` are the log directories that the command reads.
+    pub(crate) fn find(out: &Path, inputs: &[&Path]) -> Result<Self, OutputError> {
+        check_parent_outside_logs(out, inputs)?;
+        let occupied = || OutputError::Occupied { path: out.to_path_buf() };
         let path = match fs::canonicalize(out) {
             Ok(found) => {
                 check_empty(out)?;
+                check_not_shared(out)?;
                 found
             }
             // The path does not exist. The second test leaves a dangling symlink to the next arm, as an error.
@@ -63,9 +49,9 @@ impl Target {
                 let parent = out.parent().filter(|parent| !parent.as_os_str().is_empty());
                 let parent = parent.unwrap_or(Path::new("."));
                 let name = out.file_name().ok_or_else(occupied)?;
-                fs::canonicalize(parent).map_err(StagingError::io("open", parent))?.join(name)
+                fs::canonicalize(parent).map_err(OutputError::io("open", parent))?.join(name)
             }
-            Err(e) => return Err(StagingError::io("open", out)(e)),
+            Err(e) => return Err(OutputError::io("open", out)(e)),
         };
         match path.parent() {
             Some(parent) => Ok(Self { parent: parent.to_path_buf(), path }),
@@ -76,14 +62,17 @@ impl Target {
 
     /// Creates a staging directory next to the target, or inside the target if that cannot be replaced by a rename.
     /// `doing` becomes part of its name, as in `.sample.generating-1234`.
-    pub(crate) fn stage(self, doing: &str) -> Result<Staging, StagingError> {
+    pub(crate) fn stage(self, doing: &str, content: Content) -> Result<Staging, OutputError> {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
         let name = format!(".{name}.{doing}-{}", std::process::id());
         let inside = self.path.join(&name);
         let beside = self.parent.join(&name);
         let target_exists = self.path.exists();
         let mut directory = if target_exists { inside.clone() } else { beside.clone() };
-        fs::create_dir(&directory).map_err(StagingError::io("create", &directory))?;
+        // The staging directory may replace the target, so it must not be open to more users.
+        let target_mode = fs::metadata(&self.path).map_or(0o777, |target| target.mode() & 0o777);
+        let mode = if content == Content::Private { PRIVATE } else { target_mode | PRIVATE };
+        DirBuilder::new().mode(mode).create(&directory).map_err(OutputError::io("create", &directory))?;
 
         // A rename can replace an existing target only if it is empty, so not if it has `lost+found`.
         let is_empty_target = target_exists && fs::symlink_metadata(self.path.join(LOST_AND_FOUND)).is_err();
@@ -97,12 +86,16 @@ impl Target {
         }
 
         let on_exit = Some(DeleteOnExit::new(&directory));
-        Ok(Staging { directory, target: self, is_published: false, on_exit })
+        let staging = Staging { directory, target: self, is_published: false, on_exit };
+        if content == Content::Private && staging.directory == inside {
+            make_private(&staging.target.path)?;
+        }
+        Ok(staging)
     }
 }
 
 /// Refuses a file, and a directory that has anything but `lost+found`.
-fn check_empty(out: &Path) -> Result<(), StagingError> {
+fn check_empty(out: &Path) -> Result<(), OutputError> {
     let is_lost_and_found = |entry: io::Result<fs::DirEntry>| {
         entry.is_ok_and(|entry| {
             entry.file_name() == LOST_AND_FOUND && entry.file_type().is_ok_and(|kind| kind.is_dir())
@@ -111,9 +104,9 @@ fn check_empty(out: &Path) -> Result<(), StagingError> {
     let is_empty = match fs::read_dir(out) {
         Ok(mut entries) => entries.all(is_lost_and_found),
         Err(e) if e.kind() == ErrorKind::NotADirectory => false,
-        Err(e) => return Err(StagingError::io("list", out)(e)),
+        Err(e) => return Err(OutputError::io("list", out)(e)),
     };
-    if is_empty { Ok(()) } else { Err(StagingError::Occupied { path: out.to_path_buf() }) }
+    if is_empty { Ok(()) } else { Err(OutputError::Occupied { path: out.to_path_buf() }) }
 }
 
 /// A directory that is deleted on drop, or at an early exit, unless it was published.
@@ -133,7 +126,7 @@ impl Staging {
 
     /// Moves the staged contents to the target, durably. The contents must already be synced. The move is atomic,
     /// unless they were staged inside the target.
-    pub(crate) fn publish(mut self) -> Result<PathBuf, StagingError> {
+    pub(crate) fn publish(mut self) -> Result<PathBuf, OutputError> {
         let Target { path, parent } = self.target.clone();
         let is_inside = self.directory.starts_with(&path);
         restart::forbid();
@@ -143,13 +136,13 @@ impl Staging {
         // A rename replaces only an empty directory. The target is not empty if the staging directory is inside it.
         let moved =
             if is_inside { move_entries(&self.directory, &path) } else { fs::rename(&self.directory, &path) };
-        moved.map_err(StagingError::io("create", &path))?;
+        moved.map_err(OutputError::io("create", &path))?;
         self.is_published = true;
 
         let changed = if is_inside { &path } else { &parent };
         File::open(changed)
             .and_then(|changed| changed.sync_all())
-            .map_err(StagingError::io("sync", changed))?;
+            .map_err(OutputError::io("sync", changed))?;
         Ok(path)
     }
 }
@@ -186,32 +179,9 @@ impl Drop for Staging {
     }
 }
 
-impl From<StagingError> for Failure {
-    fn from(error: StagingError) -> Self {
-        Self::Input(error.to_string())
-    }
-}
-
-/// Prepares an `--out` directory that is filled in place. It must be new or empty, and outside a broker's log directory.
-pub(crate) fn create_empty_directory(out: &Path) -> Result<(), Failure> {
-    let absolute = std::path::absolute(out).map_err(StagingError::io("open", out))?;
-    let existing = absolute.ancestors().find_map(|path| fs::canonicalize(path).ok()).unwrap_or_default();
-    check_outside_log_directories(out, &existing, &[])?;
-    fs::create_dir_all(out).map_err(StagingError::io("create", out))?;
-    Ok(check_empty(out)?)
-}
-
-/// Refuses an `--out` whose `canonical` path is in one of `inputs` or in a broker's log directory. A broker does not
-/// start if its log directory contains a directory that is not a partition.
-pub(crate) fn check_outside_log_directories(
-    out: &Path,
-    canonical: &Path,
-    inputs: &[PathBuf],
-) -> Result<(), Failure> {
-    let is_log_directory =
-        |dir: &&Path| inputs.iter().any(|input| input == dir) || dir.join("meta.properties").exists();
-    let Some(dir) = canonical.ancestors().find(is_log_directory) else { return Ok(()) };
-    let out = out.display();
-    let dir = dir.display();
-    Err(Failure::Usage(format!("--out {out} is inside the log directory {dir}; choose a path outside it")))
+/// Prepares a private `--out` directory that is filled in place. It must be new or empty.
+pub(crate) fn create_empty_directory(out: &Path) -> Result<(), OutputError> {
+    create_private_directory(&check_parent_outside_logs(out, &[])?)?;
+    check_empty(out)?;
+    make_private(out)
 }

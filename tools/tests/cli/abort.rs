@@ -17,12 +17,9 @@ use crate::common::{
 };
 use crate::find_hanging::{late_data, transaction};
 
-/// The warning when no metadata log gives the replica assignment.
-const UNKNOWN_REPLICAS: &str = "redrive: it is unknown whether the partition has other replicas: a marker on only one replica \
-                                is lost, or makes the replicas diverge\n";
-
+/// Most directories here have no metadata log, so this accepts that the replicas are unknown.
 fn abort(root: &Path, args: &[&str]) -> Run {
-    redrive(["abort", root.to_str().expect("text")].into_iter().chain(args.iter().copied()))
+    redrive(["abort", root.to_str().expect("text"), "--accept-data-loss"].iter().chain(args))
 }
 
 /// Marks a directory as cleanly shut down.
@@ -49,7 +46,7 @@ fn a_hanging_transaction_is_aborted() {
     // A dry run gives the same answer however the transaction is named.
     let dry = abort(&root, &args(&["--dry-run"])).expect(0);
     let notice = "redrive: this was a dry run: nothing was changed\n";
-    assert_eq!(dry.stderr, format!("{UNKNOWN_REPLICAS}{notice}"));
+    assert_eq!(dry.stderr, notice);
 
     let dry_json = abort(&root, &args(&["--dry-run", "--format", "json"])).expect(0).json();
     let by_offset = ["hang-0", "--start-offset", "33", "--dry-run", "--format", "ndjson"];
@@ -62,7 +59,7 @@ fn a_hanging_transaction_is_aborted() {
 
     let run = abort(&root, &args(&["--in-place"])).expect(0);
     let predicted = run.text().replacen("aborted", "would abort", 1).replace("moved", "would move");
-    assert_eq!((&predicted[..], &run.stderr[..]), (dry.text(), UNKNOWN_REPLICAS));
+    assert_eq!((&predicted[..], &run.stderr[..]), (dry.text(), ""));
 
     for part in [
         "hang-0  aborted the transaction of producer 8 epoch 0, open since offset 33\n",
@@ -120,6 +117,16 @@ fn a_hanging_transaction_is_aborted() {
         1,
         "open transactions: producer 9 since offset 34",
     );
+}
+
+#[test]
+fn the_marker_gets_the_epoch_of_a_leader_that_has_written_nothing() {
+    let (_dir, root) = hanging();
+    // The log ends at offset 83.
+    fs::write(root.join("hang-0/leader-epoch-checkpoint"), "0\n2\n0 0\n2 83\n").expect("written");
+    let aborted = abort(&root, &["hang-0", "--producer-id", "8", "--in-place", "--format", "json"]);
+    assert_eq!(aborted.expect(0).json()["leaderEpoch"], 2);
+    assert!(!redrive(["verify", root.to_str().expect("text")]).text().contains("epoch-mismatch"));
 }
 
 /// Checks that both modes explain the refusal and write nothing.
@@ -310,7 +317,8 @@ fn replicas_in_the_metadata_log_rule_out_an_offline_abort() {
 
     let assert_allowed = || {
         assert_eq!(advises("or, as it has no other replica, after"), [true; 2]);
-        let run = abort(&root, &[&args[..], &["--dry-run", "--format", "json"]].concat()).expect(0);
+        let without_consent = ["abort", root.to_str().expect("text"), "--dry-run", "--format", "json"];
+        let run = redrive(without_consent.iter().chain(&args)).expect(0);
         assert_eq!(run.json()["replicas"], json!([300]));
         assert_eq!(run.stderr, "redrive: this was a dry run: nothing was changed\n");
     };

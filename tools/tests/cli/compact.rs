@@ -54,7 +54,10 @@ fn checked_copy(root: &Path, out: &Path, args: &[&str]) -> Value {
     let dry = compact(root, &with(&["--dry-run", "--format", "json"])).expect(0).json();
     assert!(before == state(root), "a dry run changed {root:?}");
 
-    let made = compact(root, &[args, &["--format", "json", "--out", text(out)]].concat()).expect(0).json();
+    let made =
+        compact(root, &[args, &["--format", "json", "--accept-data-loss", "--out", text(out)]].concat())
+            .expect(0)
+            .json();
     assert!(before == state(root), "a copy changed {root:?}");
     // The delete horizon depends on the current time, and so does the size of a compressed batch that has one.
     let slack = if args.is_empty() { 0 } else { 20 };

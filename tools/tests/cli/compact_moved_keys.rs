@@ -145,6 +145,7 @@ fn a_topic_that_is_too_large_to_check_is_compacted_and_keeps_its_expired_tombsto
         root.to_str().unwrap(),
         "--topic=users",
         "--memory=6M",
+        "--accept-data-loss",
         "--out",
         copy.to_str().unwrap(),
     ]);

@@ -65,7 +65,7 @@ fn an_output_that_is_occupied_or_inside_the_input_is_refused() {
         PathBuf::from("copy"),
         PathBuf::from("/proc/self/cwd/copy"),
     ] {
-        assert_refused(dir.path(), &mut into(&out), 2, "choose an --out directory outside it");
+        assert_refused(dir.path(), &mut into(&out), 2, "choose a path outside it");
     }
 
     for out in ["full", "full/file", "nowhere", "absent/copy"] {
@@ -124,7 +124,7 @@ fn a_bind_mount_of_the_input_is_refused_and_other_mounts_are_accepted() {
 
     for bound in ["\"$1\" \"$2\"", "\"$1/__transaction_state-0\" \"$2\""] {
         let mut unshare = mounted(&format!("--bind {bound}"), "/copy");
-        assert_refused(dir.path(), &mut unshare, 2, "choose an --out directory outside it");
+        assert_refused(dir.path(), &mut unshare, 2, "choose a path outside it");
     }
     for mount in ["-t tmpfs none \"$2\"", "-t tmpfs none \"$2\" && mkdir -m 0 \"$2/lost+found\""] {
         finish(&mut mounted(mount, "")).expect(0);
@@ -147,7 +147,9 @@ fn uncleanable(dir: &Path, args: &[&str], kind: &str, part: &str) -> Value {
 
     let dry = compact(&root, &[args, &["--dry-run", "--format", "json"]].concat()).expect(1).json();
     let out = dir.join("out");
-    let run = compact(&root, &[args, &["--out", text(&out), "--format", "json"]].concat()).expect(1);
+    let run =
+        compact(&root, &[args, &["--out", text(&out), "--accept-data-loss", "--format", "json"]].concat())
+            .expect(1);
     assert_contains(&run.stderr, "no copy was made");
     assert!(before == state(dir), "something was changed");
     assert_eq!(figures(&run.json()), figures(&dry));

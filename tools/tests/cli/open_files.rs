@@ -40,10 +40,10 @@ fn a_log_with_more_segments_than_open_files_is_read_recovered_and_changed() {
     assert_eq!(records("read d orders-0"), count);
 
     run("recover d --in-place");
-    run("abort d orders-0 --producer-id 7 --even-if-undecided --in-place");
+    run("abort d orders-0 --producer-id 7 --even-if-undecided --accept-data-loss --in-place");
     run("verify d");
     run("find-hanging d");
     assert_eq!(records("read d orders-0 --latest --isolation read-committed"), count - 1);
-    run("compact d --topic orders --out compacted");
+    run("compact d --topic orders --accept-data-loss --out compacted");
     assert_eq!(records("read compacted orders-0 --isolation read-committed"), count - 1);
 }

@@ -248,7 +248,14 @@ fn segments_after_a_truncation_are_deleted() {
 
     let (_clean, root) = make();
     let before = files_in(&root.join("events-0"), "log");
-    let (report, _dir, root) = recover_in_every_format(&make, &[]);
+    let size_of =
+        |files: Vec<PathBuf>| files.iter().map(|file| fs::metadata(file).expect("there").len()).sum::<u64>();
+    let bytes_before = size_of(before.clone());
+    let (report, _dir, root) = recover_in_every_format(&make, &["--accept-data-loss"]);
+    let mut kept = paths_below(&root.join("events-0"));
+    kept.retain(|path| path.to_string_lossy().contains("redrive-removed-"));
+    assert_eq!(size_of(kept) + size_of(files_in(&root.join("events-0"), "log")), bytes_before);
+
     let events = partition(&report, "events", 0);
     let gone: Vec<i64> = before[before.len() - 2..].iter().map(|path| base_offset(path)).collect();
     assert_eq!(events["dropped"], Value::from(gone));
@@ -270,6 +277,66 @@ fn segments_after_a_truncation_are_deleted() {
         text.contains("1 segment would be truncated") && text.contains(" · 2 segments would be deleted\n"),
         "{text}"
     );
+}
+
+#[test]
+fn only_a_torn_tail_is_removed_without_consent() {
+    // The log has three batches of equal size. Each row has its damage, the recovery point, and whether that is torn.
+    type Damage = fn(&mut Vec<u8>, usize);
+    let cases: [(&str, Damage, Option<i64>, bool); 9] = [
+        ("the last batch is incomplete", |log, _| _ = log.pop(), None, true),
+        ("zeros follow the batches", |log, _| log.extend([0; 100]), Some(3), true),
+        ("an unflushed last batch is corrupt", |log, size| log[3 * size - 2] ^= 1, Some(2), true),
+        ("a flushed last batch is corrupt", |log, size| log[3 * size - 2] ^= 1, Some(3), false),
+        ("the last batch is corrupt and may be flushed", |log, size| log[3 * size - 2] ^= 1, None, false),
+        ("an intact batch follows a corrupt one", |log, size| log[2 * size - 2] ^= 1, Some(0), false),
+        ("an intact batch follows zeros", |log, size| log[size..2 * size].fill(0), Some(0), false),
+        ("a length hides the next batch", |log, size| log[size + 9] ^= 1, Some(0), false),
+        ("only the last batch's length is wrong", |log, size| log[2 * size + 9] ^= 1, Some(0), false),
+    ];
+    for (case, damage, recovery_point, is_torn) in cases {
+        for name in ["orders-0".to_owned(), format!("orders-0.{:a<32}-future", "")] {
+            let dir = scratch_dir().unwrap();
+            let batches =
+                [0, 1, 2].map(|offset| BatchSpec::single(offset, b"k".to_vec(), Some(b"value".to_vec())));
+            let segment = write_topic(dir.path(), &name, &batches);
+            write_topic(dir.path(), "other-0", &batches);
+            let mut log = fs::read(&segment).unwrap();
+            damage(&mut log, batches[0].encode().len());
+            fs::write(&segment, &log).unwrap();
+            if let Some(offset) = recovery_point {
+                let checkpoint = format!("0\n1\norders 0 {offset}\n");
+                fs::write(dir.path().join("recovery-point-offset-checkpoint"), checkpoint).unwrap();
+            }
+
+            let before = common::files(dir.path());
+            assert_eq!(
+                dry_run(dir.path(), &[]).err.contains("--accept-data-loss"),
+                !is_torn,
+                "{name}: {case}"
+            );
+            let plain = run(dir.path(), &["--in-place"]);
+            assert_eq!(
+                plain.status == 3 && before == common::files(dir.path()),
+                !is_torn,
+                "{case}: {plain:?}"
+            );
+
+            run(dir.path(), &["--in-place", "--accept-data-loss"]);
+            let left = fs::read(&segment).unwrap();
+            let kept = fs::read(segment.with_file_name(format!(
+                "redrive-removed-{:020}-from-byte-{}",
+                0,
+                left.len()
+            )));
+            assert!(left.len() < log.len(), "{name}: {case}");
+            assert_eq!(
+                kept.ok().map(|kept| [left, kept].concat()),
+                (!is_torn).then_some(log),
+                "{name}: {case}"
+            );
+        }
+    }
 }
 
 #[test]
@@ -297,6 +364,11 @@ fn a_log_that_ends_below_its_start_is_emptied_only_with_reset() {
     assert_eq!(orders["logStartOffset"], 1000);
     assert_eq!(orders["logEndOffset"], 1000);
     assert_eq!(files_in(&root.join("orders-0"), "log"), [root.join("orders-0/00000000000000001000.log")]);
+    let kept =
+        fs::read(root.join("orders-0/redrive-removed-00000000000000000000-from-byte-0")).expect("a copy");
+    assert!(
+        kept == files(&corpus::case("unclean-torn-data").data_dirs[0])["orders-0/00000000000000000000.log"]
+    );
 }
 
 #[test]

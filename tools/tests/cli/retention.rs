@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use redrive::batch::BatchFrame;
+use redrive_tests::files::files_in;
 use redrive_tests::logs::{BatchSpec, SegmentFile, write_partition};
 use serde_json::{Value, json};
 
@@ -146,10 +148,64 @@ fn a_setting_that_keeps_a_topic_from_being_compacted_is_named() {
         let compaction = redrive(["compact", &first, "--topic", "orders", "--dry-run"]).expect(0);
         let summary =
             redrive(["read", &format!("{first},{second}"), "--topic", "orders", "--latest", "--summary"]);
-        for run in [compaction, summary.expect(0)] {
+        // `compact` obeys the lag, and needs no dirty ratio.
+        let objection = if expected.contains("cleanup.policy") { expected } else { "" };
+        for (run, expected) in [(compaction, objection), (summary.expect(0), expected)] {
             assert_says(&run, &[expected]);
             assert_eq!(run.stderr.contains("redrive: orders "), !expected.is_empty(), "{}", run.stderr);
         }
+    }
+}
+
+#[test]
+fn a_compacted_copy_obeys_the_topics_settings() {
+    const DAY_MS: i64 = 86_400_000;
+    const COMPACT: (&str, &str) = ("cleanup.policy", "compact");
+    // The settings, and the copy's number of records and days until its tombstone expires. `None` is a refusal.
+    let cases: [(Settings, _); 6] = [
+        (&[], None),
+        (&[("cleanup.policy", "delete")], None),
+        (&[COMPACT], Some((1, Some(1)))),
+        (&[COMPACT, ("delete.retention.ms", "2592000000")], Some((1, Some(30)))),
+        (&[COMPACT, ("min.compaction.lag.ms", "86400000")], Some((3, None))),
+        (&[COMPACT, ("min.compaction.lag.ms", "864000000")], Some((4, None))),
+    ];
+    for (settings, expected) in cases {
+        let node = Node::healthy();
+        configure(&node, "orders", settings);
+        // Each segment has two records of one key. Those of the second are new, and the last is a tombstone.
+        let now_ms = redrive_tools::text::now_ms();
+        let batch = |offset: i64| {
+            let batch = BatchSpec::single(offset, b"key".to_vec(), (offset < 3).then(Vec::new));
+            let base_timestamp = if offset < 2 { now_ms - 2 * DAY_MS } else { now_ms };
+            BatchSpec { base_timestamp, partition_leader_epoch: 1, ..batch }.encode()
+        };
+        fs::remove_dir_all(node.path("disk1/orders-0")).unwrap();
+        fs::create_dir(node.path("disk1/orders-0")).unwrap();
+        for base in [0, 2] {
+            node.write(&format!("disk1/orders-0/{base:020}.log"), [batch(base), batch(base + 1)].concat());
+        }
+        for checkpoint in ["recovery-point", "replication"] {
+            node.write(&format!("disk1/{checkpoint}-offset-checkpoint"), "0\n1\norders 0 4\n");
+        }
+
+        let [disk, copy] = ["disk1", "copy"].map(|name| node.path(name).display().to_string());
+        let run = redrive(["compact", &disk, "--topic", "orders", "--partition", "0", "--out", &copy]);
+        let Some(expected) = expected else {
+            assert_says(&run.expect(3), &["--accept-data-loss"]);
+            continue;
+        };
+        run.expect(0);
+        let segments = files_in(&node.path("copy/orders-0"), "log");
+        let log = Vec::from_iter(segments.iter().flat_map(|segment| fs::read(segment).unwrap()));
+        let mut rest = &log[..];
+        let mut found = (0, None);
+        while let Ok((batch, after)) = BatchFrame::parse(rest) {
+            let days = batch.delete_horizon_ms().map(|horizon_ms| (horizon_ms - now_ms) / DAY_MS);
+            found = (found.0 + batch.records_count(), found.1.or(days));
+            rest = after;
+        }
+        assert_eq!(found, expected, "{settings:?}");
     }
 }
 

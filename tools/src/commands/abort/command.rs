@@ -11,9 +11,9 @@ use std::time::SystemTime;
 
 use redrive::Error;
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
-use redrive::inspect::{Inspector, Verdict, assigned_replicas};
-use redrive::internals::is_replicated_by_servers;
-use redrive::io::{FileSystem, Overlay, Storage};
+use redrive::inspect::{Inspector, Origin, Verdict, assigned_replicas};
+use redrive::internals::{can_salvage, is_replicated_by_servers};
+use redrive::io::{FileSystem, Storage};
 use redrive::log::{AppendError, MarkerRequest};
 use redrive::log_dir::files::layout::CLEAN_SHUTDOWN;
 use redrive::log_dir::{LogDir, PartitionDir, StoppedLog};
@@ -27,7 +27,7 @@ use crate::commands::find_hanging::{commit_warning, reason, state_of, withhold_v
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, exit_on_sigbus};
 use crate::input::partition::PartitionArgs;
-use crate::input::preflight::{preflight, within_file_limit};
+use crate::input::preflight::{Consent, in_memory, preflight};
 use crate::input::values::LimitFlags;
 use crate::output::console::{Console, Style};
 use crate::output::shell::CommandLine;
@@ -43,7 +43,7 @@ Exit status:
   0    the transaction was aborted, or would be
   1    refused: not open, not hanging, committed, replicated, or in need of recovery
   2    bad usage
-  3    unknown whether it hangs, an I/O error, or the broker is running
+  3    unknown whether it hangs or is replicated, an I/O error, or the files are in use
   130  interrupted; the marker was written completely or not at all";
 
 /// Options of `redrive abort`.
@@ -71,7 +71,7 @@ pub struct AbortArgs {
     #[arg(long)]
     pub dry_run: bool,
 
-    /// Another log directory with __transaction_state
+    /// Another log directory with __transaction_state or __cluster_metadata
     ///
     /// It may belong to any broker of the cluster, running or stopped. May be repeated.
     #[arg(long, value_name = "LOG_DIR")]
@@ -93,6 +93,12 @@ pub(crate) struct AbortFlags {
     /// Abort even if it was committed, losing its records
     #[arg(long)]
     even_if_committed: bool,
+
+    /// Abort even if it is unknown whether the partition has other replicas
+    ///
+    /// If it has, the marker is lost, or the replicas diverge.
+    #[arg(long)]
+    accept_data_loss: bool,
 
     /// Refuse unless the transaction has this producer epoch
     #[arg(long, value_name = "EPOCH", hide_short_help = true)]
@@ -248,7 +254,7 @@ fn abort(
     let stopped_at = last_clean_shutdown(root);
 
     // Make all checks on an overlay, which keeps any writes in memory.
-    let overlay_log = open_log(within_file_limit(Overlay::new(Arc::new(FileSystem))))?;
+    let overlay_log = open_log(in_memory())?;
     let transaction = args.find_transaction(partition, &overlay_log)?;
     if flags.names_other_epoch(&transaction) {
         return Err(Refusal::OtherEpoch { partition: partition.topic_partition.clone(), transaction }.into());
@@ -265,12 +271,17 @@ fn abort(
     let name = &partition.topic_partition;
     let why = args.check_hanging(flags, name, &transaction, &dirs, console.shows_progress)?;
 
-    if replicas.is_none() {
-        console.say(
-            Style::Warning,
-            "it is unknown whether the partition has other replicas: a marker on only one replica \
-             is lost, or makes the replicas diverge",
+    // A store or a server that has passed that check has no replicas, although it has no metadata log to say so.
+    let is_standalone = can_salvage(dir)? || Origin::try_of(dir)? == Origin::Server;
+    if replicas.is_none() && !is_standalone {
+        let loss = format!(
+            "it is unknown whether {name} has other replicas, and a marker on only one is lost, or makes them diverge; a \
+             directory with __cluster_metadata-0 in --coordinator would settle that"
         );
+        let consent = Consent { is_given: flags.accept_data_loss, is_dry_run: args.dry_run };
+        let consented =
+            consent.require(&loss, "write the marker if you know that there is no other replica", console);
+        consented.map_err(|refusal| Refusal::UnknownReplicas(refusal.to_string()))?;
     }
 
     // Open the real log, and make sure that no broker has changed it since the checks. A dry run stays on the overlay.

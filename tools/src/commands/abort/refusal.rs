@@ -73,6 +73,9 @@ pub(super) enum Refusal {
          brokers and use kafka-transactions.sh abort"
     )]
     OtherReplica { partition: TopicPartition, location: String },
+    /// The inputs do not show whether the partition has other replicas, and the user has not accepted that.
+    #[error("{0}")]
+    UnknownReplicas(String),
     /// The log must be recovered first.
     #[error("{reason}; start and stop the broker, or run: {command}")]
     NeedsRecovery { reason: String, command: String },
@@ -88,6 +91,7 @@ impl Refusal {
             Self::Committed { .. } => "committed",
             Self::OtherEpoch { .. } => "other-epoch",
             Self::OtherReplica { .. } => "other-replica",
+            Self::UnknownReplicas(_) => "unknown-replicas",
             Self::NeedsRecovery { .. } => "needs-recovery",
         }
     }
@@ -95,7 +99,7 @@ impl Refusal {
     /// The exit status. It is the one that `find-hanging` uses: 3 if the inputs cannot decide, and 1 for a problem.
     pub(super) fn status(&self) -> Status {
         match self {
-            Self::Undecided { .. } => Status::Unreadable,
+            Self::Undecided { .. } | Self::UnknownReplicas(_) => Status::Unreadable,
             _ => Status::FoundWrong,
         }
     }

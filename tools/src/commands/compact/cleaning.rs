@@ -10,18 +10,14 @@ use redrive::batch::Limits;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange, CleaningReport};
 use redrive::inspect::IdHistory;
 use redrive::internals::ExpiredTombstones;
-use redrive::log::{CleanupPolicy, Log, LogConfig};
+use redrive::log::{Log, LogConfig};
 use redrive::log_dir::{LogDir, PartitionDir};
-use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::Offset;
 
 use super::split::split_at;
 use super::work::CompactionPhase;
 use crate::input::partition::cuts;
 use crate::output::text::now_ms;
-
-/// Kafka's default for `transaction.state.log.segment.bytes`.
-const TRANSACTION_STATE_SEGMENT_BYTES: u32 = 100 << 20;
 
 /// Compaction settings.
 #[derive(Debug)]
@@ -62,29 +58,12 @@ pub(super) struct Cleaned {
     pub(super) log_end_offset: Offset,
     pub(super) high_watermark: Offset,
     pub(super) last_stable_offset: Offset,
+    /// Whether `min.compaction.lag.ms` has set the `end_offset`.
+    pub(super) is_held_by_lag: bool,
 }
 
 impl Cleaning {
-    pub(super) fn new(
-        topic: &str,
-        delete_retention_ms: i64,
-        dedupe_buffer_bytes: u64,
-        limits: Limits,
-    ) -> Self {
-        let defaults = LogConfig::default();
-        let config = LogConfig {
-            cleanup_policy: CleanupPolicy::COMPACT,
-            delete_retention_ms,
-            segment_bytes: match topic {
-                TRANSACTION_STATE_TOPIC => TRANSACTION_STATE_SEGMENT_BYTES,
-                _ => defaults.segment_bytes,
-            },
-            // There are no concurrent readers.
-            file_delete_delay_ms: 0,
-            // Expire no producer, because the directory may be an old copy.
-            producer_id_expiration_ms: i64::from(i32::MAX),
-            ..defaults
-        };
+    pub(super) fn new(config: LogConfig, dedupe_buffer_bytes: u64, limits: Limits) -> Self {
         let dedupe_buffer_bytes = usize::try_from(dedupe_buffer_bytes).unwrap_or(usize::MAX);
         Self { config, dedupe_buffer_bytes, now_ms: now_ms(), limits, tombstones: BTreeMap::new() }
     }
@@ -154,11 +133,13 @@ impl Cleaning {
         // live again.
         let high_watermark = log.update_high_watermark(high_watermark)?;
         let stable = log.last_stable_offset();
-        split_at(log, stable, self.now_ms)?;
+        let too_recent = self.first_recent_segment(log)?.filter(|base| *base < stable);
+        let limit = too_recent.unwrap_or(stable);
+        split_at(log, limit, self.now_ms)?;
         log.roll(self.now_ms)?;
-        // The split is not always possible, so stop at the last segment boundary that is not above the stable offset.
+        // The split is not always possible, so stop at the last segment boundary that is not above the limit.
         let bases = log.segment_base_offsets();
-        let end = bases.into_iter().rfind(|base| *base <= stable).unwrap_or_default();
+        let end = bases.into_iter().rfind(|base| *base <= limit).unwrap_or_default();
         let range =
             CleaningRange { first_dirty_offset: log.log_start_offset(), first_uncleanable_offset: end };
 
@@ -192,6 +173,22 @@ impl Cleaning {
             log_end_offset: log.log_end_offset(),
             high_watermark,
             last_stable_offset: stable,
+            is_held_by_lag: too_recent.is_some(),
         })
+    }
+
+    /// The base offset of the first segment with a record that is younger than `min.compaction.lag.ms`. Kafka's cleaner
+    /// stops there too.
+    fn first_recent_segment(&self, log: &Log) -> Result<Option<Offset>, Error> {
+        let lag_ms = self.config.min_compaction_lag_ms;
+        if lag_ms == 0 {
+            return Ok(None);
+        }
+        for segment in log.view().segments() {
+            if segment.largest_timestamp()? > self.now_ms.saturating_sub(lag_ms) {
+                return Ok(Some(segment.base_offset()));
+            }
+        }
+        Ok(None)
     }
 }

@@ -9,8 +9,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use redrive::Error;
-use redrive::internals::can_salvage;
+use redrive::internals::{FileUsers, can_salvage};
 use redrive::io::FileSystem;
+use redrive::log::{CleanupPolicy, LogConfig};
 use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::replay::{Loaded, ReplayedPartition};
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -21,14 +22,15 @@ use super::report::{CompactedPartition, CompactionReport};
 use super::tombstones::TombstoneSearch;
 use super::work::{CompactionPhase, CompactionPhases};
 use super::{json, text};
-use crate::commands::facts::Directories;
+use crate::commands::facts::{Directories, Settings};
 use crate::failure::{Failure, Status};
+use crate::input::coordinator::Coordinator;
 use crate::input::load::{Format, exit_on_sigbus};
 use crate::input::partition::open_root;
-use crate::input::paths::is_inside;
+use crate::input::preflight::{Consent, check_unused};
 use crate::input::values::{LimitFlags, parse_size};
 use crate::output::console::{Console, Style};
-use crate::output::staging::Target;
+use crate::output::staging::{Content, Target};
 use crate::parallel::{parallel_map, threads_or_cores};
 use crate::process::memory;
 use crate::process::signals::{cancel_on_interrupt, clean_up_on_interrupt};
@@ -36,6 +38,8 @@ use crate::progress::Bar;
 
 /// The memory bound never reduces a dedupe buffer below this.
 const DEDUPE_BYTES_MIN: u64 = 1 << 20;
+/// Kafka's default for `transaction.state.log.segment.bytes`.
+const TRANSACTION_STATE_SEGMENT_BYTES: u32 = 100 << 20;
 
 /// The exit status section of the help.
 pub const EXIT_STATUS: &str = "\
@@ -43,7 +47,8 @@ Exit status:
   0    the partitions were compacted, or can be
   1    a partition is damaged or has records without a key; no copy was made
   2    bad usage
-  3    an I/O error, too little --memory, a limit, or the broker is running
+  3    the topic may not be compacted, an I/O error, too little --memory, a limit,
+       or the broker is running
   130  interrupted; no copy was made";
 
 /// Options of `redrive compact`.
@@ -60,7 +65,8 @@ pub struct CompactArgs {
 
     /// Write a compacted copy of the partitions here
     ///
-    /// DIR must be outside LOG_DIR, and new or empty. It may be a freshly formatted volume.
+    /// DIR must be outside every log directory, and new or empty. It may be a freshly formatted volume. It is closed
+    /// to other users.
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
 
@@ -82,9 +88,9 @@ pub struct CompactArgs {
     #[arg(long, value_name = "N")]
     pub threads: Option<NonZero<usize>>,
 
-    /// How long to keep new tombstones (delete.retention.ms)
-    #[arg(long, value_name = "MS", default_value_t = 86_400_000, value_parser = clap::value_parser!(i64).range(0..))]
-    pub delete_retention_ms: i64,
+    /// How long to keep new tombstones [default: the topic's delete.retention.ms, or 1 day]
+    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(i64).range(0..))]
+    pub delete_retention_ms: Option<i64>,
 
     /// Memory limit for one partition's keys
     ///
@@ -93,19 +99,29 @@ pub struct CompactArgs {
     pub dedupe_buffer_size: u64,
 }
 
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct CompactFlags {
+    /// Make a copy although the topic is not known to have cleanup.policy=compact
+    #[arg(long)]
+    accept_data_loss: bool,
+
+    #[command(flatten)]
+    limit: LimitFlags,
+}
+
 /// Runs the command. Partitions that cannot be compacted are reported in the status.
 ///
 /// # Errors
-/// [`Failure::Usage`] for a partition directory or an output inside the input; [`Failure::Input`] if the output is
+/// [`Failure::Usage`] for a partition directory or an output inside a log directory; [`Failure::Input`] if the output is
 /// occupied or a broker uses the input during a copy; [`Failure::Engine`] for I/O errors; [`Failure::Damaged`];
 /// [`Failure::Interrupted`]; [`Failure::Output`].
 pub fn run(args: &CompactArgs, console: &mut Console) -> Result<Status, Failure> {
-    run_with(args, &LimitFlags::default(), console)
+    run_with(args, &CompactFlags::default(), console)
 }
 
 pub(crate) fn run_with(
     args: &CompactArgs,
-    flags: &LimitFlags,
+    flags: &CompactFlags,
     console: &mut Console,
 ) -> Result<Status, Failure> {
     let dir = open_root(Arc::new(FileSystem), &args.directory)?;
@@ -119,12 +135,20 @@ pub(crate) fn run_with(
     }
     let partitions = args.choose(&dir)?;
     let (threads, dedupe_buffer_bytes) = args.fit_in_memory(&dir, &partitions);
-    args.warn_about_settings(&dir, console);
+    if target.is_some() {
+        check_unused(&Vec::from_iter(partitions.iter().map(|one| &*one.path)), FileUsers::Writers)?;
+    }
+
+    let settings = Directories::new(vec![dir.clone()]).settings(&args.topic);
+    if let Some(loss) = args.objection(&settings) {
+        let consent = Consent { is_given: flags.accept_data_loss, is_dry_run: target.is_none() };
+        consent.require(&loss, "make a copy with only the latest record of each key", console)?;
+    }
 
     let mut run = CompactionRun {
         dir: &dir,
         partitions,
-        cleaning: Cleaning::new(&args.topic, args.delete_retention_ms, dedupe_buffer_bytes, flags.limits()),
+        cleaning: Cleaning::new(args.config(&settings, console), dedupe_buffer_bytes, flags.limit.limits()),
         phases: CompactionPhases {
             threads,
             cancel: if target.is_some() { clean_up_on_interrupt()? } else { cancel_on_interrupt()? },
@@ -175,19 +199,14 @@ fn write_advice(args: &CompactArgs, report: &CompactionReport, console: &mut Con
 
 /// Validates the output path.
 fn find_target(out: &Path, dir: &LogDir) -> Result<Target, Failure> {
+    let target = Target::find(out, &[dir.root()])?;
     let root = dir.root().display();
-    if is_inside(out, dir.root()) {
-        return Err(Failure::Usage(format!(
-            "{} is inside {root}: choose an --out directory outside it",
-            out.display()
-        )));
-    }
     if dir.is_held() {
         return Err(Failure::Input(format!(
             "a running broker holds {root}: stop it before making a copy, or use --dry-run"
         )));
     }
-    Ok(Target::find(out)?)
+    Ok(target)
 }
 
 /// The directory's modification time, which changes with every broker run.
@@ -208,25 +227,54 @@ impl CompactArgs {
         (threads, self.dedupe_buffer_size.min(available))
     }
 
-    /// Warns about the topic's settings under which a broker would keep more records than this command does.
-    fn warn_about_settings(&self, dir: &LogDir, console: &mut Console) {
-        let settings = Directories::new(vec![dir.clone()]).settings(&self.topic);
-        // Each warning is the topic's name and a clause about one setting, which ends with the consequence.
-        let mut warn = |clause: String| {
-            console.say(Style::Warning, format!("{} {clause}", self.topic));
-        };
-        if let Some(clause) = settings.lack_of_compaction() {
-            warn(format!("{clause}; a compacted copy lacks records that its consumers may need"));
+    /// Says why a compacted copy may lack records that the topic must keep, if it may.
+    fn objection(&self, settings: &Settings) -> Option<String> {
+        let topic = &self.topic;
+        // Kafka creates the coordinators' topics as compacted.
+        let is_unknown = !settings.has_policy() && Coordinator::of_topic(topic).is_none();
+        match settings.lack_of_compaction() {
+            Some(clause) => {
+                Some(format!("{topic} {clause}; a compacted copy lacks records that its consumers may need"))
+            }
+            None if is_unknown => Some(format!(
+                "the directory does not have the settings of {topic}, so a compacted copy may lack records that its \
+                 cleanup.policy, min.compaction.lag.ms or delete.retention.ms would keep"
+            )),
+            None => None,
         }
-        for clause in settings.compaction_delays() {
-            warn(format!("{clause}; this command does not wait"));
-        }
-        if let Some(ms) = settings.topic_max("delete.retention.ms")
-            && ms > self.delete_retention_ms as f64
+    }
+
+    /// The configuration under which the topic is compacted: its own settings, unless an option overrides one.
+    fn config(&self, settings: &Settings, console: &mut Console) -> LogConfig {
+        let defaults = LogConfig::default();
+        let setting = |name| settings.topic_max(name).map(|ms| ms.max(0.0) as i64);
+        let own_retention_ms = setting("delete.retention.ms");
+        if let Some((given_ms, own_ms)) = self.delete_retention_ms.zip(own_retention_ms)
+            && given_ms < own_ms
         {
-            warn(format!(
-                "has delete.retention.ms={ms}; pass that to --delete-retention-ms, or new tombstones expire sooner"
-            ));
+            let topic = &self.topic;
+            console.say(
+                Style::Warning,
+                format!("{topic} has delete.retention.ms={own_ms}, but new tombstones expire sooner"),
+            );
+        }
+
+        LogConfig {
+            cleanup_policy: CleanupPolicy::COMPACT,
+            delete_retention_ms: self
+                .delete_retention_ms
+                .or(own_retention_ms)
+                .unwrap_or(defaults.delete_retention_ms),
+            min_compaction_lag_ms: setting("min.compaction.lag.ms").unwrap_or(0),
+            segment_bytes: match &*self.topic {
+                TRANSACTION_STATE_TOPIC => TRANSACTION_STATE_SEGMENT_BYTES,
+                _ => defaults.segment_bytes,
+            },
+            // There are no concurrent readers.
+            file_delete_delay_ms: 0,
+            // Expire no producer, because the directory may be an old copy.
+            producer_id_expiration_ms: i64::from(i32::MAX),
+            ..defaults
         }
     }
 
@@ -327,7 +375,7 @@ impl CompactionRun<'_> {
         used_at: Option<SystemTime>,
         console: &mut Console,
     ) -> Result<CompactionReport, Failure> {
-        let staging = target.stage("compacting")?;
+        let staging = target.stage("compacting", Content::Private)?;
         let copy = PartitionsCopy {
             from: self.dir.root(),
             to: staging.directory(),
@@ -368,7 +416,7 @@ impl CompactionRun<'_> {
         if self.phases.cancel.is_cancelled() {
             return Err(Failure::Interrupted);
         }
-        // An `--out` that is a mount point is filled, not replaced, so it needs the input's owner and mode too.
+        // An `--out` that is a mount point is filled, not replaced, so it needs the input's owner too.
         let out = staging.publish()?;
         super::copy::copy_owner_and_sync(&out, root)?;
         report.out = Some(out);

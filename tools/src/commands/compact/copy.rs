@@ -196,29 +196,37 @@ fn belongs_to_log(name: &str) -> bool {
     is_segment_file || matches!(name, PARTITION_METADATA | LEADER_EPOCHS) || is_store_file
 }
 
-/// Syncs a directory tree, and gives each file the owner and mode of its counterpart in `original`. A new file takes
-/// those of its directory. The broker can then use the copy even if the user root has made it.
+/// Syncs a directory tree, and gives each file in it the owner and mode of its counterpart in `original`. A new file takes
+/// those of its directory. The broker can then use the copy even if the user root has made it. The directory `path` itself
+/// keeps its mode.
 fn copy_owners_and_sync_tree(path: &Path, original: &Path) -> Result<(), Error> {
     if path.is_dir() {
         for entry in fs::read_dir(path).map_err(io("list", path))? {
             let name = entry.map_err(io("list", path))?.file_name();
             let counterpart = original.join(&name);
             let model = if counterpart.exists() { counterpart.as_path() } else { original };
-            copy_owners_and_sync_tree(&path.join(name), model)?;
+            let copy = path.join(name);
+            copy_mode(&copy, model)?;
+            copy_owners_and_sync_tree(&copy, model)?;
         }
     }
     copy_owner_and_sync(path, original)
 }
 
-/// Gives one file or directory the owner and mode of the `original`, and syncs it.
-pub(super) fn copy_owner_and_sync(path: &Path, original: &Path) -> Result<(), Error> {
+fn copy_mode(path: &Path, original: &Path) -> Result<(), Error> {
     let model = fs::metadata(original).map_err(io("stat", original))?;
     // The owner always gets access, and a file is never executable.
     let mode = if path.is_dir() { model.mode() | 0o700 } else { (model.mode() & 0o666) | 0o600 };
+    // Best effort, as in `cp -p`: not every file system has modes.
+    let _ = fs::set_permissions(path, fs::Permissions::from_mode(mode));
+    Ok(())
+}
 
+/// Gives one file or directory the owner of the `original`, and syncs it.
+pub(super) fn copy_owner_and_sync(path: &Path, original: &Path) -> Result<(), Error> {
+    let model = fs::metadata(original).map_err(io("stat", original))?;
     let file = File::open(path).map_err(io("open", path))?;
-    // Best effort, as in `cp -p`: only root can give files away, and not every file system has modes.
-    let _ = file.set_permissions(fs::Permissions::from_mode(mode));
+    // Best effort, as in `cp -p`: only root can give files away.
     let _ = fchown(&file, Some(model.uid()), Some(model.gid()));
     file.sync_all().map_err(io("sync", path))
 }

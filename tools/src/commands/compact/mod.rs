@@ -19,5 +19,5 @@ mod text;
 mod tombstones;
 mod work;
 
-pub(crate) use command::run_with;
 pub use command::{CompactArgs, EXIT_STATUS, run};
+pub(crate) use command::{CompactFlags, run_with};

@@ -64,12 +64,20 @@ fn write_remark(
             let refused = paint.style(Style::Bad, "refused");
             format!("{refused}: {}", sanitize(&error.to_string()))
         }
-        Ok(Cleaned { end_offset, log_end_offset, high_watermark, last_stable_offset, .. })
-            if end_offset < log_end_offset =>
-        {
-            let reason = match last_stable_offset < high_watermark {
-                true => format!("a transaction is open since offset {last_stable_offset}"),
-                false => format!("records from offset {high_watermark} are not known to be replicated"),
+        Ok(Cleaned {
+            end_offset,
+            log_end_offset,
+            high_watermark,
+            last_stable_offset,
+            is_held_by_lag,
+            ..
+        }) if end_offset < log_end_offset => {
+            let reason = if *is_held_by_lag {
+                "that segment has a record that is younger than min.compaction.lag.ms".to_owned()
+            } else if last_stable_offset < high_watermark {
+                format!("a transaction is open since offset {last_stable_offset}")
+            } else {
+                format!("records from offset {high_watermark} are not known to be replicated")
             };
             format!("cannot be compacted from offset {end_offset}: {reason}")
         }

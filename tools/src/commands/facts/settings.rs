@@ -56,6 +56,11 @@ impl Settings {
         self.topic.values().filter_map(policy)
     }
 
+    /// Whether `cleanup.policy` is known on any broker.
+    pub(crate) fn has_policy(&self) -> bool {
+        self.policies().next().is_some()
+    }
+
     /// Whether `cleanup.policy` is known, and is `compact` on every broker.
     pub(super) fn is_only_compacted(&self) -> bool {
         !self.topic.is_empty() && self.topic.values().all(|configs| policy(configs) == Some("compact"))

@@ -270,10 +270,15 @@ fn offline_abort_action(Diagnosis { partition, .. }: &Diagnosis, dirs: &[LogDir]
         }
     }
 
-    let replicas = match dirs.iter().find_map(|dir| assigned_replicas(dir, partition).ok()?).as_deref() {
-        Some([_]) => "as it has no other replica",
-        Some(_) => return None,
-        None => "only if it has no other replica, which these inputs do not show",
-    };
-    Some(format!("or, {replicas}, after a clean shutdown of its broker (--in-place writes the marker)"))
+    let (replicas, consent) =
+        match dirs.iter().find_map(|dir| assigned_replicas(dir, partition).ok()?).as_deref() {
+            Some([_]) => ("as it has no other replica", ""),
+            Some(_) => return None,
+            None => {
+                ("only if it has no other replica, which these inputs do not show", " --accept-data-loss")
+            }
+        };
+    Some(format!(
+        "or, {replicas}, after a clean shutdown of its broker (--in-place{consent} writes the marker)"
+    ))
 }

@@ -32,7 +32,7 @@ pub(crate) struct MirrorArgs {
     #[command(flatten)]
     cluster: ClusterFlags,
 
-    /// A new or empty directory, or an earlier mirror to resume
+    /// A new or empty directory, or an earlier mirror to resume; it is closed to other users
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
 
@@ -113,6 +113,7 @@ pub(crate) fn copy(
     let space = TemporarySpace::of(&directory)?;
     let is_new = !out.exists();
     let copied = Mirror::open(client, out, scope, CopyFlags::default(), console).and_then(|mut mirror| {
+        mirror.directory.keeps_removed = false;
         if is_new {
             mirror.confine(space, console)?;
         }
@@ -186,7 +187,7 @@ fn complete(
     let cluster_id = mirror.topology.cluster_id;
 
     // Close the directory after a failure too, so that the next run can resume.
-    let closed = mirror.directory.close();
+    let closed = mirror.directory.close(console);
     result.and(closed)?;
 
     let mut evidence = Evidence::default();

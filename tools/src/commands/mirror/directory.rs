@@ -5,13 +5,15 @@
 
 use std::fmt::Display;
 use std::num::NonZero;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::internals::discard_manifest;
+use redrive::inspect::Origin;
+use redrive::internals::{FileUsers, discard_manifest};
 use redrive::io::FileSystem;
 use redrive::log::LogConfig;
+use redrive::log_dir::files::layout::PARTITION_METADATA;
 use redrive::log_dir::{LogDir, LogManager, OpenOptions, PartitionDir};
 use redrive::types::TopicPartition;
 
@@ -20,9 +22,14 @@ use crate::cluster::{NamedTopic, Topology};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::manifest::{Manifest, Manifests, PartitionState, read_manifests, write_manifests};
-use crate::input::preflight::within_file_limit;
+use crate::input::partition::cuts;
+use crate::input::preflight::{check_unused, within_file_limit};
+use crate::output::backup::back_up;
+use crate::output::console::{Console, Style};
+use crate::output::destination::{check_parent_outside_logs, make_private};
+use crate::output::shell::CommandLine;
 use crate::output::staging::create_empty_directory;
-use crate::output::text::now_ms;
+use crate::output::text::{first_few, now_ms};
 use crate::parallel::parallel_map;
 use crate::process::memory::cap_threads;
 
@@ -39,9 +46,14 @@ const NO_TOPIC_ID: [u8; 16] = [0; 16];
 /// The broker epoch in the clean shutdown file of a directory that no broker has used.
 const NO_BROKER_EPOCH: i64 = -1;
 
+/// The most partitions that a message names.
+const NAMED_MAX: usize = 5;
+
 pub(super) struct MirrorDirectory {
     manager: LogManager,
     manifests: Manifests,
+    /// Whether the records that an update removes are backed up. They are not in a temporary mirror.
+    pub(super) keeps_removed: bool,
     /// The copy of each partition. The partitions of one topic are in ascending order.
     pub(super) copies: Vec<PartitionCopy>,
 }
@@ -56,6 +68,8 @@ impl MirrorDirectory {
             // Write the manifest before any log, so that an interrupted run can resume.
             create_empty_directory(path)?;
             extend_manifests(path, &mut manifests, topology)?;
+        } else {
+            check_earlier_mirror(path, &manifests)?;
         }
 
         // Look for damage before recovery, which would overwrite the evidence of a lost segment.
@@ -81,7 +95,7 @@ impl MirrorDirectory {
             error => error.into(),
         })?;
 
-        let mut directory = Self { manager, manifests, copies: Vec::new() };
+        let mut directory = Self { manager, manifests, keeps_removed: true, copies: Vec::new() };
         directory.add_copies(topology, &damaged)?;
         Ok(directory)
     }
@@ -118,6 +132,42 @@ impl MirrorDirectory {
             Ok(PartitionCopy::new(log, *topic_id, *state, damaged.contains(partition)))
         })?;
         self.copies.extend(copies.into_iter().collect::<Result<Vec<_>, Error>>()?);
+
+        // An older release has left its mirrors open to all users. If the directory is another user's, as a mount point may
+        // be, closing the partitions protects the records.
+        if make_private(self.manager.path()).is_err() {
+            self.copies.iter().try_for_each(|copy| make_private(&copy.log.directory()))?;
+        }
+        Ok(())
+    }
+
+    /// Backs up the segments that `select` names for each copy, and tells the user where. The leader may no longer have
+    /// their records.
+    pub(super) fn back_up(
+        &self,
+        select: fn(&PartitionCopy) -> Vec<PathBuf>,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let mut partitions = Vec::new();
+        let mut names = Vec::new();
+        for copy in self.copies.iter().filter(|_| self.keeps_removed) {
+            let mut files = select(copy);
+            if !files.is_empty() {
+                files.push(copy.log.directory().join(PARTITION_METADATA));
+                partitions.push((copy.log.directory(), files));
+                names.push(copy.log.topic_partition().to_string());
+            }
+        }
+        if partitions.is_empty() {
+            return Ok(());
+        }
+
+        let backup = back_up(self.manager.path(), &[], &partitions)?;
+        let names = first_few(names.into_iter(), NAMED_MAX);
+        console.say(
+            Style::Warning,
+            format!("backup of the records to remove from {names}: {}", backup.display()),
+        );
         Ok(())
     }
 
@@ -132,7 +182,8 @@ impl MirrorDirectory {
     }
 
     /// Flushes the logs, then records their progress.
-    pub(super) fn save(&mut self) -> Result<(), Failure> {
+    pub(super) fn save(&mut self, console: &mut Console) -> Result<(), Failure> {
+        self.back_up(PartitionCopy::lost_by_trim, console)?;
         self.save_after(|copy| {
             copy.trim()?;
             copy.log.flush(copy.log.log_end_offset())
@@ -140,7 +191,8 @@ impl MirrorDirectory {
     }
 
     /// Saves, and leaves the directory as after a clean shutdown.
-    pub(super) fn close(mut self) -> Result<(), Failure> {
+    pub(super) fn close(mut self, console: &mut Console) -> Result<(), Failure> {
+        self.back_up(PartitionCopy::lost_by_trim, console)?;
         self.save_after(|copy| {
             copy.trim()?;
             copy.log.close()
@@ -177,6 +229,40 @@ fn log_config(partition: &TopicPartition) -> LogConfig {
         file_delete_delay_ms: 0,
         ..default
     }
+}
+
+/// Refuses to update a mirror in which that could destroy records without a backup.
+fn check_earlier_mirror(path: &Path, manifests: &Manifests) -> Result<(), Failure> {
+    check_parent_outside_logs(path, &[])?;
+    // The open that follows reports a directory that cannot be read, or that another process holds.
+    let Ok(dir) = LogDir::open(Arc::new(FileSystem), path) else { return Ok(()) };
+    if dir.is_held() {
+        return Ok(());
+    }
+    if Origin::try_of(&dir)? != Origin::Mirror || dir.meta_properties().is_some() {
+        return Err(Failure::Input(format!(
+            "a server, store or broker has used {}, and an update would erase what it wrote; choose another --out",
+            path.display()
+        )));
+    }
+    // Readers are safe, because a mirror replaces its segments instead of changing them.
+    check_unused(&Vec::from_iter(dir.partitions().iter().map(|one| &*one.path)), FileUsers::Writers)?;
+
+    // The open would truncate a log at a corrupt batch. That is harmless only above the saved end.
+    for partition in dir.partitions() {
+        let TopicPartition { topic, partition: number } = &partition.topic_partition;
+        let saved = manifests.get(topic).and_then(|manifest| manifest.partitions.get(*number as usize));
+        let (Some(saved), Ok(copy)) = (saved, dir.open_log(partition)) else { continue };
+        if copy.log.log_end_offset().0 < saved.end_offset && cuts(&copy).iter().any(|cut| !cut.is_torn) {
+            let recover = CommandLine::new("recover").path(path);
+            return Err(Failure::Input(format!(
+                "{} has a corrupt batch, and an update would remove the records after it; choose another --out, or first \
+                 run `{recover} --in-place --accept-data-loss`, which keeps their bytes",
+                partition.path.display()
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn damaged_partitions(path: &Path) -> Vec<TopicPartition> {

@@ -13,6 +13,7 @@ use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use kafka_protocol::ResponseError;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
@@ -234,6 +235,19 @@ impl Fetcher<'_> {
                 copy.fail(if is_throttled { throttled(copy) } else { omitted() })?;
                 continue;
             };
+            if data.diverging_epoch.end_offset >= 0
+                || data.error_code == ResponseError::OffsetOutOfRange.code()
+            {
+                // The copy ends either before the leader's log or after it. The response does not say which.
+                match list_offset(broker, copy, EARLIEST)?.map(Offset) {
+                    Some(start) if start > copy.log.log_end_offset() => copy.set_log_start(start)?,
+                    Some(_) => copy.diverge(),
+                    None => {}
+                }
+                has_advanced = true;
+                continue;
+            }
+
             // `bytes` counts the records of this partition and of all earlier ones in the response. If an earlier one
             // has records, the size limit may be why this one has none. If none has, the limit is not the reason,
             // because a broker returns the first batch that it finds even if that exceeds the limit (KIP-74).

@@ -7,14 +7,15 @@
 //! the tombstone of a record that was copied earlier. A *first copy* is one that starts from an empty log. If it takes
 //! so long that tombstones may have expired, it is repeated, and two copies with equal gaps *confirm* each other.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
-use kafka_protocol::ResponseError;
 use kafka_protocol::messages::fetch_response::PartitionData;
 use redrive::Error;
 use redrive::log::{AppendError, Log};
 use redrive::log_dir::files::Uuid;
+use redrive::segment::SegmentFileKind;
 use redrive::types::Offset;
 
 use super::gaps::{Compaction, DEFAULT_DELETE_RETENTION_MS, Gaps, Tally, may_expire};
@@ -22,6 +23,7 @@ use crate::cluster::{ClusterError, Leader};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::manifest::{Missed, MissedCause, PartitionState};
+use crate::input::partition::segment_path;
 use crate::output::text::now_ms;
 
 /// The most restarts of a copy without catching up in between.
@@ -55,6 +57,9 @@ pub(super) struct PartitionCopy {
     /// again, such records may come from the new topic.
     pub(super) needs_topic_id_check: bool,
     pub(super) fetched_bytes: u64,
+    /// Whether the log has records from an earlier run, or has been complete. The user may then rely on its records, so
+    /// they are backed up before they are removed.
+    is_saved: bool,
     restarts: u32,
     /// The gaps so far. It is set only during a first copy that began in this run, from the present leader.
     tally: Option<Tally>,
@@ -107,6 +112,7 @@ impl PartitionCopy {
         };
         let is_internal = Coordinator::of_topic(&log.topic_partition().topic).is_some();
         Self {
+            is_saved: log.size() > 0,
             log,
             topic_id: topic_id.filter(|_| !is_internal),
             state,
@@ -160,18 +166,16 @@ impl PartitionCopy {
             // A missed tombstone no longer matters once the log starts after it, because the records that it deletes
             // are gone too.
             self.state.missed.take_if(|missed| missed.to_offset <= start.0);
+        } else if start > self.log.log_start_offset() {
+            self.invalidate("retention or DeleteRecords has deleted records before they were copied");
         } else {
-            self.invalidate("the leader's log starts outside the copy");
+            self.invalidate("the leader's log starts before the copy");
         }
         Ok(())
     }
 
     /// Applies this partition's part of a Fetch response.
     pub(super) fn apply(&mut self, data: &PartitionData, context: &FetchContext) -> Result<(), Failure> {
-        if data.diverging_epoch.end_offset >= 0 || data.error_code == ResponseError::OffsetOutOfRange.code() {
-            self.diverge();
-            return Ok(());
-        }
         if let Err(error) = ClusterError::check(data.error_code) {
             return self.fail(error);
         }
@@ -233,6 +237,7 @@ impl PartitionCopy {
                 self.state.as_of_ms = target.as_of_ms;
             }
             self.state.complete = true;
+            self.is_saved = true;
             self.has_caught_up = true;
             self.restarts = 0;
             self.target = Some(latest);
@@ -281,10 +286,33 @@ impl PartitionCopy {
         self.needs_topic_id_check = false;
     }
 
+    /// The saved `.log` files that [`restart`](Self::restart) would delete.
+    pub(super) fn lost_by_restart(&self) -> Vec<PathBuf> {
+        let count = if self.invalid.is_some() { self.log.segments_count() } else { 0 };
+        self.saved_segments(count)
+    }
+
+    /// The saved `.log` files that [`trim`](Self::trim) would delete.
+    pub(super) fn lost_by_trim(&self) -> Vec<PathBuf> {
+        // A segment is below the log start offset if the next one starts at or below it.
+        let start = self.log.log_start_offset();
+        let successors = self.log.segment_base_offsets().into_iter().skip(1);
+        self.saved_segments(successors.take_while(|base| *base <= start).count())
+    }
+
+    /// The files of those of the first `count` segments that have saved records.
+    fn saved_segments(&self, count: usize) -> Vec<PathBuf> {
+        let view = self.log.view();
+        let saved = view.segments().iter().take(count).filter(|segment| self.is_saved && segment.size() > 0);
+        saved
+            .map(|segment| segment_path(&self.log.directory(), segment.base_offset(), SegmentFileKind::Log))
+            .collect()
+    }
+
     /// Deletes the segments below the log start offset, and the state of idle producers.
     pub(super) fn trim(&self) -> Result<(), Error> {
         self.log.remove_expired_producers(now_ms());
-        self.log.delete_old_segments(now_ms())?;
+        self.log.delete_segments_below_start(now_ms())?;
         self.log.remove_deleted(now_ms()).map(drop)
     }
 
@@ -321,6 +349,7 @@ impl PartitionCopy {
         self.log.remove_deleted(now_ms())?;
         self.state = self.saved_state();
         self.invalid = None;
+        self.is_saved = false;
         self.target = None;
         self.restarts += 1;
         Ok(())

@@ -204,7 +204,7 @@ impl<'a> Mirror<'a> {
                 self.refresh_metadata()?;
             }
             if is_save_due || (is_done && self.directory.has_unsaved_completion()) {
-                self.directory.save()?;
+                self.directory.save(console)?;
                 if let Err(error) = self.read_compaction() {
                     tracing::info!(%error, "cannot refresh the topics' settings");
                 }
@@ -251,7 +251,8 @@ impl<'a> Mirror<'a> {
             has_changed |= has_moved || copy.invalid.is_some();
         }
         if has_changed {
-            self.directory.save()?;
+            self.directory.save(console)?;
+            self.directory.back_up(PartitionCopy::lost_by_restart, console)?;
         }
         for copy in &mut self.directory.copies {
             if let Some(reason) = copy.invalid {

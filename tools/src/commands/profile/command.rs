@@ -28,6 +28,7 @@ use crate::failure::{Failure, Status};
 use crate::input::coordinator::{Coordinator, Coordinators};
 use crate::input::load::Format;
 use crate::output::console::{Console, Style};
+use crate::output::destination::check_outside_logs;
 use crate::output::json::write_line;
 use crate::output::text::now_ms;
 
@@ -70,6 +71,9 @@ pub(crate) fn run_with(
     console: &mut Console,
 ) -> Result<Status, Failure> {
     let selected = selection(args, flags)?;
+    if let Some(path) = &flags.metrics_file {
+        check_outside_logs(path, &Vec::from_iter(args.directories.iter().map(|input| input.as_path())))?;
+    }
     let out = match &args.out {
         Some(dir) => Some(Out::prepare(dir, &args.directories)?),
         None => None,

@@ -6,17 +6,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::internals::{ChangeTracker, can_salvage, check_stored_partitions};
+use redrive::internals::{ChangeTracker, FileChange, can_salvage, check_stored_partitions};
 use redrive::io::{FileSystem, Storage};
-use redrive::log_dir::NoticeKind;
+use redrive::log_dir::{LogDir, NoticeKind};
 
+use super::removals::Removals;
 use super::report::{PartitionReport, Report, Settings};
 use super::{broker, json, store, text};
 use crate::commands::facts::METADATA_TOPIC;
 use crate::failure::{Failure, Status};
 use crate::input::load::Format;
 use crate::input::partition::open_root;
-use crate::input::preflight::preflight;
+use crate::input::preflight::{Consent, in_memory, preflight};
 use crate::output::console::{Console, Style};
 use crate::output::shell::CommandLine;
 use crate::parallel::threads_or_cores;
@@ -30,8 +31,9 @@ Exit status:
   1    records were lost or would be, a torn write was truncated, or a
        partition is damaged
   2    bad usage
-  3    an I/O error, no logs were found, the broker is running, a whole store
-       was refused, or --memory was too low; it is safe to run --in-place again
+  3    --accept-data-loss is needed, an I/O error, no logs were found, the files
+       are in use, a whole store was refused, or --memory was too low; it is
+       safe to run --in-place again
   130  interrupted; with --in-place, run it again";
 
 /// Options of `redrive recover`.
@@ -52,7 +54,8 @@ pub struct RecoverArgs {
 
     /// Empty a log that ends before its log start offset
     ///
-    /// A broker always does this. Without this option, such a log is refused.
+    /// A broker always does this. Without this option, such a log is refused. Its bytes are kept in files
+    /// named redrive-removed-*.
     #[arg(long)]
     pub reset: bool,
 
@@ -82,10 +85,10 @@ pub struct RecoverArgs {
 
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct RecoverFlags {
-    /// Also recover partitions that have lost segments, or a damaged store
+    /// Remove more than torn tails, and recover partitions that have lost segments
     ///
-    /// Such a partition is refused by default, because recovery overwrites the checkpoints that prove the loss.
-    /// A store loses only its damaged batches, whose bytes are saved; --dry-run lists their offsets.
+    /// The removed bytes are kept in files named redrive-removed-*, and --dry-run shows them. A store loses only its
+    /// damaged batches. Recovery overwrites the checkpoints that prove the loss of a segment.
     #[arg(long)]
     accept_data_loss: bool,
 }
@@ -119,7 +122,7 @@ pub(crate) fn run_with(
         index_interval_bytes: args.index_interval_bytes,
         segment_index_bytes: args.segment_index_bytes,
     };
-    let (report, closed) = match recover(&args.directory, &settings, console.shows_progress) {
+    let (report, closed) = match recover(&args.directory, &settings, console) {
         Ok(recovered) => recovered,
         Err(Failure::Engine(Error::HeldByBroker { path })) => {
             let sentence = format!("a running broker holds {}: stop the broker first", path.display());
@@ -150,12 +153,11 @@ pub(crate) fn run_with(
     Ok(status)
 }
 
-/// Recovers and closes a log directory. The second value is the result of closing it.
-fn recover(
-    directory: &Path,
-    settings: &Settings,
-    shows_progress: bool,
-) -> Result<(Report, Result<(), Error>), Failure> {
+/// A report, and the result of closing the directory.
+type Recovery = (Report, Result<(), Error>);
+
+/// Recovers and closes a log directory, once the user's consent and a copy cover all that this removes.
+fn recover(directory: &Path, settings: &Settings, console: &mut Console) -> Result<Recovery, Failure> {
     // The directory is opened read-only first, so that a mistyped path creates nothing.
     let found = open_root(Arc::new(FileSystem), directory)?;
     let future_replicas =
@@ -171,23 +173,60 @@ fn recover(
     }
 
     // `preflight` returns the storage to write through. In a dry run, that keeps all changes in memory.
-    let tracker = ChangeTracker::new(preflight(&found, &paths, settings.is_dry_run)?);
+    let storage = preflight(&found, &paths, settings.is_dry_run)?;
+    let is_store = can_salvage(&found)?;
+    let shows_progress = console.shows_progress;
+    let run = |storage: &Arc<dyn Storage>, phase| {
+        recover_through(storage, &found, is_store, settings, &Bar::new(phase, shows_progress))
+    };
+    // A store's own recovery asks for consent and keeps what it removes, except in a reset.
+    if is_store && !settings.may_reset {
+        return run(&storage, "recovering");
+    }
+
+    let trial_storage = in_memory();
+    let trial = run(&trial_storage, "checking")?;
+    let removals = Removals::find(&found, &trial_storage, &trial.0, settings, is_store)?;
+    drop(trial_storage);
+    if let Some(loss) = removals.loss() {
+        let consent = Consent { is_given: settings.accepts_loss, is_dry_run: settings.is_dry_run };
+        consent.require(&loss, "move those bytes to files named redrive-removed-*", console)?;
+    }
+
+    let (mut report, closed) = if settings.is_dry_run {
+        trial
+    } else {
+        drop(trial);
+        removals.keep(&*storage)?;
+        run(&storage, "recovering")?
+    };
+    report.files.extend(removals.kept_files().map(|path| (path.to_owned(), FileChange::Created)));
+    Ok((report, closed))
+}
+
+/// Recovers and closes the directory `found`, through `storage`. `is_store` is false for a store with replicas.
+fn recover_through(
+    storage: &Arc<dyn Storage>,
+    found: &LogDir,
+    is_store: bool,
+    settings: &Settings,
+    bar: &Bar,
+) -> Result<Recovery, Failure> {
+    let tracker = ChangeTracker::new(Arc::clone(storage));
     let storage: Arc<dyn Storage> = Arc::new(tracker.clone());
 
-    let bar = Bar::new("recovering", shows_progress);
     let progress = |done, total| bar.partitions(done, total);
-    let is_store_without_replicas = can_salvage(&found)?;
-    let (mut report, closed) = if is_store_without_replicas {
-        (store::recover(&found, &storage, settings, &progress)?, Ok(()))
+    let (mut report, closed) = if is_store {
+        (store::recover(found, &storage, settings, &progress)?, Ok(()))
     } else {
         // A store without a journal gets Kafka's recovery, which would not notice that a partition is missing.
-        let missing = check_stored_partitions(&found).err();
+        let missing = check_stored_partitions(found).err();
         if !settings.accepts_loss
             && let Some(error) = missing
         {
             return Err(error.into());
         }
-        let (mut report, closed) = broker::recover(&found, &storage, settings, &progress)?;
+        let (mut report, closed) = broker::recover(found, &storage, settings, &progress)?;
         report.missing_partition = missing.map(|error| error.to_string());
         (report, closed)
     };

@@ -216,7 +216,7 @@ fn following_survives_the_loss_of_the_bootstrap_broker() {
 }
 
 #[test]
-fn truncated_records_are_dropped() {
+fn truncated_records_move_to_a_backup() {
     for (rewritten, redirects) in [(0, false), (5, false), (9, false), (0, true), (5, true), (9, true)] {
         let (mock, session) = mirrored();
         mock.state().redirects = redirects;
@@ -234,6 +234,7 @@ fn truncated_records_are_dropped() {
         session.says(MIRROR, 0, "__transaction_state-0 again: the leader's log was truncated");
         assert!(is_identical(&mock, &session));
         assert_eq!(ids(&session), 35 + rewritten);
+        assert_eq!(session.run("list copy.redrive-backup.1 --partition 0 --format ndjson").lines().len(), 20);
     }
 }
 
@@ -293,8 +294,25 @@ fn the_log_start_offset_is_followed() {
         mock.state().transaction_log[0].append(&format!("new-{n}"), Some(ONGOING));
     }
     mock.state().transaction_log[0].start = 23;
-    session.says(MIRROR, 0, "starts outside the copy");
+    session.says(MIRROR, 0, "has deleted records before they were copied");
     assert_eq!(ids(&session), 22);
+}
+
+#[test]
+fn a_copy_that_retention_overtakes_is_not_called_truncated() {
+    let (mock, session) = Mock::start();
+    mock.state().transaction_log[0].stops_at = Some(12);
+    let running = session.spawn(MIRROR);
+    wait_for("the first part", || is_identical(&mock, &session));
+    {
+        let partition = &mut mock.state().transaction_log[0];
+        partition.start = 15;
+        partition.stops_at = None;
+    }
+
+    // An unfinished copy of this run needs no backup.
+    let stderr = running.finish().expect(0).stderr;
+    assert!(stderr.contains("again: retention or DeleteRecords") && !stderr.contains("backup"), "{stderr}");
 }
 
 #[test]
@@ -337,6 +355,22 @@ fn other_directories_are_left_unchanged() {
         session.says(line, code, message);
         assert_eq!(files(&session.path("")), before);
     };
+
+    for name in ["redrive-store.conf", "redrive-raft-state", "meta.properties"] {
+        let path = session.path("copy").join(name);
+        fs::write(&path, "version=1\nnode.id=1\ncluster.id=mock\n").unwrap();
+        refused(MIRROR, 3, "a server, store or broker has used copy");
+        fs::remove_file(path).unwrap();
+    }
+
+    let mut segment = fs::read(session.path(SEGMENT)).unwrap();
+    segment[500] ^= 1;
+    fs::write(session.path(SEGMENT), segment).unwrap();
+    fs::remove_file(session.path(SEGMENT).with_extension("index")).unwrap();
+    refused(MIRROR, 3, "has a corrupt batch");
+    session.run("recover copy --in-place --accept-data-loss").expect(1);
+    session.run(MIRROR).expect(0);
+    assert!(is_identical(&mock, &session));
 
     mock.state().transaction_log.push(Partition::default());
     refused(MIRROR, 3, "partition count 2, but the cluster has 3");

@@ -422,12 +422,12 @@ fn deleted_records_are_hidden_also_inside_a_batch() {
         partitions[0].write("f=1 g=1");
         partitions[0].start = 6;
     });
-    session.says(MIRROR, 0, "starts outside the copy");
+    session.says(MIRROR, 0, "has deleted records before they were copied");
     assert_eq!(committed(&session), "g=1");
 }
 
 #[test]
-fn segments_below_the_log_start_offset_are_deleted_and_old_ones_are_not() {
+fn segments_below_the_log_start_offset_move_to_a_backup_and_old_ones_stay() {
     let (mock, session) = start(&["a=1", "b=1"]);
     session.run(MIRROR).expect(0);
     let segment = |offset: i64| session.path(&format!("copy/orders-0/{offset:020}.log"));
@@ -439,9 +439,14 @@ fn segments_below_the_log_start_offset_are_deleted_and_old_ones_are_not() {
     assert_eq!(committed(&session), "a=1 b=1 c=1");
 
     with_orders(&mock, |partitions| partitions[0].start = 2);
-    assert_eq!(session.run(MIRROR).expect(0).stderr, "");
+    session.says(MIRROR, 0, "backup of the records to remove from orders-0");
     assert_eq!(committed(&session), "c=1");
     assert!(!segment(0).exists());
+    assert_eq!(
+        records(&session.run("read copy.redrive-backup.1 orders-0 --format ndjson").expect(0)),
+        "a=1 b=1"
+    );
+    assert_eq!(session.run(MIRROR).expect(0).stderr, "");
 }
 
 #[test]

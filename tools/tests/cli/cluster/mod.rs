@@ -35,4 +35,5 @@ mod probe;
 pub(crate) mod protocol;
 mod readiness;
 mod retries;
+mod safety;
 mod session;

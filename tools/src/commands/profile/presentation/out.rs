@@ -1,14 +1,15 @@
 //! The output directory of a profile.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use super::summary::Profile;
 use super::{histograms, html};
 use crate::failure::Failure;
+use crate::output::destination::{PRIVATE, check_outside_logs};
 use crate::output::json::write_line;
-use crate::output::staging::check_outside_log_directories;
 use crate::restart;
 
 const HTML: &str = "report.html";
@@ -34,10 +35,7 @@ impl Out {
     /// [`Failure::Usage`] if it resolves to a path in a log directory; [`Failure::Output`] if it already
     /// contains one of the files or cannot be created.
     pub(crate) fn prepare(dir: &Path, inputs: &[PathBuf]) -> Result<Self, Failure> {
-        let directory = resolve(dir).map_err(|e| Failure::writing(dir, e))?;
-        // The load reports missing inputs.
-        let inputs: Vec<PathBuf> = inputs.iter().filter_map(|input| fs::canonicalize(input).ok()).collect();
-        check_outside_log_directories(dir, &directory, &inputs)?;
+        let directory = check_outside_logs(dir, &Vec::from_iter(inputs.iter().map(PathBuf::as_path)))?;
         for name in [HTML, PROFILE, HISTOGRAMS] {
             let path = directory.join(name);
             // A link counts, wherever it leads.
@@ -45,7 +43,7 @@ impl Out {
                 return Err(Failure::writing(&dir.join(name), io::ErrorKind::AlreadyExists.into()));
             }
         }
-        let is_new = match fs::create_dir(&directory) {
+        let is_new = match DirBuilder::new().mode(PRIVATE).create(&directory) {
             Ok(()) => true,
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists && directory.is_dir() => false,
             Err(e) => return Err(Failure::writing(dir, e)),
@@ -75,7 +73,9 @@ impl Out {
     ) -> Result<(), Failure> {
         let path = self.directory.join(name);
         let failed = |e| Failure::writing(&self.shown.join(name), e);
-        let mut out = BufWriter::new(File::create_new(path).map_err(failed)?);
+        // The directory may have existed, and be open to other users.
+        let file = File::options().write(true).create_new(true).mode(0o600).open(path);
+        let mut out = BufWriter::new(file.map_err(failed)?);
         self.created.push(name);
         fill(&mut out).and_then(|()| out.flush()).map_err(failed)
     }
@@ -90,18 +90,5 @@ impl Drop for Out {
             // This removes the directory only if it is empty.
             let _ = fs::remove_dir(&self.directory);
         }
-    }
-}
-
-/// Canonicalizes a path whose last component may not exist.
-fn resolve(dir: &Path) -> io::Result<PathBuf> {
-    match fs::canonicalize(dir) {
-        // A dangling symlink counts as existing.
-        Err(e) if e.kind() == io::ErrorKind::NotFound && fs::symlink_metadata(dir).is_err() => {
-            let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
-            let name = dir.file_name().ok_or(e)?;
-            Ok(fs::canonicalize(parent.unwrap_or(Path::new(".")))?.join(name))
-        }
-        found => found,
     }
 }

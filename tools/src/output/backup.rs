@@ -1,33 +1,33 @@
-//! Backs up the transaction log that `generate --into` replaces.
+//! Backs up the logs that `generate --into` or `mirror` is about to replace.
 //!
 //! A broker does not start with a foreign directory in its log directory, so the backup goes next to the log directory.
-//! If the parent is read-only or on another file system, the backup goes inside partition 0, where a broker ignores
-//! subdirectories. Files are hard links where possible.
+//! If the parent is read-only or on another file system, the backup goes inside the first partition, where a broker
+//! ignores subdirectories. Files are hard links where possible.
 
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::error::GenerateError;
-use super::segments::sync;
-use redrive::log_dir::files::layout::{
-    CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
-};
+use super::destination::OutputError;
 
-/// Backs up the listed files of each partition, and the checkpoint files, as a durable log directory. Returns its path.
+/// Backs up files of the log directory `root`, as a durable log directory with the same owner and mode. Returns its path.
 ///
-/// `partitions` has the directory and the files of each partition, starting with partition 0.
-pub(super) fn back_up(root: &Path, partitions: &[(&Path, Vec<PathBuf>)]) -> Result<PathBuf, GenerateError> {
-    let (first_partition, _) = partitions[0];
-    let backup = create(root, first_partition).map_err(GenerateError::io("create a backup of", root))?;
+/// `partitions` has the directory and the files of each partition, and is not empty. The caller may delete or replace the
+/// files afterwards, but not change them. Absent files are skipped.
+pub(crate) fn back_up(
+    root: &Path,
+    root_files: &[PathBuf],
+    partitions: &[(PathBuf, Vec<PathBuf>)],
+) -> Result<PathBuf, OutputError> {
+    let (first_partition, _) = &partitions[0];
+    let backup = create(root, first_partition).map_err(OutputError::io("create a backup of", root))?;
     let fill = || {
         for (partition, files) in partitions {
             let to = backup.join(partition.file_name().unwrap_or_default());
-            create_like(&to, partition).map_err(GenerateError::io("create", &to))?;
+            create_like(&to, partition).map_err(OutputError::io("create", &to))?;
             link_all(files, &to)?;
         }
-        let checkpoints = [RECOVERY_POINTS, HIGH_WATERMARKS, LOG_STARTS, CLEANER_OFFSETS, CLEAN_SHUTDOWN];
-        link_all(&checkpoints.map(|name| root.join(name)), &backup)?;
+        link_all(root_files, &backup)?;
         sync(backup.parent().unwrap_or(&backup))
     };
     if let Err(error) = fill() {
@@ -68,15 +68,19 @@ fn copy_ownership(from: &Path, to: &Path) -> io::Result<()> {
     if nix::unistd::geteuid().is_root() { lchown(to, Some(model.uid()), Some(model.gid())) } else { Ok(()) }
 }
 
-fn link_all(files: &[PathBuf], directory: &Path) -> Result<(), GenerateError> {
+fn link_all(files: &[PathBuf], directory: &Path) -> Result<(), OutputError> {
     for from in files.iter().filter(|file| file.is_file()) {
         let to = directory.join(from.file_name().unwrap_or_default());
         if fs::hard_link(from, &to).is_err() {
             fs::copy(from, &to)
                 .and_then(|_| copy_ownership(from, &to))
-                .map_err(GenerateError::io("back up", from))?;
+                .map_err(OutputError::io("back up", from))?;
             sync(&to)?;
         }
     }
     sync(directory)
+}
+
+fn sync(path: &Path) -> Result<(), OutputError> {
+    fs::File::open(path).and_then(|file| file.sync_all()).map_err(OutputError::io("sync", path))
 }
