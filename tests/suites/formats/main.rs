@@ -14,3 +14,4 @@ mod properties;
 mod released;
 mod support;
 mod transaction_log;
+mod unreadable_batches;

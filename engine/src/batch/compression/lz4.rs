@@ -9,12 +9,13 @@
 //! | 1 | header checksum: second byte of XXH32 over FLG … content size |
 //! | 4 + n (+ 4) | blocks: length (top bit = stored plain), data, checksum if FLG says so |
 //! | 4 | end mark 0 |
-//! | 0 or 4 | content checksum, which Kafka does not check |
+//! | 0 or 4 | content checksum, which Kafka requires but does not check |
 //!
 //! Bytes after the end mark are ignored. Like Kafka, this decoder refuses linked blocks. LZ4's integers are the only
 //! little-endian values in a log. They are assembled with shifts, because a lint rejects little-endian conversions.
 
-use super::{Compression, CompressionError, Limits};
+use super::lz4_block_end::has_late_match;
+use super::{Compression, CompressionError, Limits, Strictness};
 
 const MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
 /// The flags that Kafka writes: version 1 and independent blocks.
@@ -26,6 +27,7 @@ const BLOCK_BYTES: usize = 64 << 10;
 const FLG_INDEPENDENT_BLOCKS: u8 = 0x20;
 const FLG_BLOCK_CHECKSUMS: u8 = 0x10;
 const FLG_CONTENT_SIZE: u8 = 0x08;
+const FLG_CONTENT_CHECKSUM: u8 = 0x04;
 const FLG_RESERVED: u8 = 0x03;
 const BD_RESERVED: u8 = 0x8f;
 /// Set in a block's length if the block is stored without compression.
@@ -71,6 +73,7 @@ pub(super) fn decompress(
     stored: &[u8],
     out: &mut Vec<u8>,
     limits: &Limits,
+    strictness: Strictness,
     checksum_mode: HeaderChecksum,
 ) -> Result<usize, CompressionError> {
     let mut rest = stored;
@@ -103,10 +106,15 @@ pub(super) fn decompress(
         return Err(damaged("header checksum does not match"));
     }
 
+    let is_leader = strictness == Strictness::Leader;
     let mut len = 0;
+    let mut follows_empty_block = false;
     loop {
         let length_field = take_u32(&mut rest, "a block length")?;
         if length_field == END_MARK {
+            if is_leader && flg & FLG_CONTENT_CHECKSUM != 0 {
+                take(&mut rest, 4, "the content checksum")?;
+            }
             return Ok(len);
         }
 
@@ -131,16 +139,35 @@ pub(super) fn decompress(
             out.resize(len + output_max, 0);
         }
         let space = &mut out[len..len + output_max];
-        if is_plain {
+        let written = if is_plain {
             space.copy_from_slice(block);
-            len += output_max;
+            output_max
         } else {
-            len += lz4_flex::block::decompress_into(block, space).map_err(damaged)?;
+            decompress_block(block, space)?
+        };
+
+        if is_leader {
+            // Kafka takes an empty block for the end of the frame.
+            if follows_empty_block && written > 0 {
+                return Err(damaged("data follows an empty block"));
+            }
+            follows_empty_block = written == 0;
+            if !is_plain && has_late_match(block, &space[..written], block_bytes_max - written) {
+                return Err(damaged("a match is too close to the end of its block"));
+            }
         }
+
+        len += written;
         if len > limits.decompressed_bytes_max {
             return Err(CompressionError::TooLarge { limit: limits.decompressed_bytes_max });
         }
     }
+}
+
+// Inlined, the library's loop shares its registers with the frame's state, and takes a twentieth more instructions.
+#[inline(never)]
+fn decompress_block(block: &[u8], space: &mut [u8]) -> Result<usize, CompressionError> {
+    lz4_flex::block::decompress_into(block, space).map_err(damaged)
 }
 
 pub(super) fn compress(records: &[u8], out: &mut Vec<u8>) -> Result<(), CompressionError> {

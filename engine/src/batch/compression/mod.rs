@@ -10,11 +10,15 @@
 //!
 //! A codec that was left out of the build gives [`CompressionError::Unsupported`].
 //! Two encoders may produce different bytes, so a batch that is moved unchanged is never recompressed.
+//!
+//! A leader accepts fewer streams than a reader does; see `Strictness`.
 
 #[cfg(feature = "gzip")]
 mod gzip;
 #[cfg(feature = "lz4")]
 mod lz4;
+#[cfg(feature = "lz4")]
+mod lz4_block_end;
 #[cfg(feature = "snappy")]
 mod snappy;
 #[cfg(feature = "zstd")]
@@ -207,6 +211,21 @@ impl CompressionError {
     }
 }
 
+/// Which streams a [`Decompressor`] accepts. Both kinds give the same output for a stream that a leader accepts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Strictness {
+    /// Also the malformed streams that an earlier release may have stored or replicated.
+    #[default]
+    Reader,
+    /// Only streams that Kafka's Java consumer reads. It would stay before any other batch forever.
+    Leader,
+}
+
+/// The most gzip members or snappy streams that may be empty in one batch. Java skips each with a recursive call, so
+/// some thousands overflow a consumer's stack.
+#[cfg(any(feature = "gzip", feature = "snappy"))]
+const EMPTY_STREAMS_MAX: usize = 100;
+
 /// A reusable decompression buffer.
 ///
 /// It grows with the actual output, up to the limit, and does not trust sizes in headers.
@@ -216,6 +235,11 @@ pub struct Decompressor {
     /// The length of the last output, which may be less than the length of `buffer`. The LZ4 decoder needs initialised
     /// space to write to, and never shrinks the buffer, so that it need not zero that space again for each batch.
     len: usize,
+    #[cfg_attr(
+        not(any(feature = "gzip", feature = "snappy", feature = "lz4", feature = "zstd")),
+        expect(dead_code, reason = "without codecs nothing is decompressed")
+    )]
+    strictness: Strictness,
     #[cfg(feature = "zstd")]
     zstd: zstd::ZstdContext,
 }
@@ -224,6 +248,11 @@ impl Decompressor {
     /// An empty buffer.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// An empty buffer for a leader, which accepts only the streams that Kafka's Java consumer reads.
+    pub(crate) fn for_leader() -> Self {
+        Self { strictness: Strictness::Leader, ..Self::default() }
     }
 
     /// Decompresses one records block; the result lives until the next call.
@@ -248,15 +277,16 @@ impl Decompressor {
         match compression {
             Compression::None => self.buffer.extend_from_slice(stored),
             #[cfg(feature = "gzip")]
-            Compression::Gzip => gzip::decompress(stored, &mut self.buffer, limits)?,
+            Compression::Gzip => gzip::decompress(stored, &mut self.buffer, limits, self.strictness)?,
             #[cfg(feature = "snappy")]
-            Compression::Snappy => snappy::decompress(stored, &mut self.buffer, limits)?,
+            Compression::Snappy => snappy::decompress(stored, &mut self.buffer, limits, self.strictness)?,
             #[cfg(feature = "lz4")]
             Compression::Lz4 => {
-                self.len = lz4::decompress(stored, &mut self.buffer, limits, lz4::HeaderChecksum::Verify)?;
+                let checksum = lz4::HeaderChecksum::Verify;
+                self.len = lz4::decompress(stored, &mut self.buffer, limits, self.strictness, checksum)?;
             }
             #[cfg(feature = "zstd")]
-            Compression::Zstd => self.zstd.decompress(stored, &mut self.buffer, limits)?,
+            Compression::Zstd => self.zstd.decompress(stored, &mut self.buffer, limits, self.strictness)?,
             #[cfg(not(all(feature = "gzip", feature = "snappy", feature = "lz4", feature = "zstd")))]
             _ => return Err(CompressionError::Unsupported(compression)),
         }
@@ -292,11 +322,16 @@ impl Decompressor {
         return Err(CompressionError::Unsupported(Compression::Lz4));
         #[cfg(feature = "lz4")]
         {
-            self.len = lz4::decompress(stored, &mut self.buffer, limits, lz4::HeaderChecksum::Ignore)?;
+            let checksum = lz4::HeaderChecksum::Ignore;
+            self.len = lz4::decompress(stored, &mut self.buffer, limits, self.strictness, checksum)?;
             Ok(self.decompressed())
         }
     }
 }
+
+/// The size of Kafka's usual reads from a gzip or zstd stream.
+#[cfg(any(feature = "gzip", feature = "zstd"))]
+const READ_BYTES: usize = 16 << 10;
 
 /// Reads `reader` to its end into `out`, refusing to hold more than the limit. `convert` maps the reader's errors.
 #[cfg(any(feature = "gzip", feature = "zstd"))]
@@ -308,13 +343,12 @@ fn read_bounded(
     limits: &Limits,
 ) -> Result<(), CompressionError> {
     use std::io::Read;
-    // zstd skips its checks of the window and the blocks for a frame whose stated size fits in one read. So the size of a
-    // read must not depend on how far `out` has grown, as it would with `read_to_end`. Kafka reads this many bytes too.
-    const READ_BYTES: usize = 16 << 10;
 
     // Ask for one byte more than fits, to tell output that is exactly at the limit from output that exceeds it.
     let capacity = limits.decompressed_bytes_max.saturating_sub(out.len());
     let mut reader = reader.take((capacity as u64).saturating_add(1));
+    // zstd skips its checks of the window and the blocks for a frame whose stated size fits in one read. So the size of a
+    // read must not depend on how far `out` has grown, as it would with `read_to_end`.
     let mut chunk = [0; READ_BYTES];
     while let len @ 1.. = reader.read(&mut chunk).map_err(convert)? {
         out.try_reserve(len).map_err(|_| CompressionError::OutOfMemory(codec))?;

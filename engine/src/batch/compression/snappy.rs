@@ -10,7 +10,7 @@
 //!
 //! A second header may appear where a block would begin; up to three bytes after the last block are ignored.
 
-use super::{Compression, CompressionError, Limits};
+use super::{Compression, CompressionError, EMPTY_STREAMS_MAX, Limits, Strictness};
 
 const MAGIC: [u8; 8] = [0x82, b'S', b'N', b'A', b'P', b'P', b'Y', 0];
 const HEADER_LEN: usize = 16;
@@ -22,14 +22,30 @@ fn damaged(reason: impl ToString) -> CompressionError {
     CompressionError::Damaged { codec: Compression::Snappy, reason: reason.to_string() }
 }
 
-pub(super) fn decompress(stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionError> {
+pub(super) fn decompress(
+    stored: &[u8],
+    out: &mut Vec<u8>,
+    limits: &Limits,
+    strictness: Strictness,
+) -> Result<(), CompressionError> {
     if !stored.starts_with(&MAGIC) {
         return raw_block(stored, out, limits);
     }
+
+    // snappy-java ignores the version in the first header.
     let mut rest = stored;
+    take_header(&mut rest)?;
+    let mut empty_streams = 0;
     while !rest.is_empty() {
         if rest.starts_with(&MAGIC) {
-            rest = rest.get(HEADER_LEN..).ok_or_else(|| damaged("the header is truncated"))?;
+            let version = take_header(&mut rest)?;
+            empty_streams += usize::from(rest.starts_with(&MAGIC));
+            if strictness == Strictness::Leader && version < VERSION {
+                return Err(damaged(format!("a later header has version {version}")));
+            }
+            if strictness == Strictness::Leader && empty_streams > EMPTY_STREAMS_MAX {
+                return Err(damaged(format!("more than {EMPTY_STREAMS_MAX} headers have no block")));
+            }
             continue;
         }
         // snappy-java in Kafka 4.4.0 treats fewer than four bytes as the end of the stream.
@@ -41,6 +57,14 @@ pub(super) fn decompress(stored: &[u8], out: &mut Vec<u8>, limits: &Limits) -> R
         rest = after;
     }
     Ok(())
+}
+
+/// Takes a header off the front of `rest`, and returns its version.
+fn take_header(rest: &mut &[u8]) -> Result<i32, CompressionError> {
+    let (header, after) =
+        rest.split_first_chunk::<HEADER_LEN>().ok_or_else(|| damaged("the header is truncated"))?;
+    *rest = after;
+    Ok(i32::from_be_bytes([header[8], header[9], header[10], header[11]]))
 }
 
 fn raw_block(block: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), CompressionError> {

@@ -1,14 +1,18 @@
 //! Concatenated zstd frames. Trailing bytes or a truncated stream are errors.
+//!
+//! The library has two decoders, and each refuses some malformed frames that the other reads. A stream switches to the
+//! *one-call* decoder for a frame whose stated size fits in the read, if the input that it has been given holds the whole
+//! frame. So the verdict equals Kafka's only if the input and the reads have the same sizes as there.
 
 use std::fmt;
-use std::io;
+use std::io::{self, BufRead, Read};
 
 use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode::ZSTD_error_memory_allocation;
 use zstd::zstd_safe::{
     CCtx, CParameter, DCtx, compress_bound, find_frame_compressed_size, get_frame_content_size,
 };
 
-use super::{Compression, CompressionError, Limits, read_bounded};
+use super::{Compression, CompressionError, Limits, READ_BYTES, Strictness, read_bounded};
 use crate::machine::memory_bound::refuse_if_bounded;
 
 /// The default of Kafka's `compression.zstd.level`.
@@ -27,6 +31,8 @@ const KEPT_BYTES_MAX: usize = 3 << 20;
 const ONE_CALL_BYTES_MIN: usize = 64 << 10;
 /// The most bytes that a block may decode to (RFC 8878).
 const BLOCK_BYTES_MAX: usize = 128 << 10;
+/// The size of the pieces in which Kafka's zstd-jni passes its input: a block with its header.
+const PIECE_BYTES: usize = BLOCK_BYTES_MAX + 3;
 
 /// The library allocates its window with `malloc`, and reports a failure like corrupt data. This tells the two apart by
 /// the error code, because any crate in a program can strip the library's messages with the feature `thin`.
@@ -40,11 +46,15 @@ fn out_of_memory() -> CompressionError {
     CompressionError::OutOfMemory(Compression::Zstd)
 }
 
+fn damaged(reason: impl ToString) -> CompressionError {
+    CompressionError::Damaged { codec: Compression::Zstd, reason: reason.to_string() }
+}
+
 fn convert(error: io::Error) -> CompressionError {
     if is_out_of_memory(&error) {
         return out_of_memory();
     }
-    CompressionError::Damaged { codec: Compression::Zstd, reason: error.to_string() }
+    damaged(error)
 }
 
 /// The state of the [fast path](decode_in_one_call) between batches. Setting it up costs as much as decoding a small batch.
@@ -63,24 +73,93 @@ impl ZstdContext {
         stored: &[u8],
         out: &mut Vec<u8>,
         limits: &Limits,
+        strictness: Strictness,
     ) -> Result<(), CompressionError> {
         self.0 = self.0.take().or_else(DCtx::try_create);
-        if decode_in_one_call(self.0.as_mut().ok_or_else(out_of_memory)?, stored, out, limits) {
+        let context = self.0.as_mut().ok_or_else(out_of_memory)?;
+        if decode_in_one_call(context, stored, out, limits) {
             return Ok(());
         }
 
-        // The stream gets a new context. A used one keeps the largest window that it has seen, and would then accept a
-        // match that reaches beyond this frame's window.
-        let mut context = DCtx::try_create().ok_or_else(out_of_memory)?;
-        let mut decoder = zstd::stream::read::Decoder::with_context(stored, &mut context);
-        decoder.window_log_max(WINDOW_LOG_MAX).map_err(convert)?;
-        out.clear();
-        read_bounded(Compression::Zstd, &mut decoder, convert, out, limits)
+        match (strictness, decode_stream(stored, PIECE_BYTES, out, limits)) {
+            (Strictness::Leader, Ok(())) if has_large_later_frame(stored) => {
+                check_in_one_call(context, stored, out)
+            }
+            // Leaders up to version 0.10.0 passed all input at once.
+            (Strictness::Reader, Err(CompressionError::Damaged { .. })) if stored.len() > PIECE_BYTES => {
+                decode_stream(stored, stored.len(), out, limits)
+            }
+            (_, result) => result,
+        }
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
         self.0.as_ref().map_or(0, DCtx::sizeof)
     }
+}
+
+/// A stream's input, which a decoder gets in pieces of a fixed size.
+struct Pieces<'a> {
+    current: &'a [u8],
+    later: std::slice::Chunks<'a, u8>,
+}
+
+impl Read for Pieces<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.fill_buf()?;
+        self.current.read(buffer)
+    }
+}
+
+impl BufRead for Pieces<'_> {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        if self.current.is_empty() {
+            self.current = self.later.next().unwrap_or_default();
+        }
+        Ok(self.current)
+    }
+
+    fn consume(&mut self, amount: usize) {
+        self.current.consume(amount);
+    }
+}
+
+/// Replaces `out` with the output of all frames.
+fn decode_stream(
+    stored: &[u8],
+    piece_bytes: usize,
+    out: &mut Vec<u8>,
+    limits: &Limits,
+) -> Result<(), CompressionError> {
+    // The stream gets a new context. A used one keeps the largest window that it has seen, and would then accept a
+    // match that reaches beyond this frame's window.
+    let mut context = DCtx::try_create().ok_or_else(out_of_memory)?;
+    let pieces = Pieces { current: &[], later: stored.chunks(piece_bytes) };
+    let mut decoder = zstd::stream::read::Decoder::with_context(pieces, &mut context);
+    decoder.window_log_max(WINDOW_LOG_MAX).map_err(convert)?;
+    out.clear();
+    read_bounded(Compression::Zstd, &mut decoder, convert, out, limits)
+}
+
+/// Returns whether a frame after the first states a size above the usual read. Kafka reads the rest of a large record at
+/// once, so either decoder may get such a frame.
+fn has_large_later_frame(stored: &[u8]) -> bool {
+    let mut rest = stored;
+    while let Some(later @ [_, ..]) = find_frame_compressed_size(rest).ok().and_then(|len| rest.get(len..)) {
+        if get_frame_content_size(later).is_ok_and(|size| size > Some(READ_BYTES as u64)) {
+            return true;
+        }
+        rest = later;
+    }
+    false
+}
+
+/// Checks that the one-call decoder gives the same output as the stream has.
+fn check_in_one_call(context: &mut DCtx<'_>, stored: &[u8], output: &[u8]) -> Result<(), CompressionError> {
+    let mut again = Vec::new();
+    again.try_reserve_exact(output.len()).map_err(|_| out_of_memory())?;
+    let is_same = context.decompress(&mut again, stored).is_ok() && again == output;
+    if is_same { Ok(()) } else { Err(damaged("a frame's blocks do not match its header")) }
 }
 
 /// The fast path: decodes a single frame straight into the empty `out`, without the stream's window and its copy.

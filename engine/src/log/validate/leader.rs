@@ -71,7 +71,7 @@ impl ValidatedBatch {
 ///
 /// In addition to Kafka's rules, and for both origins, it rejects headers that [`BatchFrame::parse`] rejects,
 /// timestamps below −1, and record counts that differ from the offset range. Kafka's coordinators write none of
-/// these.
+/// these. It accepts only compressed streams that Kafka's Java consumer can read.
 ///
 /// ```
 /// use redrive::batch::{BatchBuilder, BatchFrame, NewRecord};
@@ -98,7 +98,7 @@ impl ValidatedBatch {
 /// assert_eq!((frame.base_offset(), frame.partition_leader_epoch()), (Offset(40), 3));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct LogValidator {
     decompressor: Decompressor,
     limits: Limits,
@@ -110,10 +110,16 @@ enum BatchStorage {
     Rewritten { max_timestamp: i64, bytes: Vec<u8> },
 }
 
+impl Default for LogValidator {
+    fn default() -> Self {
+        Self::with_limits(Limits::default())
+    }
+}
+
 impl LogValidator {
     /// Creates a validator with the given decompression limits.
     pub fn with_limits(limits: Limits) -> Self {
-        Self { decompressor: Decompressor::new(), limits }
+        Self { decompressor: Decompressor::for_leader(), limits }
     }
 
     /// Validates the batch in `buffer`, and either updates it in place or rebuilds it. Ignores an incomplete batch at
