@@ -12,6 +12,7 @@
 #![deny(unsafe_code)]
 
 mod cleaner;
+mod codecs;
 mod coordinator;
 mod harness;
 mod in_place;
