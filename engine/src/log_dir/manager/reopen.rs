@@ -1,11 +1,13 @@
 //! The reopen of a poisoned log, which is an open after a kill.
 
+use std::io::ErrorKind;
+use std::path::Path;
 use std::sync::Arc;
 
 use super::admission::{Admission, Admitted, OpenPlan};
 use super::log_manager::LogManager;
 use crate::error::Error;
-use crate::io::storage::exists;
+use crate::io::storage::{exists, list_names};
 use crate::log::manifest_file::Recording;
 use crate::log::owner::LogOwner;
 use crate::log::{Damage, Log, LogPlan, LogState, Opener};
@@ -43,9 +45,12 @@ impl LogManager {
         // be lost.
         let start = old.log_start_offset().min(old.recovery_point());
         let durable_start = old.durable_log_start(Some(&*self.checkpoints))?.min(start);
+        // The first segment's name usually tells that offset, but a failed reset may have left no segment.
+        let needs_start =
+            durable_start > old.first_stored_offset() || !self.has_segments(&old.directory())?;
         let state = LogState {
             recovery_point: old.recovery_point(),
-            log_start_offset: (durable_start > old.first_stored_offset()).then_some(durable_start),
+            log_start_offset: needs_start.then_some(durable_start),
             high_watermark: Some(old.high_watermark()),
             now_ms,
             ..LogState::default()
@@ -80,6 +85,15 @@ impl LogManager {
         self.logs.write().insert(partition.clone(), Arc::clone(&log));
         let report = |loss| Err(Error::MissingRecords(Box::new(self.opener.advise(Damage::Unflushed, loss))));
         losses.pop().map_or(Ok(Some(log)), report)
+    }
+
+    /// A directory that is gone is left for the admission to refuse.
+    fn has_segments(&self, directory: &Path) -> Result<bool, Error> {
+        let entries = match list_names(&*self.storage, directory) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            listed => listed.map_err(Error::io("list", directory))?,
+        };
+        Ok(entries.iter().any(|entry| entry.name.as_encoded_bytes().ends_with(b".log")))
     }
 
     fn readmit(&self, dir: &LogDir, partition: PartitionDir) -> Result<LogPlan, Error> {
