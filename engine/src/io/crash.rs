@@ -621,7 +621,7 @@ impl StorageFile for CrashFile {
     }
 
     fn id(&self) -> Option<FileId> {
-        Some(FileId::in_memory(&self.inode, self.inode.content.lock().birth))
+        Some(FileId::in_memory(&self.inode, self.inode.content.lock().birth, self.process_number))
     }
 
     fn modified_ms(&self) -> io::Result<i64> {

@@ -30,6 +30,8 @@ enum FileIdKind {
         inode: Weak<dyn Any + Send + Sync>,
         /// The persistent identity of a file that has the same bytes, such as an overlay's base file.
         content_id: Option<[u64; 2]>,
+        /// The number of the simulated process that has read the identity.
+        process: u64,
     },
 }
 
@@ -43,17 +45,23 @@ struct InodeIdentity {
 
 impl FileId {
     /// The identity of an in-memory file. Its simulated birth time, if it has one, must be unique within the storage.
-    pub(super) fn in_memory<T: Any + Send + Sync>(inode: &Arc<T>, birth: Option<u64>) -> Self {
+    pub(super) fn in_memory<T: Any + Send + Sync>(inode: &Arc<T>, birth: Option<u64>, process: u64) -> Self {
         // There is no inode number, so the unique birth time serves as one too.
         let content_id = birth.map(|birth| [birth, birth]);
-        Self { kind: FileIdKind::Memory { inode: Arc::<T>::downgrade(inode), content_id }, len: None }
+        Self {
+            kind: FileIdKind::Memory { inode: Arc::<T>::downgrade(inode), content_id, process },
+            len: None,
+        }
     }
 
     /// The identity of an overlay's file. `base` identifies the file below the overlay, if the overlay's file is an
     /// unchanged prefix of it.
     pub(super) fn in_overlay<T: Any + Send + Sync>(inode: &Arc<T>, base: Option<Self>) -> Self {
         let content_id = base.and_then(|base| base.content_id());
-        Self { kind: FileIdKind::Memory { inode: Arc::<T>::downgrade(inode), content_id }, len: None }
+        Self {
+            kind: FileIdKind::Memory { inode: Arc::<T>::downgrade(inode), content_id, process: 0 },
+            len: None,
+        }
     }
 
     /// The [persistent](Self::persistent) identity of the file that holds the bytes: this file, or the file below an
@@ -86,6 +94,20 @@ impl FileId {
     pub(super) fn watch(&self) -> Option<InodeWatch> {
         let FileIdKind::Inode(inode) = self.kind else { return None };
         Some(InodeWatch::new((inode.device, inode.number)))
+    }
+
+    /// Like `==`, but false across a simulated crash, which must end all that the process knew of the file.
+    pub(super) fn is_same_in_process(&self, other: &Self) -> bool {
+        let process = |id: &Self| match id.kind {
+            FileIdKind::Inode(_) => 0,
+            FileIdKind::Memory { process, .. } => process,
+        };
+        self == other && process(self) == process(other)
+    }
+
+    /// Whether this was an in-memory file that no longer exists.
+    pub(super) fn is_gone(&self) -> bool {
+        matches!(&self.kind, FileIdKind::Memory { inode, .. } if inode.strong_count() == 0)
     }
 
     /// The file's length when the identity was read, if that is known.

@@ -474,7 +474,7 @@ impl StorageFile for MemoryFile {
     }
 
     fn id(&self) -> Option<FileId> {
-        Some(FileId::in_memory(&self.inode, None))
+        Some(FileId::in_memory(&self.inode, None, 0))
     }
 
     fn modified_ms(&self) -> io::Result<i64> {

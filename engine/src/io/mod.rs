@@ -16,6 +16,7 @@ mod changes;
 mod compat;
 pub(crate) mod crash;
 mod direct;
+pub(crate) mod failed_syncs;
 mod file_cache;
 mod file_lock;
 mod file_system;
@@ -30,8 +31,8 @@ pub(crate) mod storage;
 
 pub(crate) use changes::Changes;
 pub use direct::DirectFile;
+pub(crate) use failed_syncs::SYNC_FAILED;
 pub use file_cache::FileCache;
-pub(crate) use file_cache::SYNC_FAILED;
 pub use file_system::FileSystem;
 pub(crate) use freeing::Freeing;
 pub(crate) use identity::FileChanged;

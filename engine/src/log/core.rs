@@ -28,7 +28,7 @@ use super::state_files;
 use crate::batch::Limits;
 use crate::durability::{Durability, Notification, Progress, SyncTarget, Syncer, Ticket, WhyNotDurable};
 use crate::error::Error;
-use crate::io::{Storage, note_commit};
+use crate::io::{Storage, failed_syncs, note_commit};
 use crate::journal::JournaledLog;
 use crate::machine::sync::{ArcSwap, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock};
 use crate::segment::SegmentFileKind;
@@ -90,7 +90,7 @@ pub(super) struct Core {
     /// Whether the log belongs to a store, and so [refuses](super::store_guard) the changes that would bypass the
     /// store.
     pub(super) is_in_store: AtomicBool,
-    /// The base offsets of the segments that retention has removed from `view`, until their deletion is durable.
+    /// The base offsets of the segments that retention or compaction has removed from `view`, until their deletion is durable.
     pub(super) leaving_segments: Mutex<BTreeSet<Offset>>,
     /// Leader epochs that are not yet written to their file. This lock is taken after all others, and is held while
     /// the file is written.
@@ -329,12 +329,12 @@ impl Core {
         if !error.is_failed_sync() {
             return self.poison(error);
         }
-        let mut cause = Poison::from(error);
-        let directory = self.view.load().directory.clone();
-        if let Err(marker_error) = state_files::note_failed_sync(&*self.storage, &directory) {
-            cause.reason = state_files::with_reboot_advice(error, &marker_error).into();
-        }
-        self.poison_and_stop_syncs(cause);
+        // A segment records its own failures, but the sync may be that of the directory or a small file. If the marker
+        // cannot be created, the owner's health check and close say so.
+        let view = self.view.load_full();
+        let active = view.segments.last().and_then(|active| active.file_id());
+        let _ = failed_syncs::record(&*self.storage, &view.directory, active);
+        self.poison_and_stop_syncs(error);
     }
 
     /// Like [`fail`](Self::fail), but only logs a transient error, such as a lack of descriptors, after which the
@@ -516,15 +516,18 @@ impl Core {
         self.record_abort_counts(syncing, view, counts)
     }
 
-    /// Records numbers of aborted transactions by base offset, and forgets segments that the view does not have.
+    /// Records numbers of aborted transactions by base offset, and forgets the segments that are durably gone.
     pub(super) fn record_abort_counts(
         &self,
         _: &Syncing<'_>,
         view: &SegmentList,
         counts: impl IntoIterator<Item = (Offset, usize)>,
     ) -> Result<(), Error> {
-        let segment_exists =
-            |base: Offset| view.segments.binary_search_by_key(&base, |s| s.base_offset()).is_ok();
+        // A power loss can bring a leaving segment back without its transaction index, and only its count would show that.
+        let leaving = self.leaving_segments.lock().clone();
+        let segment_exists = |base: Offset| {
+            leaving.contains(&base) || view.segments.binary_search_by_key(&base, |s| s.base_offset()).is_ok()
+        };
         let mut recorded = self.abort_counts.lock();
         recorded.update(&*self.storage, &view.directory, counts, segment_exists)
     }

@@ -5,6 +5,9 @@
 //! such sync passes through one [`DirectoryStorage`], which runs the syncs one at a time and repeats the first failure
 //! to every later caller.
 //!
+//! A sync that lacks a descriptor has not started, and does not poison the log. Its caller has relied on it to order changes,
+//! so it is *owed*: it is repeated before the next change in the directory.
+//!
 //! A handle can outlive its log's close, deletion or reopening, after which the directory may belong to another log. So
 //! each of those *revokes* the storage, which then creates, renames and opens no file for writing.
 
@@ -30,6 +33,7 @@ pub(crate) struct DirectoryStorage {
     required: Changes,
     /// The first failure of a sync. Locked during each sync.
     failure: Mutex<Option<io::Error>>,
+    is_sync_owed: AtomicBool,
     is_revoked: AtomicBool,
 }
 
@@ -40,6 +44,7 @@ impl DirectoryStorage {
             all: Changes::none(),
             required: Changes::none(),
             failure: Mutex::new(None),
+            is_sync_owed: AtomicBool::new(false),
             is_revoked: AtomicBool::new(false),
         }
     }
@@ -49,8 +54,12 @@ impl DirectoryStorage {
         self.is_revoked.store(true, Ordering::Release);
     }
 
+    pub(super) fn is_revoked(&self) -> bool {
+        self.is_revoked.load(Ordering::Acquire)
+    }
+
     fn check_not_revoked(&self) -> io::Result<()> {
-        if self.is_revoked.load(Ordering::Acquire) {
+        if self.is_revoked() {
             return Err(io::Error::other("its log was closed, deleted or reopened"));
         }
         Ok(())
@@ -89,8 +98,12 @@ impl DirectoryStorage {
         self.sync_directory(path).map_err(Error::sync(path))
     }
 
-    /// Counts the operation that gave `result` as a change, unless its error shows that there was no such file.
-    fn count_change<T>(&self, result: io::Result<T>) -> io::Result<T> {
+    /// Changes the name `path`, after any owed sync. That counts as a change unless there was no such file.
+    fn change<T>(&self, path: &Path, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        if self.is_sync_owed.load(Ordering::Acquire) {
+            self.sync_directory(path.parent().expect("a file has a directory"))?;
+        }
+        let result = change();
         if !matches!(&result, Err(error) if error.kind() == io::ErrorKind::NotFound) {
             self.all.add();
         }
@@ -107,31 +120,30 @@ impl Storage for DirectoryStorage {
         // One sync of the directory marks the changes in both counters as synced.
         let synced = self.all.sync(|| self.required.sync(|| self.inner.sync_directory(path)));
         // Remember a failure, except a lack of descriptors: the sync has then not started, and can be repeated.
-        if let Err(error) = &synced
-            && !matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
-        {
-            *failure = Some(clone_error(error));
-        }
+        let error = synced.as_ref().err();
+        let is_owed = matches!(error.and_then(io::Error::raw_os_error), Some(libc::EMFILE | libc::ENFILE));
+        self.is_sync_owed.store(is_owed, Ordering::Release);
+        *failure = error.filter(|_| !is_owed).map(clone_error);
         synced
     }
 
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         self.check_not_revoked()?;
-        self.count_change(self.inner.create_file(path))
+        self.change(path, || self.inner.create_file(path))
     }
 
     fn copy_start(&self, from: &Path, to: &Path, len: u64) -> io::Result<Arc<dyn WritableFile>> {
         self.check_not_revoked()?;
-        self.count_change(self.inner.copy_start(from, to, len))
+        self.change(to, || self.inner.copy_start(from, to, len))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.check_not_revoked()?;
-        self.count_change(self.inner.rename(from, to))
+        self.change(to, || self.inner.rename(from, to))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.count_change(self.inner.remove_file(path))
+        self.change(path, || self.inner.remove_file(path))
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
@@ -172,6 +184,7 @@ impl Storage for DirectoryStorage {
 mod tests {
     use super::*;
     use crate::io::crash::{CrashFault, CrashStorage};
+    use crate::io::memory::Operation;
 
     #[test]
     fn a_failed_sync_is_repeated_to_every_later_caller() {
@@ -184,6 +197,20 @@ mod tests {
         disk.sync_directory(root).expect("the disk reports a failure once");
         assert!(directory.sync_if_required(root).is_err_and(|error| error.is_failed_sync()));
         assert!(directory.sync_directory(root).is_err());
+    }
+
+    #[test]
+    fn an_owed_sync_precedes_the_next_change() {
+        let disk = CrashStorage::new(0);
+        let directory = DirectoryStorage::new(Arc::new(disk.clone()));
+        directory.is_sync_owed.store(true, Ordering::Release);
+        directory.create_file(Path::new("/first")).unwrap();
+        directory.create_file(Path::new("/second")).unwrap();
+        let trace = disk.trace();
+        assert!(matches!(
+            trace[..],
+            [Operation::SyncDirectory(_), Operation::CreateFile(_), Operation::CreateFile(_)]
+        ));
     }
 
     #[test]

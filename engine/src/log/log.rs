@@ -32,6 +32,7 @@ use crate::machine::fork::Process;
 use crate::machine::sync::{Mutex, PoisoningMutex};
 use crate::producer_state::{OngoingTransaction, ProducerRejection, ProducerStateManager, VerificationGuard};
 use crate::segment::SegmentFileKind;
+use crate::segment::failed_syncs::create_owed_marker;
 use crate::segment::segment::Segment;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
@@ -667,7 +668,14 @@ impl Log {
         let mut writer = self.lock();
         *self.deferred_snapshot.lock() = None;
         let syncing = self.core.lock_syncs();
-        self.core.view.load().segments.iter().for_each(|segment| load_indexes(segment));
+        let view = self.core.view.load_full();
+        view.segments.iter().for_each(|segment| load_indexes(segment));
+        if !self.core.storage.is_revoked() {
+            self.empty_buffers();
+            // A roll may have trimmed the segment that ends at the recovery point.
+            let unflushed = view.segments_from(Offset(self.recovery_point().0 - 1));
+            unflushed.iter().for_each(|segment| segment.sync_before_handover());
+        }
         self.revoke_writes();
         self.core.poison_and_stop_syncs("the log was reopened");
         writer.active = None;
@@ -676,6 +684,16 @@ impl Log {
         self.core.owner.lock().take();
         drop((syncing, writer, files));
         self.core.notify();
+    }
+
+    /// Creates the [marker of a failed sync](crate::io::failed_syncs), if an earlier attempt has failed.
+    fn create_owed_marker(&self) -> Result<(), Error> {
+        if self.is_deleted() {
+            return Ok(());
+        }
+        let view = self.core.view.load_full();
+        // The log may be retired, and its own storage revoked.
+        create_owed_marker(&**self.core.storage.inner(), &view.directory, &view.segments)
     }
 
     /// Ends this log's writes to its directory, which another log may open next. The caller holds all of the log's locks.
@@ -702,6 +720,17 @@ impl Log {
         self.set_write_coalescing(from.lock().coalesces);
         self.set_durability(from.durability(), from.core.syncer())
     }
+}
+
+/// Creates each [marker of a failed sync](crate::io::failed_syncs) that an earlier attempt could not. An error has the advice
+/// to reboot, and so must be reported ahead of any other.
+pub(crate) fn create_owed_markers<'l>(logs: impl IntoIterator<Item = &'l Arc<Log>>) -> Result<(), Error> {
+    // One failure must not keep the other logs from their markers.
+    let mut result = Ok(());
+    for log in logs {
+        result = result.and(log.create_owed_marker());
+    }
+    result
 }
 
 impl Drop for Log {

@@ -109,11 +109,12 @@ pub(crate) use changes::{LogChange, LogVersion};
 pub(crate) use compaction_gate::KeptTombstones;
 pub(crate) use compaction_marker::{compacting_below, marker_path, raise_marker};
 pub(crate) use journaled::{BYPASS_BYTES_MIN, Verified};
+pub(crate) use log::create_owed_markers;
 pub(crate) use recovery::{
     Action, Damage, Keeps, LogPlan, Opener, RECOVERY_CHECKPOINT, resume_point, without_remedy,
 };
 pub(crate) use replace::LastRecords;
-pub(crate) use state_files::{list_snapshots, note_if_failed_sync, read_epochs};
+pub(crate) use state_files::{list_snapshots, read_epochs};
 pub(crate) use view::OffsetsWatch;
 
 pub use append::{AppendError, AppendInfo, Appended, LeaderRequest};

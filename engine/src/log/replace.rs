@@ -194,6 +194,8 @@ impl Log {
             "a compacted segment overlaps the next at {new_end}"
         );
         let old = &view.segments[range];
+        let old_bases = Vec::from_iter(old.iter().map(|segment| segment.base_offset()));
+        self.core.leaving_segments.lock().extend(&old_bases);
         self.change_unnotified(|writer| self.publish_swap(writer, old, new))?;
 
         // Step 3.
@@ -207,6 +209,7 @@ impl Log {
             }
         }
         self.sync_directory()?;
+        self.core.leaving_segments.lock().retain(|base| !old_bases.contains(base));
 
         // Step 4. Each rename is synced before the next. A power loss could otherwise leave a renamed segment between
         // two `.swap` segments, and recovery would delete it as one of the old ones.

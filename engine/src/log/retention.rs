@@ -215,7 +215,7 @@ impl Log {
         // Nothing would repeat the rename, so even a transient failure poisons the log.
         self.rename_to_deleted(&first, now_ms).inspect_err(|error| self.core.fail(error))?;
 
-        // After a transient failure, the next sync of the log or write of the manifest repeats this sync first.
+        // After a transient failure, the next sync of the log or change in its directory repeats this sync first.
         let synced = self.sync_directory().inspect_err(|_| self.core.storage.require_sync());
         self.manifest.end_deletion(first.base_offset());
         synced?;

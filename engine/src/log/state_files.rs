@@ -1,7 +1,6 @@
 //! The small files of a partition directory that a log writes: producer snapshots, leader epochs, and the marker of a
 //! failed sync.
 
-use std::fmt::Display;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -29,46 +28,7 @@ pub(super) fn snapshot_path(directory: &Path, offset: Offset) -> PathBuf {
     directory.join(name)
 }
 
-/// Creates an empty marker file, ignored by brokers, that tells the next recovery that a sync failed. Recovery then
-/// rewrites the unflushed data, because the page cache may hold bytes that never reached the disk. The marker need not
-/// be durable: a power loss that removes it also clears the page cache.
-pub(super) fn note_failed_sync(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
-    let path = directory.join(SYNC_FAILED);
-    match storage.create_file(&path) {
-        Ok(_) => Ok(()),
-        Err(e) if e.kind() == ErrorKind::AlreadyExists => Ok(()),
-        Err(e) => Err(Error::io("create", path)(e)),
-    }
-}
-
-/// Creates the marker if `error` is a failed sync. Returns the error, with a remedy if the marker cannot be created.
-pub(crate) fn note_if_failed_sync(storage: &dyn Storage, directory: &Path, error: Error) -> Error {
-    if !error.is_failed_sync() || error.is_transient() {
-        return error;
-    }
-    match (note_failed_sync(storage, directory), error) {
-        (Err(marker_error), Error::Io { operation, path, source }) => {
-            let source = std::io::Error::new(source.kind(), with_reboot_advice(&source, &marker_error));
-            Error::Io { operation, path, source }
-        }
-        (_, error) => error,
-    }
-}
-
-/// The message for a failed sync whose marker could not be created.
-pub(super) fn with_reboot_advice(failure: &dyn Display, marker_error: &Error) -> String {
-    format!(
-        "{failure} (the failure could not be recorded for recovery, so restart the machine first: {marker_error})"
-    )
-}
-
-/// Whether the failed sync marker exists.
-pub(super) fn is_failed_sync_noted(storage: &dyn Storage, directory: &Path) -> Result<bool, Error> {
-    let entries = list_names(storage, directory).map_err(Error::io("list", directory))?;
-    Ok(entries.iter().any(|entry| entry.name == SYNC_FAILED))
-}
-
-/// Removes the marker after the data has been rewritten.
+/// Removes the [marker of a failed sync](crate::io::failed_syncs) after the data has been rewritten.
 pub(super) fn forget_failed_sync(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
     let path = directory.join(SYNC_FAILED);
     remove_if_there(storage, &path).map_err(Error::io("remove", path))?;

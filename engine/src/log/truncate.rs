@@ -194,7 +194,9 @@ impl Log {
         // The newest segment is deleted first, so that a crash leaves no gap.
         let newest_first: Vec<_> = segments[last + 1..].iter().rev().cloned().collect();
         writer.active = None;
-        writer.delete_in_order(&self.core.storage, &newest_first, now_ms)?;
+        // After a failure, a reopen finds the remaining ones again, while a reader may still have their handles.
+        let hand_over = || newest_first.iter().for_each(|segment| segment.sync_before_handover());
+        writer.delete_in_order(&self.core.storage, &newest_first, now_ms).inspect_err(|_| hand_over())?;
         let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));
         writer.active = Some(SegmentWriter::resume(Arc::clone(&segments[last]), config, now_ms)?);
         Ok(())

@@ -30,7 +30,7 @@ pub(crate) use journal_recovery::{
 pub use manager::{AddedMarkers, LogDirRecovery, LogManager, OpenOptions, StoppedLog, check_duplicates};
 pub(crate) use manager::{
     Admission, OpenPlan, create_directory, discard_partition, refuse_foreign_directory, remove_tree, reserve,
-    sync_parent, take_over,
+    shortage, sync_parent, take_over,
 };
 pub use txn_markers::{EndedResult, EndedTransaction, LedLog, MarkerError, WrittenMarker, end_transactions};
 pub use view::{

@@ -110,7 +110,7 @@ impl Jobs {
         let mut state = self.reserve.lock();
         if *state != Reserve::Released {
             self.is_reserve_short.store(false, Ordering::Release);
-            let is_filled = reserve::fill(&*self.root.storage, &self.root).is_ok();
+            let is_filled = reserve::fill(&self.root).is_ok();
             self.is_reserve_short.fetch_or(!is_filled, Ordering::AcqRel);
             if is_filled && *state == Reserve::Owed {
                 self.set_reserve(&mut state, Reserve::Kept);

@@ -11,8 +11,8 @@ use super::options::{LogsOptions, cores};
 use crate::coordinator::{Clock, SystemClock};
 use crate::error::{Error, MissingRecords};
 use crate::io::{FileCache, FileSystem};
-use crate::log::Log;
-use crate::log_dir::{DirectoryName, LogManager, reserve};
+use crate::log::{Log, create_owed_markers};
+use crate::log_dir::{DirectoryName, LogManager, reserve, shortage};
 use crate::replay::{Loaded, Replay, ReplayedPartition};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
@@ -100,6 +100,7 @@ impl Logs {
     /// - [`Error::MissingRecords`], [`Error::Inconsistent`] or [`Error::Corrupt`] for a refused log, unless the options
     ///   [skip those](LogsOptions::skip_refused).
     /// - [`Error::Config`] for an invalid setting, or a directory in which a [`Store`](crate::Store) has stored a topic.
+    /// - [`Error::Io`] if the open lacks disk space or inodes. The message says which, and how much it needs.
     /// - [`Error::HeldByBroker`] if the directory is open, and the other errors of
     ///   [`LogManager::open`](crate::log_dir::LogManager::open).
     pub fn open(path: impl AsRef<Path>, options: impl Into<LogsOptions>) -> Result<Self, Error> {
@@ -120,8 +121,15 @@ impl Logs {
             opened = options.open_root(&storage, path, &mut suspected_losses);
         }
 
-        let root = opened?;
-        let is_full = was_full || reserve::fill(&*storage, &root).is_err_and(|error| error.is_disk_full());
+        let new_partitions = 0;
+        let root = opened.map_err(|error| {
+            if error.is_disk_full() {
+                shortage::explain(&*storage, path, new_partitions, &error)
+            } else {
+                error
+            }
+        })?;
+        let is_full = was_full || reserve::fill(&root).is_err_and(|error| error.is_disk_full());
 
         let jobs = Jobs::start(root, cleaner, &options.cleaner)?;
         let logs = Self { jobs: Some(jobs), options, files, suspected_losses };
@@ -320,6 +328,7 @@ impl Logs {
     /// that has failed succeeds, and for good after a job has panicked, or a full disk has cost published records.
     pub fn check(&self) -> Result<(), Error> {
         self.jobs().root.check_process()?;
+        create_owed_markers(&self.jobs().root.logs())?;
         self.jobs().check()?;
         self.jobs().check_reserve()
     }
@@ -370,7 +379,7 @@ fn close(jobs: Arc<Jobs>) -> Result<(), Error> {
         // The caller may still hold a log, which must neither keep the directory locked nor write to it.
         logs.iter().for_each(|log| log.retire());
     }
-    closed.and(health)
+    create_owed_markers(&logs).and(closed).and(health)
 }
 
 fn log_error(closed: Result<(), Error>) {

@@ -325,6 +325,24 @@ impl IndexFiles {
         Ok(files)
     }
 
+    /// Like [`unsynced`](Self::unsynced), but only the files that are open.
+    pub(super) fn open_and_unsynced(&self, location: &SegmentLocation) -> Vec<UnsyncedFile> {
+        let all = [
+            (&self.offset.file, &self.offset.changes, SegmentFileKind::OffsetIndex),
+            (&self.time.file, &self.time.changes, SegmentFileKind::TimeIndex),
+            (&self.transactions, &self.transaction_changes, SegmentFileKind::TransactionIndex),
+        ];
+        let unsynced = all.into_iter().filter(|(_, changes, _)| !changes.are_synced());
+        let open = unsynced.filter_map(|(file, changes, kind)| {
+            Some(UnsyncedFile {
+                path: location.path(kind),
+                file: file.clone()?,
+                changes: Arc::clone(changes),
+            })
+        });
+        open.collect()
+    }
+
     pub(super) fn are_synced(&self) -> bool {
         [&self.offset.changes, &self.time.changes, &self.transaction_changes]
             .iter()

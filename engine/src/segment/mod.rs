@@ -36,6 +36,7 @@ mod checked_headers;
 mod compat;
 pub(crate) mod config;
 mod end;
+pub(crate) mod failed_syncs;
 mod files;
 #[doc(hidden)]
 pub mod index;

@@ -541,7 +541,7 @@ impl Segment {
     /// Like [`sync`](Self::sync), but leaves coalesced appends in their buffer.
     pub(crate) fn sync_written(&self) -> Result<(), Error> {
         let synced = self.buffer.changes.sync_if_needed(|| self.log.sync_data());
-        synced.map_err(|e| Error::sync(self.path(SegmentFileKind::Log))(e))
+        synced.map_err(|e| self.note_if_failed_sync(Error::sync(self.path(SegmentFileKind::Log))(e)))
     }
 
     /// Whether [`sync_written`](Self::sync_written) has nothing to do.
@@ -578,7 +578,7 @@ impl Segment {
         }
         let unsynced = files.unsynced(&*self.storage, &self.location())?;
         drop(files);
-        unsynced.iter().try_for_each(UnsyncedFile::sync)
+        unsynced.iter().try_for_each(UnsyncedFile::sync).map_err(|error| self.note_if_failed_sync(error))
     }
 
     /// Renames the existing files to another state, such as `.deleted`, starting with the `.log` file. Readers are

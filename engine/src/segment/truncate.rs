@@ -84,7 +84,11 @@ impl SegmentWriter {
         files.write(storage, &location, offset_index, time_index)?;
         files.truncate_transactions(storage, &location, prefix.transactions()?)?;
         files.grow(storage, &location, offset_index.capacity(), time_index.capacity())?;
-        files.unsynced(storage, &location)?.iter().try_for_each(UnsyncedFile::sync)?;
+        let unsynced = files.unsynced(storage, &location)?;
+        unsynced
+            .iter()
+            .try_for_each(UnsyncedFile::sync)
+            .map_err(|error| segment.note_if_failed_sync(error))?;
         // Hand the index files over to the new segment.
         *prefix.files.lock() = files.detach();
         drop(files);

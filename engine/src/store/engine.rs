@@ -24,7 +24,7 @@ use super::error::{Result, StoreError, ignore_read_only};
 use super::job::{Job, Work};
 use super::recovery::{Leftovers, Phases, Purpose, Recovered, new_journal};
 use super::table::Tables;
-use super::topic::catalog::{Catalog, Directory};
+use super::topic::catalog::{Catalog, Directory, Reserve};
 use super::topic::partition::Partition;
 use super::upkeep::{STARTUP_DELAY, Upkeep, release_waiters};
 use super::{maintenance, recovery};
@@ -33,6 +33,7 @@ use crate::coordinator::{ProducerIds, TransactionCoordinator};
 use crate::durability::{Durability, Syncer};
 use crate::error::Error;
 use crate::io::Storage;
+use crate::log::create_owed_markers;
 use crate::log_dir::LogManager;
 use crate::machine::fork::ProcessBound;
 use crate::machine::sync::{Mutex, OnceLock, RwLock};
@@ -99,7 +100,7 @@ impl Engine {
             changes: deletions,
             syncer: Arc::clone(&syncer),
             has_deleted: false,
-            is_reserve_released: false,
+            reserve: Reserve::Kept,
         };
         let engine = Self::new(context, directory, next_producer_id)?;
 
@@ -340,7 +341,7 @@ impl Engine {
         let closed = self.close_files(root);
         // Handles may outlive the store, and keep its logs alive. Those logs must not keep the directory locked, or
         // touch their files after a failed close.
-        for log in logs {
+        for log in &logs {
             if closed.is_err() {
                 log.retire();
             }
@@ -350,7 +351,7 @@ impl Engine {
         syncer.sync_waiting();
         // Nor must they keep the space of the files that the next store deletes.
         context.files.close_idle();
-        health.and(closed.map_err(StoreError::from))
+        create_owed_markers(&logs).map_err(StoreError::from).and(health).and(closed.map_err(StoreError::from))
     }
 
     fn checkpoint_consumer_offsets(&self, partitions: &[Partition]) {

@@ -8,6 +8,7 @@ use crate::coordinator::CoordinatorError;
 use crate::error::{Error, kafka};
 use crate::log::{AppendError, Log};
 use crate::log_dir::files::Uuid;
+use crate::log_dir::shortage::Shortage;
 use crate::types::TopicPartition;
 
 /// An error keeps this much of a name, which is more than any valid topic name has.
@@ -103,8 +104,9 @@ pub enum StoreError {
     /// Another store or a broker has the log directory open.
     #[error("{} is already open in a store or broker; close that first, or clone its Store", .0.display())]
     Locked(PathBuf),
-    /// The disk or quota is full. Acknowledged commits are intact.
-    #[error("the disk is full; free some space, for example with delete_topic, and reopen the store ({0})")]
+    /// The disk or quota is full. Acknowledged commits are intact. If an open fails with this, the message says whether
+    /// space or inodes are lacking, and how much it needs.
+    #[error("{}", describe_full_disk(.0))]
     DiskFull(Arc<Error>),
     /// Reading or writing failed. After a failed write or sync, reopen the store.
     #[error(transparent)]
@@ -352,4 +354,14 @@ fn quoted(key: &[u8]) -> String {
 /// Turns the error `ReadOnly` into success, for callers to which a read-only store is not a failure.
 pub(crate) fn ignore_read_only(result: Result<()>) -> Result<()> {
     if matches!(result, Err(StoreError::ReadOnly)) { Ok(()) } else { result }
+}
+
+/// The error of an open has its own remedy, which needs no open store.
+fn describe_full_disk(cause: &Error) -> String {
+    if Shortage::is_cause_of(cause) {
+        return cause.to_string();
+    }
+    format!(
+        "the disk is full; reopen the store, and free some space, for example with delete_topic ({cause})"
+    )
 }

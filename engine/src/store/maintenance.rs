@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use super::context::Context;
 use super::error::Result;
 use super::job::Job;
-use super::topic::catalog::{Catalog, Directory};
+use super::topic::catalog::{Catalog, Directory, Reserve};
 use super::topic::partition::Partition;
 use crate::cold::ColdSort;
 use crate::error::Error;
@@ -147,7 +147,11 @@ pub(crate) fn checkpoint_longest_logs(catalog: &Catalog) -> Result<Option<Due>, 
 
 /// Writes Kafka's checkpoint files of the log directory. It writes nothing if no offset has changed.
 pub(crate) fn checkpoint(catalog: &Catalog) -> Result<()> {
-    Ok(catalog.directory()?.root.checkpoint()?)
+    let mut directory = catalog.directory()?;
+    directory.root.checkpoint()?;
+
+    // Retention may have freed the space that the reserve has lacked.
+    if directory.reserve == Reserve::Short { directory.fill_reserve(&catalog.context) } else { Ok(()) }
 }
 
 /// Makes the log start offsets that followers have raised durable, all with one checkpoint.

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use parking_lot::MappedMutexGuard;
 
 use super::broker::Broker;
-use super::config::TopicConfig;
 use super::config::options::StoreOptions;
+use super::config::{Settings, TopicConfig};
 use super::engine::{Engine, SharedEngine};
 use super::error::{Result, StoreError, ignore_read_only};
 use super::maintenance;
@@ -18,8 +18,10 @@ use super::recovery::{read_only, reserve};
 use super::salvage::refuse_unfinished;
 use super::task::block_on;
 use super::topic::Topic;
-use super::topic::catalog::{Directory, TopicState};
+use super::topic::catalog::{Directory, Reserve, TopicState};
+use super::topic::partition::Partition;
 use crate::error::MissingRecords;
+use crate::log::create_owed_markers;
 use crate::log_dir::files::Uuid;
 use crate::machine::fork::ProcessBound;
 
@@ -64,11 +66,12 @@ impl StoreOptions {
             return Ok(Store::new(read_only::open(directory, self)?));
         }
         // On a full disk, this deletes the file that reserves space for recovery, and tries once more.
-        let store = reserve::retry(&*self.storage, directory, || {
+        let new_partitions = Settings::parse(&self.properties)?.state_partitions.unwrap_or(1).unsigned_abs();
+        let store = reserve::retry_open(&*self.storage, directory, new_partitions.into(), || {
             let store = Store::new(Engine::open(directory, self.clone())?);
             store.finish_deletions().map(|()| store)
         })?;
-        store.0.catalog().directory()?.fill_reserve(store.0.context());
+        store.0.catalog().directory()?.fill_reserve(store.0.context())?;
         Ok(store)
     }
 }
@@ -218,19 +221,18 @@ impl Store {
     /// [`StoreError::Closed`], [`StoreError::ReadOnly`] or a storage error.
     pub fn release_reserve(&self) -> Result<()> {
         let mut directory = self.writable_directory()?;
-        directory.is_reserve_released = true;
+        directory.reserve = Reserve::Released;
         Ok(reserve::release(&*self.0.context().options.storage, directory.root.path()).map(drop)?)
     }
 
     /// Writes `redrive-reserve` again, as far as the disk allows.
     ///
     /// # Errors
-    /// [`StoreError::Closed`] or [`StoreError::ReadOnly`].
+    /// [`StoreError::Closed`] or [`StoreError::ReadOnly`]. Any failure to write other than a full disk stops the store.
     pub fn restore_reserve(&self) -> Result<()> {
         let mut directory = self.writable_directory()?;
-        directory.is_reserve_released = false;
-        directory.fill_reserve(self.0.context());
-        Ok(())
+        directory.reserve = Reserve::Short;
+        directory.fill_reserve(self.0.context())
     }
 
     /// Frees the space of deleted topics and segments now, instead of after `file.delete.delay.ms`. It also erases
@@ -260,7 +262,9 @@ impl Store {
     /// failed and will be retried, such as compaction.
     pub fn check(&self) -> Result<()> {
         self.0.context().check_process()?;
-        ignore_read_only(self.0.check())
+        let health = ignore_read_only(self.0.check());
+        create_owed_markers(self.0.catalog().partitions().iter().map(Partition::log))?;
+        health
     }
 
     /// Waits until the store fails or is closed, and returns the reason.

@@ -7,6 +7,7 @@ mod io_errors;
 mod journal_recovery;
 mod kills;
 mod modes;
+mod owed_markers;
 mod power_loss;
 mod retries;
 mod simulation;

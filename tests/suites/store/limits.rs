@@ -1,17 +1,21 @@
 //! A store and `Logs` with little disk space, address space or descriptors, and with a slow disk.
 
+use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
 
+use nix::errno::Errno;
+use nix::sys::statvfs::statvfs;
 use redrive::batch::BatchBuilder;
 use redrive::io::{Entry, EntryKind, FileCache, FileSystem, Storage, WritableFile};
 use redrive::log::{Log, LogConfig};
 use redrive::store::{Store, StoreError, TopicConfig};
-use redrive::testing::CrashStorage;
+use redrive::testing::{CrashFault, CrashStorage};
 use redrive::{Clock, Logs, LogsOptions, NewRecord, Offset, SystemClock};
-use redrive_tests::harness::hooked::{Hooks, with_hooks};
+use redrive_tests::harness::hooked::{Hooks, hooked, with_hooks};
 use redrive_tests::harness::log::fill;
 
 use super::support::{DIR, Outcome, commit, eager, eventually, values};
@@ -160,6 +164,121 @@ fn a_creation_on_a_full_disk_leaves_the_reserve_to_a_deletion() -> Outcome {
     Ok(())
 }
 
+/// The number before `unit` in what the error of an open says that it needs.
+fn needed(message: &str, unit: &str) -> Outcome<u64> {
+    let (_, needs) = message.split_once("the open needs up to ").ok_or(message)?;
+    assert!(!message.contains("delete_topic"), "{message}");
+    Ok(needs.split_once(unit).ok_or(message)?.0.parse()?)
+}
+
+#[test]
+fn an_open_that_the_reserve_does_not_cover_says_how_much_space_is_enough() -> Outcome {
+    let mut refusals = 0;
+    for (has_failed_sync, seed) in [(true, 0), (false, 0), (false, 1), (false, 2)] {
+        let mut disk = Disk::new(24 << 20);
+        let options = Store::options().set("log.index.size.max.bytes", 4096);
+        let open = |disk: &Disk| {
+            options.clone().storage(with_hooks(Arc::new(disk.files.clone()), disk.clone())).open(DIR)
+        };
+        let store = open(&disk)?;
+        let topic = store.topic("a", TopicConfig::partitions(1))?;
+        (0..40).try_for_each(|_| topic.append(0, "key", [7; 50_000]).map(drop))?;
+
+        disk.files.set_fault(disk.files.operations(), CrashFault::Stop);
+        drop((topic, store));
+        disk.files.kill();
+        if has_failed_sync {
+            disk.files.create_file(&Path::new(DIR).join("a-0/redrive-sync-failed"))?;
+        } else {
+            disk.files.power_loss(seed);
+        }
+        disk.fill("other")?;
+
+        if let Err(error) = open(&disk) {
+            refusals += 1;
+            assert!(matches!(error, StoreError::DiskFull(_)), "{error}");
+            disk.capacity += needed(&error.to_string(), " KiB")? << 10;
+        }
+        assert_eq!(values(&open(&disk)?.get_topic("a").ok_or("no topic")?, 0).len(), 40);
+    }
+    assert!(refusals > 1, "no power loss has left enough records only in the journal");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs user namespaces; run by .ci/run external"]
+fn an_open_without_free_inodes_says_how_many_are_enough() -> Outcome {
+    if !is_in_child(r#"exec unshare --map-root-user --mount "$@""#)? {
+        return Ok(());
+    }
+    let volume = tempfile::tempdir()?;
+    let mount = Command::new("mount")
+        .args(["-t", "tmpfs", "-o", "nr_inodes=2000", "none"])
+        .arg(volume.path())
+        .status();
+    assert!(mount?.success());
+    let other = |number: u64| volume.path().join(format!("other-{number}"));
+
+    let open_store = || -> Outcome {
+        let store = Store::open(volume.path().join("store"))?;
+        store.topic("a", TopicConfig::partitions(30))?;
+        Ok(store.close()?)
+    };
+    let open_logs = || -> Outcome {
+        let logs = Logs::open(volume.path().join("logs"), LogConfig::default())?;
+        (0..30).try_for_each(|partition| logs.log("a", partition).map(drop))?;
+        Ok(logs.close()?)
+    };
+    for (name, open) in [("store", &open_store as &dyn Fn() -> Outcome), ("logs", &open_logs)] {
+        open()?;
+        for partition in 0..30 {
+            fs::remove_file(volume.path().join(format!("{name}/a-{partition}/00000000000000000000.index")))?;
+        }
+        let free = statvfs(volume.path())?.files_available();
+        (0..free).try_for_each(|number| fs::write(other(number), ""))?;
+
+        let message = open().expect_err("no inode is free").to_string();
+        assert!(message.contains("lacks inodes"), "{message}");
+        let enough = needed(&message, ";")?;
+        (0..enough).try_for_each(|number| fs::remove_file(other(number)))?;
+        open()?;
+        (enough..free).try_for_each(|number| fs::remove_file(other(number)))?;
+    }
+    assert!(Command::new("umount").arg(volume.path()).status()?.success());
+    Ok(())
+}
+
+#[test]
+fn a_store_never_runs_without_its_reserve_while_there_is_space() -> Outcome {
+    // The file cache gives up a descriptor, but nothing helps against EIO.
+    for (errno, opens) in [(Errno::EMFILE, true), (Errno::EIO, false)] {
+        let files = CrashStorage::new(0);
+        let reserve = Path::new(DIR).join("redrive-reserve");
+        let has_failed = AtomicBool::new(false);
+        let storage = hooked(Arc::new(files.clone()), move |call, path| {
+            let is_creation = call == "create_file" && path.ends_with("redrive-reserve");
+            if is_creation && !has_failed.swap(true, Ordering::Relaxed) { Err(errno.into()) } else { Ok(()) }
+        });
+        let store = eager().storage(storage).open(DIR);
+        assert_eq!(store.is_ok(), opens, "{store:?}");
+        assert_eq!(files.content(&reserve).is_some(), opens);
+    }
+
+    // The reserve has not fitted at the open, and the space is freed later.
+    let disk = Disk::new(24 << 20);
+    disk.open_store()?.close()?;
+    let reserve = Path::new(DIR).join("redrive-reserve");
+    let least_len = 256 << 10;
+    disk.files.open_writable(&reserve)?.set_len(least_len / 2)?;
+    disk.fill("other")?;
+    let store = disk.open_store()?;
+    assert!(disk.files.open(&reserve)?.size()? < least_len);
+    disk.files.remove_file(Path::new("/data/other"))?;
+    store.sync()?;
+    assert!(disk.files.open(&reserve)?.size()? >= least_len);
+    Ok(())
+}
+
 #[test]
 fn commits_continue_while_a_topic_is_created() -> Outcome {
     let disk = Disk::new(1 << 30);
@@ -249,22 +368,50 @@ fn logs_reopen_more_partitions_than_there_are_descriptors_and_a_closed_store_kee
     commit(&store.producer("p")?, &orders, "value")?;
     assert_eq!(values(&orders, 0).len(), 1);
     store.close()?;
-    let open = std::fs::read_dir("/proc/self/fd")?.flatten().flat_map(|entry| entry.path().read_link());
+    let open = fs::read_dir("/proc/self/fd")?.flatten().flat_map(|entry| entry.path().read_link());
     assert_eq!(Vec::from_iter(open.filter(|path| path.starts_with(&dir))), Vec::<std::path::PathBuf>::new());
-    let maps = std::fs::read_to_string("/proc/self/maps")?;
+    let maps = fs::read_to_string("/proc/self/maps")?;
     assert!(!maps.contains(&*dir.path().to_string_lossy()), "{maps}");
+    Ok(())
+}
+
+#[test]
+fn several_handles_share_half_of_the_descriptors() -> Outcome {
+    if !is_under_limit("-n 128")? {
+        return Ok(());
+    }
+    let dir = redrive_tests::scale::scratch_dir()?;
+    let mut handles = Vec::new();
+    for name in ["first", "second"] {
+        let logs = Logs::open(dir.path().join(name), LogConfig::default())?;
+        (0..70).try_for_each(|partition| logs.log("clicks", partition).map(|log| fill(&log, 1)))?;
+        handles.push(logs);
+    }
+    let store = Store::open(dir.path().join("store"))?;
+    store.topic("orders", TopicConfig::partitions(70))?;
+
+    let open =
+        Vec::from_iter(fs::read_dir("/proc/self/fd")?.flatten().flat_map(|entry| entry.path().read_link()));
+    let open_in = |name| open.iter().filter(|path| path.starts_with(dir.path().join(name))).count();
+    assert!(open.len() <= 64 + 24, "{open:?}");
+    assert!(["first", "second", "store"].map(open_in).iter().all(|count| *count >= 15), "{open:?}");
     Ok(())
 }
 
 /// Returns true in a child process. Otherwise runs the test again in one, under this option of `ulimit`.
 fn is_under_limit(limit: &str) -> Outcome<bool> {
+    is_in_child(&format!(r#"ulimit {limit} && exec "$@""#))
+}
+
+/// Returns true in a child process. Otherwise runs the test again, as the arguments of a shell `script`.
+fn is_in_child(script: &str) -> Outcome<bool> {
     if std::env::var_os(CHILD).is_some() {
         return Ok(true);
     }
     let output = Command::new("sh")
-        .args(["-c", &format!(r#"ulimit {limit} && exec "$@""#), "sh"])
+        .args(["-c", script, "sh"])
         .arg(std::env::current_exe()?)
-        .args(["--exact", std::thread::current().name().ok_or("a test has a name")?])
+        .args(["--include-ignored", "--exact", std::thread::current().name().ok_or("a test has a name")?])
         .envs([(CHILD, "1"), ("MALLOC_ARENA_MAX", "4")])
         .output()?;
     assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");

@@ -4,7 +4,7 @@
 
 mod handle;
 mod pool;
+mod sharing;
 mod storage;
 
-pub(crate) use pool::SYNC_FAILED;
 pub use storage::FileCache;

@@ -12,26 +12,31 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::{Bound, Deref, Range};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use nix::libc;
 use nix::sys::resource::{Resource, getrlimit};
 
-use crate::io::{FileChanged, FileId, Region, Storage, WritableFile};
+use super::sharing::SharedPools;
+use crate::io::{FileChanged, FileId, Region, Storage, WritableFile, failed_syncs};
 use crate::machine::mapping::{InodeWatch, mapped_bytes};
 use crate::machine::sync::{AtomicBool, AtomicU8, AtomicU64, Mutex, OnceLock, RwLock};
 
-/// An empty file that tells recovery that a sync failed in its directory.
-pub(crate) const SYNC_FAILED: &str = "redrive-sync-failed";
 /// The number of turns for which an idle file with unsynced writes stays open. It is higher than the one turn for other
 /// files, because closing such a file costs a sync.
 const DIRTY_TURNS: u8 = 4;
+
+static DEFAULT_POOLS: SharedPools<Pool> = SharedPools::new();
 
 pub(super) struct Pool {
     pub(super) storage: Arc<dyn Storage>,
     /// The maximum number of open files. It is exceeded only while no open file can be closed.
     pub(super) limit: usize,
+    /// Whether the files of all `DEFAULT_POOLS` count toward that limit.
+    shares_limit: bool,
+    /// The length of `clock.open`, which other pools read without a lock.
+    open_count: AtomicUsize,
     pub(super) has_warned: AtomicBool,
     /// The limit on mapped bytes: a third of the address space limit, if there is one. That leaves enough for the heap,
     /// the stacks and one more segment.
@@ -117,14 +122,16 @@ impl FileSlot {
 }
 
 impl Pool {
-    pub(super) fn new(storage: Arc<dyn Storage>, limit: usize) -> Self {
+    pub(super) fn new(storage: Arc<dyn Storage>, limit: usize, shares_limit: bool) -> Arc<Self> {
         let address_space_limit = match getrlimit(Resource::RLIMIT_AS) {
             Ok((soft, _)) if soft != libc::RLIM_INFINITY => Some(soft),
             _ => None,
         };
-        Self {
+        let pool = Arc::new(Self {
             storage,
             limit,
+            shares_limit,
+            open_count: AtomicUsize::new(0),
             has_warned: AtomicBool::new(false),
             mapped_bytes_max: address_space_limit.map(|bytes| bytes / 3),
             mapped: Mutex::default(),
@@ -132,11 +139,27 @@ impl Pool {
             names: RwLock::default(),
             clock: Mutex::default(),
             unlinked: Mutex::default(),
+        });
+        if shares_limit {
+            DEFAULT_POOLS.add(&pool);
         }
+        pool
     }
 
     pub(super) fn open_files(&self) -> usize {
-        self.clock.lock().open.len()
+        self.open_count.load(Ordering::Relaxed)
+    }
+
+    fn note_opened(&self, slot: &Arc<FileSlot>) {
+        let mut clock = self.clock.lock();
+        clock.open.insert(slot.number, Arc::clone(slot));
+        self.open_count.store(clock.open.len(), Ordering::Relaxed);
+    }
+
+    fn note_closed(&self, slot: &FileSlot) {
+        let mut clock = self.clock.lock();
+        clock.open.remove(&slot.number);
+        self.open_count.store(clock.open.len(), Ordering::Relaxed);
     }
 
     pub(super) fn has_address_space_limit(&self) -> bool {
@@ -178,7 +201,7 @@ impl Pool {
             ..FileSlot::default()
         });
         self.names.write().entry(path.to_path_buf()).or_default().push(Arc::clone(&slot));
-        self.clock.lock().open.insert(slot.number, Arc::clone(&slot));
+        self.note_opened(&slot);
         Ok(slot)
     }
 
@@ -186,7 +209,7 @@ impl Pool {
     pub(super) fn forget(&self, slot: &FileSlot) {
         let mut state = slot.state.lock();
         *state = None;
-        self.clock.lock().open.remove(&slot.number);
+        self.note_closed(slot);
         let mut names = self.names.write();
         if let Some(path) = slot.path.lock().take()
             && let Some(slots) = names.get_mut(&path)
@@ -226,7 +249,7 @@ impl Pool {
         if let Some(len) = slot.reserved.get() {
             file.reserve(*len);
         }
-        self.clock.lock().open.insert(slot.number, Arc::clone(slot));
+        self.note_opened(slot);
         Ok(state.insert(Backing::Open(Arc::new(OpenFile(file)))).clone())
     }
 
@@ -391,8 +414,12 @@ impl Pool {
 
     /// Closes files until one more fits within the limit, or until all that remain are in use.
     fn make_space(&self) {
-        while self.open_files() >= self.limit {
-            let has_closed_file = self.evict();
+        let sharing = if self.shares_limit { DEFAULT_POOLS.all() } else { Vec::new() };
+        let pools =
+            || sharing.iter().map(|pool| &**pool).filter(|other| !std::ptr::eq(*other, self)).chain([self]);
+        while pools().map(Self::open_files).sum::<usize>() >= self.limit {
+            // The largest pool gives way, so that the first cannot keep a later one from its share.
+            let has_closed_file = pools().max_by_key(|pool| pool.open_files()).is_some_and(Self::evict);
             if !has_closed_file {
                 break;
             }
@@ -432,14 +459,15 @@ impl Pool {
             if let Err(error) = synced {
                 tracing::error!(?path, %error, "cannot sync a file before closing it");
                 // The owner's next sync reports the failure too, but the process may end before that.
-                let _ = self.storage.create_file(&path.with_file_name(SYNC_FAILED));
+                let directory = path.parent().expect("a file has a directory");
+                let _ = failed_syncs::record(&*self.storage, directory, slot.id.clone());
                 let _ = slot.sync_error.set(error);
             }
         } else {
             let Ok(bytes) = file.region(0..slot.written.load(Ordering::Acquire)) else { return false };
             *state = Some(Backing::Mapped { bytes, modified_ms: file.modified_ms().unwrap_or(0) });
         }
-        self.clock.lock().open.remove(&slot.number);
+        self.note_closed(slot);
         true
     }
 }

@@ -47,9 +47,11 @@ pub struct FileCache {
 }
 
 impl FileCache {
-    /// Keeps at most `max_open` writable files of `storage` open. Clones share the limit.
+    /// Keeps at most `max_open` writable files of `storage` open. Clones share the limit. So do all caches of the process
+    /// that have the [default limit](Self::default_limit).
     pub fn new(storage: Arc<dyn Storage>, max_open: NonZero<usize>) -> Self {
-        Self { pool: Arc::new(Pool::new(storage, max_open.get())) }
+        let shares_limit = max_open == Self::default_limit();
+        Self { pool: Pool::new(storage, max_open.get(), shares_limit) }
     }
 
     /// Half of the process's descriptor limit (`ulimit -n`), and at most 16,384.

@@ -35,17 +35,18 @@ use super::split::split;
 use super::temporary_files::{Tidied, tidy_up};
 use crate::batch::coordinator::CoordinatorBatches;
 use crate::error::Error;
-use crate::io::storage::list_names;
-use crate::io::{EntryKind, Storage};
+use crate::io::storage::{file_exists, list_names};
+use crate::io::{EntryKind, SYNC_FAILED, Storage};
 use crate::log::LogConfig;
 use crate::log::abort_counts::AbortCounts;
 use crate::log::directory_storage::DirectoryStorage;
 use crate::log::manifest::{MANIFEST_WITNESS, Manifest};
-use crate::log::state_files::{is_failed_sync_noted, read_epochs, remove_snapshot, snapshot_crc};
+use crate::log::state_files::{read_epochs, remove_snapshot, snapshot_crc};
 use crate::log::validate::leader::LogValidator;
 use crate::log::writer::{DeferredSnapshot, Writer, can_rebuild_snapshot, jitter, segment_config};
 use crate::producer_state::{MarkerGroup, ProducerStateManager};
 use crate::segment::config::SegmentConfig;
+use crate::segment::failed_syncs::create_owed_marker;
 use crate::segment::segment::Segment;
 use crate::segment::{
     IndexCheck, NeedsRecovery, ResumePoint, SegmentFileKind, SegmentFileName, SegmentFileState,
@@ -133,15 +134,12 @@ impl LogLoader {
         witnesses: &[&str],
         plan: LogPlan,
     ) -> Result<Self, Error> {
-        let sync_had_failed = is_failed_sync_noted(&*storage, directory)?;
-        // A failed sync rules out a clean shutdown.
-        let state = LogState { clean_shutdown: state.clean_shutdown && !sync_had_failed, ..state };
         let is_managed = plan.opener != Opener::Standalone;
 
         let directory_storage = Arc::new(DirectoryStorage::new(storage));
         let storage: Arc<dyn Storage> = directory_storage.clone();
         let Tidied { names, epochs_changed } = tidy_up(&storage, directory, may_be_tiered, witnesses)?;
-        let report = LogRecovery { tidied: names, epochs_changed, sync_had_failed, ..LogRecovery::default() };
+        let report = LogRecovery { tidied: names, epochs_changed, ..LogRecovery::default() };
 
         let epochs = read_epochs(&*storage, directory)?;
         let expiration_ms = config.producer_id_expiration_ms;
@@ -205,9 +203,24 @@ impl LogLoader {
     /// Opens the segments for the first time, and compares them with the manifest.
     pub(super) fn load_first(&mut self) -> Result<(), Error> {
         let orphans = self.load_segments()?;
+        self.look_for_failed_sync()?;
         // The orphans show a loss too, so they stay until it has been dealt with.
         self.compare_with_manifest()?;
         self.remove_orphaned_indexes(&orphans)
+    }
+
+    /// Looks for the [marker of a failed sync](crate::io::failed_syncs). The segments must be open, because they tell
+    /// whether this process still owes it.
+    fn look_for_failed_sync(&mut self) -> Result<(), Error> {
+        create_owed_marker(&*self.storage, &self.directory, &self.segments)?;
+        let marker = self.directory.join(SYNC_FAILED);
+        if file_exists(&*self.storage, &marker).map_err(Error::io("read", &marker))? {
+            self.report.sync_had_failed = true;
+            // A failed sync rules out a clean shutdown.
+            self.state.clean_shutdown = false;
+            self.is_found_synced = false;
+        }
+        Ok(())
     }
 
     /// Opens every segment and finds those that need recovery. Returns the index files that have no `.log` file.

@@ -14,9 +14,9 @@ use crate::io::Storage;
 use crate::journal::WITNESS;
 use crate::log::manifest::MANIFEST_WITNESS;
 use crate::log::manifest_file::Recording;
-use crate::log::state_files::note_if_failed_sync;
 use crate::log::{Log, LogConfig};
 use crate::segment::OPENING_WITNESS;
+use crate::segment::failed_syncs::note_if_failed_sync;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 
@@ -100,7 +100,7 @@ impl Log {
         };
 
         // A failed sync leaves a marker file, which makes the next open rewrite the unflushed data.
-        let note_failed_sync = |error| note_if_failed_sync(&*storage, directory, error);
+        let note_failed_sync = |error| note_if_failed_sync(&*storage, directory, None, error);
         // Opens the log. `checkpoint` is `None` if the recovery checkpoint is to be ignored.
         let attempt = |checkpoint: Option<&Arc<RecoveryCheckpointHealth>>| {
             let config = config.clone();

@@ -17,7 +17,7 @@ use crate::batch::BatchFrame;
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::error::Error;
 use crate::io::storage::{file_exists, read_full_at};
-use crate::io::{EntryKind, Region, SYNC_FAILED, Storage};
+use crate::io::{EntryKind, Region, SYNC_FAILED, Storage, failed_syncs};
 use crate::journal::{Expected, LogEnd, OWN_IDS_FROM};
 use crate::log::{LogListing, SegmentInfo, list_snapshots, read_epochs, resume_point};
 use crate::log_dir::files::PartitionMetadata;
@@ -514,7 +514,9 @@ impl<'a> Comparison<'a> {
 
         let directory = self.listing.directory.clone();
         let marker = directory.join(SYNC_FAILED);
-        let has_failed_sync = file_exists(self.storage, &marker).map_err(Error::io("read", &marker))?;
+        let segment = self.storage.file_id(&active.path).map_err(Error::io("read", &active.path))?;
+        let has_failed_sync = file_exists(self.storage, &marker).map_err(Error::io("read", &marker))?
+            || failed_syncs::is_owed(&directory, segment.as_ref());
         let trusted_len = if existing == ExistingBytes::Trust && !has_failed_sync { matching_len } else { 0 };
         Ok(Some(Patch {
             partition: self.listing.topic_partition.clone(),

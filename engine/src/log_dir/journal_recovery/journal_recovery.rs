@@ -26,11 +26,12 @@ use crate::cold::{ColdCollect, ColdSort};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::journal::{Contents, JournalFiles, StoredJournal};
+use crate::log::RECOVERY_CHECKPOINT;
 use crate::log::manifest_file::discard_manifest;
 use crate::log::{Damage, Opener};
-use crate::log::{RECOVERY_CHECKPOINT, note_if_failed_sync};
 use crate::log_dir::files::layout::{CLEAN_SHUTDOWN, CLEANER_OFFSETS, LEADER_EPOCHS, RECOVERY_POINTS};
 use crate::log_dir::view::{LogDir, RootOwner, lock_root, refuse_symlink};
+use crate::segment::failed_syncs::note_if_failed_sync;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 /// The state of a directory's commit journal, from [`LogDir::journal_status`].
@@ -435,8 +436,9 @@ impl JournalRecovery {
         let file = self.storage.open_writable(path).map_err(Error::io("open", path))?;
         // The file may also have batches that bypassed the journal. If the sync fails, the journal cannot restore
         // those, so a marker file in the partition tells crash recovery to rewrite them.
-        file.sync_data()
-            .map_err(|error| note_if_failed_sync(&*self.storage, directory, Error::sync(path)(error)))
+        file.sync_data().map_err(|error| {
+            note_if_failed_sync(&*self.storage, directory, file.id(), Error::sync(path)(error))
+        })
     }
 
     /// Accepts a loss. It makes crash recovery scan every log from its start and truncate it at the first bad batch. It

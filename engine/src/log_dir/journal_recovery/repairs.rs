@@ -34,7 +34,7 @@ use crate::error::Error;
 use crate::io::storage::{file_exists, read_small, replace_file};
 use crate::io::{Overlay, Region, Storage};
 use crate::journal::{AbortDigest, Contents, Expected, Expirations, Facts};
-use crate::log::{LeaderEpochFileCache, note_if_failed_sync, read_epochs};
+use crate::log::{LeaderEpochFileCache, read_epochs};
 use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, PARTITION_METADATA,
     PARTITIONS_ADDED, RECOVERY_POINTS,
@@ -43,6 +43,7 @@ use crate::log_dir::files::settings_file::{self, stored_topic};
 use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, Uuid};
 use crate::log_dir::view::{Lengths, LogDir, PartitionDir, end_of, refuse_symlink};
 use crate::pool::map_on_threads;
+use crate::segment::failed_syncs::note_if_failed_sync;
 use crate::segment::index::TransactionIndex;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::{Offset, TopicPartition};
@@ -205,7 +206,9 @@ impl Repairs {
             match repair.path.parent().filter(|parent| *parent != root) {
                 Some(partition) => {
                     refuse_symlink(storage, partition)?;
-                    repair.apply(storage).map_err(|error| note_if_failed_sync(storage, partition, error))?;
+                    repair
+                        .apply(storage)
+                        .map_err(|error| note_if_failed_sync(storage, partition, None, error))?;
                 }
                 None => repair.apply(storage)?,
             }

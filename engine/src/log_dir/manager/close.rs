@@ -9,6 +9,7 @@ use super::inactive::InactiveLog;
 use super::log_manager::LogManager;
 use crate::error::Error;
 use crate::io::storage::{exists, temporary_path, write_temporary};
+use crate::log::create_owed_markers;
 use crate::log_dir::files::CleanShutdown;
 use crate::log_dir::files::layout::CLEAN_SHUTDOWN;
 use crate::log_dir::view::NoticeKind;
@@ -58,7 +59,8 @@ impl LogManager {
         let has_remains = logs.values().any(|log| log.is_deleted());
         let is_clean = closed.is_ok() && !has_remains && self.finish_recovery();
         if !is_clean {
-            return closed.and(checkpoint());
+            let checkpointed = checkpoint();
+            return create_owed_markers(logs.values()).and(closed).and(checkpointed);
         }
 
         // The marker is written together with the checkpoints, and gets its name only once those are durable.

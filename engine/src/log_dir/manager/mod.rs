@@ -1,7 +1,7 @@
 //! Writing to a log directory while holding its lock.
 //!
 //! Start with `log_manager`, and `opening` for the calls that open a directory. They use `admission` to decide about each log,
-//! `offset_checkpoints` for the checkpoint files, `reopen` after a failure, `reserve` for a full disk, `retention` and `directories` to
+//! `offset_checkpoints` for the checkpoint files, `reopen` after a failure, `reserve` and `shortage` for a full disk, `retention` and `directories` to
 //! delete data, `inactive` to recover the logs that are not served, and `close` to shut down. `stopped_log` is
 //! separate: it appends markers to one log of a stopped broker.
 
@@ -15,6 +15,7 @@ mod opening;
 mod reopen;
 pub(crate) mod reserve;
 mod retention;
+pub(crate) mod shortage;
 mod stopped_log;
 
 pub(crate) use admission::{Admission, OpenPlan};

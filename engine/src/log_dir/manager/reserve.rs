@@ -1,12 +1,14 @@
 //! The *reserve*: the file `redrive-reserve`, which only occupies disk space. A store or `Logs` deletes it to get that
 //! space when a full disk would keep it from opening, or from deleting anything. The file is never read.
 
+use std::io::{self, ErrorKind};
 use std::path::Path;
+use std::sync::Arc;
 
 use super::log_manager::LogManager;
 use crate::error::Error;
-use crate::io::Storage;
 use crate::io::storage::remove_if_there;
+use crate::io::{Storage, WritableFile};
 use crate::threshold::Threshold;
 
 const NAME: &str = "redrive-reserve";
@@ -18,10 +20,10 @@ const PARTITION_BYTES: Threshold<u64> = Threshold::new(24 << 10, &[1, 10, 100]);
 const WRITE_BYTES: u64 = 64 << 10;
 
 /// Grows the reserve to the size that the partitions need.
-pub(crate) fn fill(storage: &dyn Storage, root: &LogManager) -> Result<(), Error> {
+pub(crate) fn fill(root: &LogManager) -> Result<(), Error> {
     let path = root.path().join(NAME);
-    let wanted = (BYTES_MIN.get() + PARTITION_BYTES.get() * root.log_count() as u64).min(BYTES_MAX);
-    let filled = storage.open_writable(&path).or_else(|_| storage.create_file(&path)).and_then(|file| {
+    let wanted = recovery_margin(root.log_count() as u64).min(BYTES_MAX);
+    let filled = open_or_create(&*root.storage, &path).and_then(|file| {
         let steps = || file.written() / BYTES_MIN.get();
         let steps_before = steps();
         let mut grown = Ok(());
@@ -35,6 +37,21 @@ pub(crate) fn fill(storage: &dyn Storage, root: &LogManager) -> Result<(), Error
     filled
         .inspect_err(|error| tracing::warn!(?path, %error, "cannot reserve disk space for recovery"))
         .map_err(Error::io("write to", path))
+}
+
+/// The space that the usual recovery of so many partitions may need.
+pub(super) fn recovery_margin(partitions: u64) -> u64 {
+    BYTES_MIN.get() + PARTITION_BYTES.get() * partitions
+}
+
+fn open_or_create(storage: &dyn Storage, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
+    match storage.open_writable(path) {
+        // The file may be another user's, such as root's after a restore.
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
+            remove_if_there(storage, path).and_then(|_| storage.create_file(path))
+        }
+        opened => opened,
+    }
 }
 
 /// Returns whether there was a reserve.

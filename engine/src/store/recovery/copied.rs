@@ -11,15 +11,15 @@ use crate::checkpoint::StoreFileKind;
 use crate::error::Error;
 use crate::io::storage::list_names;
 use crate::io::{EntryKind, Storage};
-use crate::log::note_if_failed_sync;
 use crate::log_dir::{LogDir, PartitionDir, sync_parent};
 use crate::pool::map_on_threads;
+use crate::segment::failed_syncs::note_if_failed_sync;
 
 /// Syncs a log directory and its partitions: the store's files in them, and the directories themselves.
 pub(super) fn sync_all(dir: &LogDir, partitions: &[PartitionDir], threads: usize) -> Result<(), Error> {
     let storage = &**dir.storage();
     let sync_partition = |PartitionDir { path, .. }: &PartitionDir| {
-        sync_contents(storage, path).map_err(|error| note_if_failed_sync(storage, path, error))
+        sync_contents(storage, path).map_err(|error| note_if_failed_sync(storage, path, None, error))
     };
     map_on_threads(partitions, threads, sync_partition).into_iter().collect::<Result<(), Error>>()?;
     sync_contents(storage, dir.root())?;
@@ -41,6 +41,10 @@ fn sync_contents(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
 
         let path = directory.join(entry.name);
         match storage.open_writable(&path) {
+            Ok(file) if kind == StoreFileKind::Segment => {
+                let note = |error| note_if_failed_sync(storage, directory, file.id(), error);
+                file.sync_data().map_err(Error::sync(path)).map_err(note)?;
+            }
             Ok(file) => file.sync_data().map_err(Error::sync(path))?,
             // The store does not write to this file, so skip it. It may have been left by another user, for example by
             // one who ran `redrive recover`.

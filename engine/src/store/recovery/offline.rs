@@ -61,7 +61,8 @@ pub(crate) fn recover_and_close(
 ) -> Result<StoreRecovery> {
     let mut options = StoreOptions::default().storage(Arc::clone(storage));
     options.accepts_data_loss = recover.accepts_loss;
-    reserve::retry(&**storage, path, || {
+    let new_partitions = 0;
+    reserve::retry_open(&**storage, path, new_partitions, || {
         close(open_root(path, &options, Purpose::Close(recover), &mut Phases::start())?)
     })
 }

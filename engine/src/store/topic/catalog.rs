@@ -73,8 +73,17 @@ pub(crate) struct Directory {
     pub(crate) syncer: Arc<Syncer>,
     /// Whether a topic has been deleted since the store was opened.
     pub(crate) has_deleted: bool,
-    /// Whether the caller has taken the reserve's space, so that topic changes must not fill it again.
-    pub(crate) is_reserve_released: bool,
+    pub(crate) reserve: Reserve,
+}
+
+/// The state of the [`reserve`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reserve {
+    Kept,
+    /// It has not fitted on the disk, so each checkpoint of the directory tries again.
+    Short,
+    /// The caller has taken its space, so that nothing must fill it again.
+    Released,
 }
 
 #[derive(Debug)]
@@ -124,10 +133,18 @@ impl Directory {
     }
 
     /// Call this whenever the number of partitions has changed.
-    pub(crate) fn fill_reserve(&self, context: &Context) {
+    pub(crate) fn fill_reserve(&mut self, context: &Context) -> Result<()> {
         context.files.warn_if_outgrown(self.root.log_count());
-        if !self.is_reserve_released {
-            let _ = reserve::fill(&*context.options.storage, &self.root);
+        if self.reserve == Reserve::Released {
+            return Ok(());
+        }
+        let filled = reserve::fill(&self.root);
+        self.reserve = if filled.is_ok() { Reserve::Kept } else { Reserve::Short };
+        match filled {
+            // The store must go on, so that its topics can be deleted.
+            Err(error) if error.is_disk_full() => Ok(()),
+            // Appends would take the space that the next open needs.
+            filled => context.stop_on(filled),
         }
     }
 }
@@ -344,7 +361,7 @@ impl Catalog {
         }
         // Only new logs need a larger reserve.
         if root.log_count() > logs_before {
-            directory.fill_reserve(context);
+            directory.fill_reserve(context)?;
         }
         // A broker may have left `-delete` directories. The store leaves them alone until every topic is in the
         // settings file. This topic may have been the last one missing, so run the job that removes them.
@@ -582,7 +599,7 @@ impl Catalog {
         if has_unconfigured_topics {
             reserve::retry(storage, root.path(), || Ok(root.checkpoint()?))?;
         }
-        directory.fill_reserve(context);
+        directory.fill_reserve(context)?;
         if let Some(due_ms) = root.next_removal_ms() {
             context.scheduler.schedule(&Job::RemoveTopics, Due::WallClock(due_ms));
         }
