@@ -20,7 +20,7 @@ pub use crate::inspect::causes::{is_data_error, is_data_error_message};
 pub use crate::inspect::server_nodes::is_replicated_by_servers;
 pub use crate::inspect::truncations::truncations;
 pub use crate::io::crash::Sabotage;
-pub use crate::io::crash::copy::{Crash, content_hash, crashed_copy};
+pub use crate::io::crash::copy::{Crash, content_hash, crashed_copy, unsynced_names};
 pub use crate::io::storage::{ReplaceError, read_full_at, read_small, remove_if_there, replace_file};
 pub use crate::journal::parse_journal;
 pub use crate::log::append::CoordinatorRecord;

@@ -66,6 +66,8 @@ struct State {
     unsynced: BTreeMap<OsString, u64>,
     /// The highest number of a write whose file was synced afterwards.
     synced: u64,
+    /// Each kind of sync that has failed in a directory, and has not succeeded there since.
+    failed_syncs: Vec<(Call, PathBuf)>,
     /// The current paths of the open files, also of deleted ones.
     open_files: Vec<Weak<Mutex<PathBuf>>>,
     /// The directories that existed when the process started, which [`FileSystem::Overlay`] cannot rename.
@@ -132,6 +134,11 @@ impl Disk {
 
     pub(crate) fn was_full(&self) -> bool {
         lock(&self.state).was_full
+    }
+
+    /// Whether a failed sync has not yet been followed by a good one of its kind in its directory.
+    pub(crate) fn awaits_good_sync(&self) -> bool {
+        !lock(&self.state).failed_syncs.is_empty()
     }
 
     pub(crate) fn is_armed(&self) -> bool {
@@ -234,6 +241,14 @@ impl State {
         }
     }
 
+    fn note_sync(&mut self, call: Call, path: &Path, has_failed: bool) {
+        let directory = if call == Call::Sync { path.parent().expect("a file's directory") } else { path };
+        self.failed_syncs.retain(|(failed, place)| *failed != call || place != directory);
+        if has_failed {
+            self.failed_syncs.push((call, directory.to_owned()));
+        }
+    }
+
     /// Returns the fault that this call meets.
     fn fault_for(&mut self, call: Call) -> Option<Fault> {
         let fault = self.armed.as_mut()?;
@@ -309,6 +324,10 @@ impl Mount {
             if let Some(event) = event(call, path) {
                 *state.events.entry(event).or_default() += 1;
             }
+        }
+
+        if call.is_sync() {
+            lock(&self.disk.state).note_sync(call, path, fault.is_some());
         }
 
         if call.is_change() || fault.is_some() {

@@ -60,6 +60,10 @@ impl Call {
     pub(crate) fn is_change(self) -> bool {
         !matches!(self, Self::List | Self::Resolve | Self::Open | Self::Read)
     }
+
+    pub(crate) fn is_sync(self) -> bool {
+        matches!(self, Self::Sync | Self::SyncDirectory)
+    }
 }
 
 impl FaultKind {

@@ -4,14 +4,14 @@ use std::collections::HashSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use redrive::internals::{Crash, content_hash, crashed_copy, vary_thresholds};
+use redrive::internals::{Crash, content_hash, crashed_copy, unsynced_names, vary_thresholds};
 use redrive::io::Storage;
 use redrive::testing::CrashStorage;
 use redrive_tests::logs::Rng;
 
 use super::ledger::{Ledger, PARTITIONS, Survives};
 use super::operations::Step::{Checkpoint, Flush, On, Open};
-use super::session::{Moment, Session};
+use super::session::{Moment, Scrutiny, Session};
 use super::settings::Setting;
 use super::subject::{DIRECTORY, Subject, name_of, store_options};
 use crate::power_losses::is_refusal_of_loss;
@@ -28,7 +28,7 @@ impl CheckedStates {
         self.0.len()
     }
 
-    /// Checks up to `states_max` states of a moment that no earlier one has had.
+    /// Checks the states of a moment that no earlier one has had. Of a sampled moment, it checks up to `states_max`.
     pub(super) fn check(
         &mut self,
         setting: &'static Setting,
@@ -36,7 +36,7 @@ impl CheckedStates {
         states_max: usize,
         random: &mut Rng,
     ) -> Checked {
-        let Moment { storage, ledger, description } = moment;
+        let Moment { storage, ledger, description, scrutiny } = moment;
         let checked_before = self.count();
 
         // A transaction index has no checksum, so only the recorded abort counts show that one is gone.
@@ -53,11 +53,17 @@ impl CheckedStates {
 
         let in_part = Crash::Random(content_hash(storage));
         let mut crashes =
-            [Crash::LosesAll, Crash::KeepsNames, Crash::KeepsData, Crash::KeepsAll, in_part, Crash::Kill];
-        let first = random.below(crashes.len() as u64);
-        crashes.rotate_left(first as usize);
+            vec![Crash::LosesAll, Crash::KeepsNames, Crash::KeepsData, Crash::KeepsAll, in_part, Crash::Kill];
+        match scrutiny {
+            Scrutiny::Sampled => {
+                let first = random.below(crashes.len() as u64);
+                crashes.rotate_left(first as usize);
+            }
+            Scrutiny::PowerCut => crashes = vec![Crash::LosesAll],
+            Scrutiny::Thorough => crashes.extend((1..unsynced_names(storage)).map(Crash::LosesOldestNames)),
+        }
         for crash in crashes {
-            if self.count() - checked_before >= states_max {
+            if *scrutiny == Scrutiny::Sampled && self.count() - checked_before >= states_max {
                 break;
             }
             let kind = if crash == Crash::Kill { Survives::Kill } else { Survives::PowerLoss };

@@ -130,6 +130,8 @@ const BARE: &[Owner] = &[Manager, Logs];
 /// Calls that involve only one log need not run under every owner.
 static OPERATIONS: &[Operation] = &[
     Operation::new("append-sync", ALL, &[Append(SHORT), Sync]),
+    // If it fails, the log is reopened with unsynced records.
+    Operation::new("append", &[Logs], &[Append(SHORT)]),
     Operation::new("rolling-append", FOLLOWERS, &[Append(ROLLING)]),
     Operation::new("append-after-gap", &[Manager], &[AppendAfterGap]),
     Operation::new("new-epoch", &[Manager, Replica], &[NewEpoch]),
@@ -150,6 +152,8 @@ static OPERATIONS: &[Operation] = &[
     Operation::new("truncate-sealed", FOLLOWERS, &[Truncate(4)]),
     Operation::new("reset", &[Manager, Replica], &[Reset(100)]),
     Operation::new("reset-inside", &[Manager], &[Reset(5)]),
+    // The first segment then starts above 0.
+    Operation::new("reset-inside-rest", &[Logs], &[RaiseStart(10), DeleteSegments, Reset(12)]),
     Operation::new("delete-prefix", ALL, &[RaiseStart(10), DeleteSegments, RemoveDeleted]),
     Operation::new("expire", BARE, &[Publish(ALL_OFFSETS), Expire]),
     Operation::new("compact", ALL, &[Compact, RemoveDeleted]),

@@ -15,10 +15,11 @@ use super::checks::Reading;
 use super::ledger::{Ledger, NOW_MS, PARTITIONS, Removal, Survives, Write};
 use super::operations::Step::{Append, Checkpoint, Close, Create, Delete, On, Open, Sync};
 use super::operations::{Operation, SHORT, earlier_steps, preparing_steps};
-use super::session::{Moment, Moments, Session};
+use super::second_fault::{SecondFault, SecondFaultInjector};
+use super::session::{Moment, Moments, Scrutiny, Session};
 use super::settings::{Feature, Owner, Setting};
 use crate::disk::{Disk, Phase};
-use crate::faults::{Call, Fault, FaultKind};
+use crate::faults::{Call, FaultKind};
 use crate::rules::{Checked, Invariant};
 use crate::scheduler::{Rank, Scheduler, give_way, hold_back_as, lock, simulate};
 use crate::trace;
@@ -39,6 +40,7 @@ pub(super) struct Schedule {
     pub(super) point: Option<usize>,
     /// The error of the call at that point. The pause then comes before the caller sees the error.
     pub(super) error: Option<FaultKind>,
+    pub(super) second_fault: Option<SecondFault>,
 }
 
 /// A place at which the first operation can pause: before a storage call of any thread, or after a sync. A sync that
@@ -54,7 +56,8 @@ impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let point = self.point.map_or("end".to_owned(), |point| point.to_string());
         let error = self.error.map_or("ok".to_owned(), |error| format!("{error:?}"));
-        write!(f, "{}/{}/{}/{point}/{error}", self.setting.name, self.first.name, self.second.name)
+        write!(f, "{}/{}/{}/{point}/{error}", self.setting.name, self.first.name, self.second.name)?;
+        self.second_fault.map_or(Ok(()), |fault| write!(f, "/{fault}"))
     }
 }
 
@@ -86,12 +89,15 @@ pub(super) struct Outcome {
     pub(super) moments: Vec<Moment>,
     /// The threads that have started during the first operation.
     pub(super) threads: usize,
+    /// In a schedule with a second fault, the calls that it could have struck.
+    pub(super) later_calls: Vec<Call>,
 }
 
 /// Watches the storage calls of a schedule, and interrupts the chosen one.
 struct Interrupter {
     schedule: Schedule,
     state: Mutex<Progress>,
+    second_fault: Arc<SecondFaultInjector>,
 }
 
 #[derive(Default)]
@@ -118,24 +124,30 @@ enum Stage {
 
 impl Interrupter {
     fn on_call(&self, session: &Arc<Session>, call: Call, phase: Phase) {
-        let is_sync = matches!(call, Call::Sync | Call::SyncDirectory);
+        let is_sync = call.is_sync();
         let stage = lock(&self.state).stage;
         match stage {
-            Stage::Idle => return,
             // No other call can use a directory while it is being opened.
             Stage::Counting if session.is_opening.load(Relaxed) => {}
             Stage::Counting if phase == Phase::Before || is_sync => {
                 self.count(session, Point { call, phase })
             }
             Stage::Counting => {}
-            Stage::Failing => self.pause(session),
-            Stage::Interrupted => {}
+            Stage::Failing => {
+                self.second_fault.set_counting(true);
+                self.pause(session);
+            }
+            Stage::Idle | Stage::Interrupted => {}
+        }
+        if phase == Phase::After {
+            return;
         }
 
         // Just before a sync, a crash can lose the most.
-        if is_sync && phase == Phase::Before {
+        if is_sync && (stage != Stage::Idle || session.disk.awaits_good_sync()) {
             session.keep_moment(|| format!("before a {call:?}"));
         }
+        self.second_fault.before_call(session, call);
     }
 
     fn count(&self, session: &Arc<Session>, point: Point) {
@@ -146,10 +158,7 @@ impl Interrupter {
         match self.schedule.error {
             Some(kind) if is_chosen => {
                 state.stage = Stage::Failing;
-                session.has_fault.store(true, Relaxed);
-                session.ledger().was_full |= kind == FaultKind::DiskFull;
-                session.ledger().has_failed_sync |= kind == FaultKind::FailedSync;
-                session.disk.arm(Some(Fault::next(kind, point.call)));
+                session.fail_next(kind, point.call);
             }
             None if is_chosen => {
                 drop(state);
@@ -194,12 +203,14 @@ impl Schedule {
         let session = Session::new(self.setting, storage, base.ledger.clone());
         let (result, _) = simulate(0, move |scheduler| {
             vary_thresholds(self.setting.thresholds());
+            let second_fault = Arc::new(SecondFaultInjector::new(self.second_fault));
             let outcome = self
-                .run_operations(&session, scheduler, moments)
-                .and_then(|outcome| finish(&session).map(|()| outcome));
+                .run_operations(&session, scheduler, moments, Arc::clone(&second_fault))
+                .and_then(|outcome| finish(&session, &second_fault).map(|()| outcome));
+            second_fault.set_counting(false);
             let moments = session.take_moments();
             session.end();
-            outcome.map(|outcome| Outcome { moments, ..outcome })
+            outcome.map(|outcome| Outcome { moments, later_calls: second_fault.take_calls(), ..outcome })
         });
         result?
     }
@@ -209,12 +220,13 @@ impl Schedule {
         session: &Arc<Session>,
         scheduler: &Scheduler,
         moments: Moments,
+        second_fault: Arc<SecondFaultInjector>,
     ) -> Checked<Outcome> {
         prepare(session).expect("a healthy disk");
         trace(|| "  the first operation starts".to_owned());
 
         let state = Mutex::new(Progress { moments: Some(moments), ..Progress::default() });
-        let interrupter = Arc::new(Interrupter { schedule: self, state });
+        let interrupter = Arc::new(Interrupter { schedule: self, state, second_fault });
         let watcher = Arc::clone(&interrupter);
         let watched = Arc::downgrade(session);
         session.disk.watch(move |call, phase| {
@@ -260,8 +272,14 @@ fn prepare(session: &Arc<Session>) -> Result<(), StoreError> {
 }
 
 /// Goes on as an owner would. Whatever the operations have done, the logs must take appends again, and be right.
-fn finish(session: &Arc<Session>) -> Checked {
+fn finish(session: &Arc<Session>, second_fault: &SecondFaultInjector) -> Checked {
     let has_fault = session.has_fault.load(Relaxed);
+    if second_fault.has_fault() {
+        // Any of these calls may fail. The owner then tries once more, on a healthy disk.
+        let _ = recover(session);
+        use_old_handles(session);
+        second_fault.set_counting(false);
+    }
     match recover(session) {
         Ok(()) => {}
         // After a close that has failed, a manager's logs keep the directory locked until they are dropped.
@@ -275,7 +293,7 @@ fn finish(session: &Arc<Session>) -> Checked {
     session.keep_moment(|| "after calls on old handles".to_owned());
 
     // A file cache reports the failed sync of a file that it has closed only at that file's next sync.
-    let may_fail = has_fault && session.setting.has(Feature::SmallCache);
+    let may_fail = has_fault && session.setting.has(Feature::SmallCache) || second_fault.has_fault();
     let require = |result: Result<(), StoreError>| match result {
         Err(error) if !may_fail => {
             Err(Invariant::Availability.violated(format!("a later call fails: {error}")))
@@ -295,6 +313,15 @@ fn finish(session: &Arc<Session>) -> Checked {
         write.promise(Survives::PowerLoss);
     }
 
+    // Bytes that were trusted after their sync had failed show only now.
+    let cut_power = |when: &str| {
+        if has_fault {
+            session.keep_moment_for(Scrutiny::PowerCut, || when.to_owned());
+        }
+    };
+    cut_power("after the recovery");
+
+    second_fault.set_counting(true);
     require(session.run(&[Checkpoint]))?;
     session.syncer.sync_waiting();
     let pending = session.ledger().writes.iter().position(|write| write.has_pending_ticket);
@@ -306,6 +333,7 @@ fn finish(session: &Arc<Session>) -> Checked {
         Err(StoreError::Storage(error)) if has_fault && matches!(*error, Error::Background { .. }) => {}
         closed => require(closed)?,
     }
+    cut_power("after the close");
     session.verdict()
 }
 

@@ -11,6 +11,7 @@ use redrive_tests::scale::{self, seeds};
 use super::crashes::CheckedStates;
 use super::operations::Operation;
 use super::schedule::{Base, Point, Schedule};
+use super::second_fault::SecondFault;
 use super::session::Moments;
 use super::settings::{Feature, Owner, SETTINGS, Setting};
 use crate::disk::Phase;
@@ -62,6 +63,20 @@ const REGRESSIONS: &[(&str, &str)] = &[
     (
         "a deleted partition loses files before its rename is durable",
         "manager-preallocate/replace-other/truncate/SyncDirectory/TooManyFiles",
+    ),
+    (
+        "a reopen misses the failed sync with which the file cache closes the old log's file",
+        "logs-on-flush/append/nothing/Write/Io/Sync/FailedSync",
+    ),
+    (
+        "a reopen trusts a failed sync that has no marker",
+        "logs-page-cache/append-sync/nothing/Sync/*/0/Io-burst",
+    ),
+    ("so does the next open of a store", "store-group/append-sync/restart/Sync/*/Create/Io-burst"),
+    ("a reopen finds no segment after a failed reset", "logs-page-cache/reset-inside-rest/append/Rename/Io"),
+    (
+        "an abort count is dropped before the deletion of its segment is durable",
+        "manager-page-cache/expire/flush/SyncDirectory/TooManyFiles",
     ),
 ];
 
@@ -117,6 +132,7 @@ impl Search {
                 second: &Operation::NOTHING,
                 point: None,
                 error: None,
+                second_fault: None,
             };
             let outcome = alone.run(&self.base, Moments::new(0, 0));
             let outcome = outcome.unwrap_or_else(|violation| panic!("{alone}: {violation:?}"));
@@ -137,13 +153,13 @@ impl Search {
         second: &'static Operation,
         pattern: &Pattern<'_>,
     ) -> Vec<Schedule> {
-        let in_sequence = Schedule { setting: self.setting, first, second, point: None, error: None };
+        let in_sequence =
+            Schedule { setting: self.setting, first, second, point: None, error: None, second_fault: None };
         let turn = [self.setting.name, second.name].concat().bytes().map(usize::from).sum::<usize>();
 
         let mut schedules = Vec::from_iter(pattern.matches(Part::Point, "end").then_some(in_sequence));
         for (number, point) in self.points_of(first).iter().enumerate() {
-            let names = [number.to_string(), format!("{:?}", point.call)];
-            if !names.iter().any(|name| pattern.matches(Part::Point, name)) {
+            if !pattern.matches_call(Part::Point, number, point.call) {
                 continue;
             }
             let paused = Schedule { point: Some(number), ..in_sequence };
@@ -155,6 +171,36 @@ impl Search {
             });
             if !errors.is_empty() {
                 schedules.push(Schedule { error: Some(errors[(turn + number) % errors.len()]), ..paused });
+            }
+        }
+        schedules
+    }
+
+    /// The schedules that add a second fault to this one, if it fails a write or a sync. Unless `pattern` names an error, the
+    /// calls take turns with theirs.
+    fn with_second_faults(&mut self, schedule: Schedule, pattern: &Pattern<'_>) -> Vec<Schedule> {
+        let Some(point) = schedule.point.filter(|_| schedule.error.is_some()) else { return Vec::new() };
+        let failed_call = self.points_of(schedule.first)[point].call;
+        if failed_call != Call::Write && !failed_call.is_sync() {
+            return Vec::new();
+        }
+
+        let with = |fault| Schedule { second_fault: Some(fault), ..schedule };
+        let Ok(outcome) = with(SecondFault::NEVER).run(&self.base, Moments::new(0, 0)) else {
+            // Its run reports the violation.
+            return vec![with(SecondFault::NEVER)];
+        };
+
+        let mut schedules = Vec::new();
+        for (after, call) in outcome.later_calls.into_iter().enumerate() {
+            if !pattern.matches_call(Part::SecondPoint, after, call) {
+                continue;
+            }
+            let once_or_burst = |error| [false, true].map(|is_burst| SecondFault { after, error, is_burst });
+            let mut faults = Vec::from_iter(errors_of(call).into_iter().flat_map(once_or_burst));
+            faults.retain(|fault| pattern.matches(Part::SecondError, &fault.error_name()));
+            if !faults.is_empty() {
+                schedules.push(with(faults[(point + after) % faults.len()]));
             }
         }
         schedules
@@ -187,9 +233,18 @@ impl Search {
 
     fn run_matching(&mut self, pattern: &Pattern<'_>, crashes: Crashes) {
         let operations = Operation::all_in(self.setting);
+        let mut seconds = operations.clone();
+        seconds.extend(pattern.has_second_fault().then_some(&Operation::NOTHING));
+        seconds.retain(|second| pattern.matches(Part::Second, second.name));
+
         for first in operations.iter().filter(|first| pattern.matches(Part::First, first.name)) {
-            for second in operations.iter().filter(|second| pattern.matches(Part::Second, second.name)) {
-                for schedule in self.schedules_of(first, second, pattern) {
+            for second in &seconds {
+                let mut schedules = self.schedules_of(first, second, pattern);
+                if pattern.has_second_fault() {
+                    let expand = |schedule| self.with_second_faults(schedule, pattern);
+                    schedules = schedules.into_iter().flat_map(expand).collect();
+                }
+                for schedule in schedules {
                     IS_TRACING.store(matches!(crashes, Crashes::Traced), Ordering::Relaxed);
                     self.run(schedule, crashes);
                     IS_TRACING.store(false, Ordering::Relaxed);
@@ -211,8 +266,8 @@ impl Search {
     }
 }
 
-/// The first parts of a schedule's name. A part that ends in `*` matches each name with that start, and the point can
-/// also be a kind of call.
+/// The first parts of a schedule's name. A part that ends in `*` matches each name with that start, and a point can
+/// also be a kind of call. The schedules have a second fault if the pattern has a point for it.
 struct Pattern<'a>(Vec<&'a str>);
 
 #[derive(Clone, Copy)]
@@ -222,6 +277,8 @@ enum Part {
     Second,
     Point,
     Error,
+    SecondPoint,
+    SecondError,
 }
 
 impl<'a> Pattern<'a> {
@@ -238,10 +295,18 @@ impl<'a> Pattern<'a> {
         })
     }
 
+    fn matches_call(&self, part: Part, number: usize, call: Call) -> bool {
+        self.matches(part, &number.to_string()) || self.matches(part, &format!("{call:?}"))
+    }
+
+    fn has_second_fault(&self) -> bool {
+        self.0.len() > Part::SecondPoint as usize
+    }
+
     fn is_whole_name(&self) -> bool {
         let [.., point, _] = self.0[..] else { return false };
         let is_one_point = point == "end" || point.parse::<usize>().is_ok();
-        self.0.len() == 5 && is_one_point && !self.0.iter().any(|part| part.ends_with('*'))
+        matches!(self.0.len(), 5 | 7) && is_one_point && !self.0.iter().any(|part| part.ends_with('*'))
     }
 }
 
@@ -279,7 +344,13 @@ fn no_pair_of_operations_violates_an_invariant() {
             let mut random = Rng::new(seed * SETTINGS.len() as u64 + number);
             let [first, second] = [(); 2].map(|()| *random.pick(&operations));
             let schedules = search.schedules_of(first, second, &Pattern::ALL);
-            search.run(*random.pick(&schedules), sampled);
+            let schedule = *random.pick(&schedules);
+            search.run(schedule, sampled);
+
+            let with_second_faults = search.with_second_faults(schedule, &Pattern::ALL);
+            if !with_second_faults.is_empty() {
+                search.run(*random.pick(&with_second_faults), sampled);
+            }
         }
         failed += search.finish();
     }

@@ -2,7 +2,7 @@
 //! the subject, which only a close waits for.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::thread;
 
@@ -18,7 +18,7 @@ use super::operations::{ALL_OFFSETS, Step};
 use super::settings::{Feature, Owner, Setting};
 use super::subject::{Handle, Subject, name_of};
 use crate::disk::Disk;
-use crate::faults::FaultKind;
+use crate::faults::{Call, Fault, FaultKind};
 use crate::rules::{Checked, Invariant, Violation};
 use crate::scheduler::lock;
 use crate::trace;
@@ -30,6 +30,18 @@ pub(super) struct Moment {
     pub(super) storage: CrashStorage,
     pub(super) ledger: Ledger,
     pub(super) description: String,
+    pub(super) scrutiny: Scrutiny,
+}
+
+/// Which crash states of a moment are checked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scrutiny {
+    /// A few, if the sample has the moment at all.
+    Sampled,
+    /// A power loss that keeps nothing unsynced.
+    PowerCut,
+    /// All, because the moment is between a failed sync and the next good one.
+    Thorough,
 }
 
 pub(super) struct Session {
@@ -50,24 +62,43 @@ pub(super) struct Session {
     pub(super) may_skip_syncs: AtomicBool,
     /// Whether the directory is being opened again.
     pub(super) is_opening: AtomicBool,
+    pub(super) steps_ended: AtomicUsize,
     violation: Mutex<Option<Violation>>,
     /// `None` until the moments are wanted.
     moments: Mutex<Option<Moments>>,
 }
 
-/// A uniform sample of the moments so far.
+/// The moments so far.
 pub(super) struct Moments {
+    /// A uniform sample of those with [`Scrutiny::Sampled`].
     kept: Vec<Moment>,
     kept_max: usize,
     passed: u64,
-    /// The disk's changes and the ledger's demands at the last moment.
-    last_state: (usize, [u64; 2]),
+    /// All others.
+    required: Vec<Moment>,
+    /// The disk's changes, the ledger's demands and the scrutiny at the last moment.
+    last_state: Option<(usize, [u64; 2], Scrutiny)>,
     random: Rng,
 }
 
 impl Moments {
     pub(super) fn new(kept_max: usize, seed: u64) -> Self {
-        Self { kept: Vec::new(), kept_max, passed: 0, last_state: Default::default(), random: Rng::new(seed) }
+        let random = Rng::new(seed);
+        Self { kept: Vec::new(), kept_max, passed: 0, required: Vec::new(), last_state: None, random }
+    }
+
+    /// Decides whether the sample takes the next moment, and if so makes space for it.
+    fn admit_to_sample(&mut self) -> bool {
+        self.passed += 1;
+        if self.kept.len() < self.kept_max {
+            return true;
+        }
+        let replaced = self.random.below(self.passed) as usize;
+        let is_admitted = replaced < self.kept_max;
+        if is_admitted {
+            self.kept.swap_remove(replaced);
+        }
+        is_admitted
     }
 }
 
@@ -119,6 +150,7 @@ impl Session {
             has_closed: AtomicBool::new(false),
             may_skip_syncs: AtomicBool::new(!setting.durability.is_synced()),
             is_opening: AtomicBool::new(false),
+            steps_ended: AtomicUsize::new(0),
             violation: Mutex::default(),
             moments: Mutex::default(),
         })
@@ -138,6 +170,7 @@ impl Session {
                 continue;
             }
             let result = self.run_step(*step, partition);
+            self.steps_ended.fetch_add(1, Relaxed);
             trace(|| {
                 format!(
                     "  [{}] {step:?} on {partition}: {result:?}",
@@ -155,6 +188,14 @@ impl Session {
             outcome = outcome.and(result);
         }
         outcome
+    }
+
+    /// Makes the next storage call of this kind fail.
+    pub(super) fn fail_next(&self, error: FaultKind, call: Call) {
+        self.has_fault.store(true, Relaxed);
+        self.ledger().was_full |= error == FaultKind::DiskFull;
+        self.ledger().has_failed_sync |= error == FaultKind::FailedSync;
+        self.disk.arm(Some(Fault::next(error, call)));
     }
 
     /// Keeps the first violation for [`verdict`](Self::verdict).
@@ -270,33 +311,41 @@ impl Session {
     }
 
     pub(super) fn take_moments(&self) -> Vec<Moment> {
-        lock(&self.moments).take().map(|moments| moments.kept).unwrap_or_default()
+        lock(&self.moments)
+            .take()
+            .into_iter()
+            .flat_map(|moments| [moments.required, moments.kept])
+            .flatten()
+            .collect()
     }
 
-    /// Copies the disk and the ledger, if they have changed and the sample takes them.
     pub(super) fn keep_moment(&self, describe: impl FnOnce() -> String) {
+        let scrutiny = if self.disk.awaits_good_sync() { Scrutiny::Thorough } else { Scrutiny::Sampled };
+        self.keep_moment_for(scrutiny, describe);
+    }
+
+    /// Copies the disk and the ledger, unless they are unchanged or the sample leaves them out.
+    pub(super) fn keep_moment_for(&self, scrutiny: Scrutiny, describe: impl FnOnce() -> String) {
         let mut ledger = self.ledger();
         self.promise_durable_offsets(&mut ledger);
         let Some(moments) = &mut *lock(&self.moments) else { return };
 
-        let state =
-            (self.disk.changes(), [Survives::Kill, Survives::PowerLoss].map(|crash| ledger.demands(crash)));
+        let demands = [Survives::Kill, Survives::PowerLoss].map(|crash| ledger.demands(crash));
+        let state = Some((self.disk.changes(), demands, scrutiny));
         if std::mem::replace(&mut moments.last_state, state) == state {
             return;
         }
-        moments.passed += 1;
-        if moments.kept.len() == moments.kept_max {
-            let replaced = moments.random.below(moments.passed) as usize;
-            if replaced >= moments.kept_max {
-                return;
-            }
-            moments.kept.swap_remove(replaced);
+        let is_sampled = scrutiny == Scrutiny::Sampled;
+        if is_sampled && !moments.admit_to_sample() {
+            return;
         }
 
-        let description = format!("moment {}, {}", moments.passed, describe());
+        let description =
+            format!("moment {}, {}", moments.passed as usize + moments.required.len(), describe());
         trace(|| format!("      {description}"));
         let storage = crashed_copy(&self.disk.storage, Crash::Kill);
-        moments.kept.push(Moment { storage, ledger: ledger.clone(), description });
+        let list = if is_sampled { &mut moments.kept } else { &mut moments.required };
+        list.push(Moment { storage, ledger: ledger.clone(), description, scrutiny });
     }
 
     /// A log promises to keep the records below its durable offset.

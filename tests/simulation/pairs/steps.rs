@@ -20,7 +20,7 @@ use super::operations::{PREPARED_END, ROLLING, SHORT, Step};
 use super::session::Session;
 use super::settings::{Feature, Owner};
 use super::subject::{CLEANER_BACKOFF_MS, Handle, Subject, log_config};
-use crate::faults::{Call, Fault, FaultKind};
+use crate::faults::Call;
 use crate::rules::Invariant;
 use crate::scheduler::lock;
 
@@ -111,9 +111,7 @@ impl Session {
             Step::End(producer) => self.append(partition, NewBatch::of(Content::Marker { producer })),
             Step::Commit(value_len) => self.commit(value_len),
             Step::FailWrite(kind) => {
-                self.ledger().was_full |= kind == FaultKind::DiskFull;
-                self.has_fault.store(true, Relaxed);
-                self.disk.arm(Some(Fault::next(kind, Call::Write)));
+                self.fail_next(kind, Call::Write);
                 let failed = self.run(&[Step::On(partition), Step::Append(SHORT), Step::Sync]);
                 self.disk.arm(None);
                 failed

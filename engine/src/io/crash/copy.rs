@@ -25,6 +25,8 @@ pub enum Crash {
     KeepsData,
     /// All of them, but not the pages that a failed sync has marked clean.
     KeepsAll,
+    /// The same, except for so many of the oldest [unsynced changes of directories](unsynced_names).
+    LosesOldestNames(usize),
     /// Those that [`CrashStorage::power_loss`] keeps with this seed.
     Random(u64),
 }
@@ -42,6 +44,10 @@ pub fn crashed_copy(storage: &CrashStorage, crash: Crash) -> CrashStorage {
         Crash::KeepsNames => (true, Survival::Nothing),
         Crash::KeepsData => (false, Survival::Everything),
         Crash::KeepsAll => (true, Survival::Everything),
+        Crash::LosesOldestNames(count) => {
+            copy.state.lock().pending.drain(..count);
+            (true, Survival::Everything)
+        }
     };
 
     let pending = std::mem::take(&mut copy.state.lock().pending);
@@ -52,10 +58,15 @@ pub fn crashed_copy(storage: &CrashStorage, crash: Crash) -> CrashStorage {
     copy
 }
 
+/// The number of creations, renames and removals that are not durable.
+pub fn unsynced_names(storage: &CrashStorage) -> usize {
+    storage.state.lock().pending.len()
+}
+
 /// A hash of the names and bytes in the page cache and on disk, by which a test recognizes a state that it has checked.
 pub fn content_hash(storage: &CrashStorage) -> u64 {
     let mut hasher = DefaultHasher::new();
-    storage.state.lock().pending.len().hash(&mut hasher);
+    unsynced_names(storage).hash(&mut hasher);
     hash_directory(&storage.root, &mut hasher);
     hasher.finish()
 }
