@@ -18,7 +18,7 @@ fn redrive(root: &Path, threads: usize, io: IoChoice) -> (usize, u64) {
     let replay = Replay::open(Arc::new(FileSystem), [root]).expect("a log directory").threads(threads).io(io);
     let loaded = replay.run().expect("a load");
     assert!(loaded.is_complete());
-    let ids = loaded.maps().map(|map| map.len()).sum();
+    let ids = loaded.maps().map(|map| map.len()).sum::<Result<usize, _>>().expect("counted");
     (ids, loaded.partitions.iter().filter_map(|outcome| Some(outcome.stats()?.records)).sum())
 }
 

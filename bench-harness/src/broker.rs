@@ -106,7 +106,7 @@ impl Expected {
             // If the partition numbers have gaps, the directory is from one broker of a cluster, and the real count is
             // unknown. Assume at least Kafka's default of 50.
             partitions: if has_gaps { highest_plus_one.max(50) } else { highest_plus_one },
-            ids: loaded.maps().map(|map| map.len() as u64).sum(),
+            ids: loaded.maps().map(|map| map.len()).sum::<Result<usize, _>>()? as u64,
             ongoing: ongoing.map(|entry| Ok(entry?.id().into_owned())).collect::<Outcome<_>>()?,
         })
     }

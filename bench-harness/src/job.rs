@@ -343,22 +343,21 @@ fn redrive_once(
         .run()
         .map_err(failed)?;
     let mut by_state = BTreeMap::new();
-    for (state, count) in loaded.maps().flat_map(|map| map.by_state().iter().collect::<Vec<_>>()) {
-        *by_state.entry(state.name()).or_insert(0) += count;
+    for map in loaded.maps() {
+        for (state, count) in map.by_state().map_err(failed)?.iter() {
+            *by_state.entry(state.name()).or_insert(0) += count;
+        }
     }
     let pending: Vec<_> = loaded.pending_completion().collect::<Result<_, _>>().map_err(failed)?;
     let elapsed = started.elapsed();
 
-    if let Some(error) = loaded.refused().find_map(|outcome| outcome.error()) {
-        return Err(BenchError::Load(format!("redrive refused a partition: {error}")));
-    }
     if cpu != CpuPath::Auto && loaded.cpu != cpu {
         return Err(BenchError::Load(format!("redrive used the CPU path {}, not {cpu}", loaded.cpu)));
     }
     let stats = || loaded.partitions.iter().filter_map(|outcome| outcome.stats());
     let once = Once {
         bytes: stats().map(|stats| stats.bytes).sum(),
-        ids: loaded.maps().map(|map| map.len() as u64).sum(),
+        ids: stats().map(|stats| stats.by_state.total() as u64).sum(),
         records: stats().map(|stats| stats.records).sum(),
         map_bytes: stats().map(|stats| stats.map_bytes).sum(),
         map_bytes_peak: loaded.peak_map_bytes,

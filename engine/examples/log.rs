@@ -41,7 +41,8 @@ pub(crate) fn run(path: &Path) -> Result<Vec<String>, Box<dyn Error>> {
 
     let end_transaction = |committed| -> Result<(), Box<dyn Error>> {
         let markers = [MarkerRequest::new(PRODUCER, epoch, committed)];
-        Ok(stock.append_markers(&markers, LEADER_EPOCH, now_ms)?.check()?)
+        stock.append_markers(&markers, LEADER_EPOCH, now_ms)?;
+        Ok(())
     };
     if !stock.ongoing_transactions().is_empty() {
         end_transaction(false)?; // A crash has left it open.

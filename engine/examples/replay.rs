@@ -13,12 +13,12 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 /// Describes every partition, and then fails if one was refused.
 pub(crate) fn report(path: &Path, out: &mut impl Write) -> Result<(), Box<dyn Error>> {
-    // A corrupt or incomplete partition does not fail `run`, so that a broker can serve the others.
-    let loaded = redrive::replay(path)?.run()?;
+    // Without `skip_refused`, one corrupt partition would fail `run`. A broker can still serve the others.
+    let loaded = redrive::replay(path)?.skip_refused().run()?;
     for partition in &loaded.partitions {
         let name = &partition.topic_partition;
         match &partition.result {
-            Ok((map, _)) => writeln!(out, "{name} has {} ids", map.len())?,
+            Ok((map, _)) => writeln!(out, "{name} has {} ids", map.len()?)?,
             // Its ids are unknown, not absent. Serve none of them, and load another replica.
             Err(error) => writeln!(out, "{name} was refused: {error}")?,
         }
@@ -29,6 +29,10 @@ pub(crate) fn report(path: &Path, out: &mut impl Write) -> Result<(), Box<dyn Er
         writeln!(out, "{:?} waits for its markers", pending?.id())?;
     }
 
+    // A partition is absent, or lacks its newest records.
+    if let Some(omission) = loaded.omissions.first() {
+        return Err(omission.cause.to_string().into());
+    }
     if !loaded.is_complete() {
         return Err(format!(
             "refused {} of {} partitions",

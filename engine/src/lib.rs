@@ -32,16 +32,15 @@
 //! | name an isolation level | always `read_committed` | `i8`, as in the request | [`Isolation`] |
 //! | handle an error | [`StoreError`], the default of [`Result`] | [`StoreError::error_code_for`] | [`Error`], or [`log::AppendError`] for a write |
 //!
-//! A call for several partitions or markers has a result for each, and its own `Ok` does not mean that all have succeeded.
+//! A call for several partitions has a result for each, and its own `Ok` does not mean that all have succeeded.
 //!
 //! # Replay a log directory
 //!
-//! A replay only reads. Each partition is either loaded completely or refused with an [`Error`].
+//! A replay only reads. Its result is whole, or it fails; [`skip_refused`](replay::Replay::skip_refused) gives a partial one.
 //!
 //! ```
 //! # let log_dir = "../tests/fixtures/txn-state-50";
 //! let loaded = redrive::replay(log_dir)?.run()?;
-//! assert!(loaded.is_complete());
 //! let entry = loaded.get("acct-03302")?.expect("an id of the sample");
 //! assert_eq!(entry.state().name(), "Ongoing");
 //! for pending in loaded.pending_completion() {

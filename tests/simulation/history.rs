@@ -36,7 +36,6 @@ pub(crate) struct Settings {
     pub(crate) repeated_key_rate: u64,
     pub(crate) repeated_keys: u64,
     pub(crate) table_threads: usize,
-    pub(crate) has_strict_offsets: bool,
     pub(crate) tables: TableChecks,
     pub(crate) properties: Vec<(&'static str, &'static str)>,
 }
@@ -397,7 +396,6 @@ impl Settings {
             repeated_key_rate,
             repeated_keys: *random.pick(&[4, 4, 12, 48]),
             table_threads: *random.pick(&[1, 1, 2]),
-            has_strict_offsets: random.once_in(2),
             tables: TableChecks::choose(focus, random),
             properties,
         }

@@ -235,7 +235,6 @@ impl Scan {
         let mut read = topic.read_committed(partition, bounds).expect(HEALTHY);
         let removed = Some(from..to.min(self.readable.start)).filter(|removed| !removed.is_empty());
         require_equal(read.removed(), removed, || call("removed"))?;
-        require_equal(read.beyond_end(), None, || call("beyond_end"))?;
 
         for (offset, _) in self.records.iter().filter(|(offset, _)| (from..to).contains(offset)) {
             require_equal(read.next_offset(), *offset, || call("next_offset"))?;

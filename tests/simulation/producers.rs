@@ -31,7 +31,7 @@ pub(crate) fn check_producers(world: &World, store: &Store) -> Checked {
         let log = partition.log();
         // Read first, because markers may still arrive. They can only raise an epoch.
         let mut last_batches = last_batches(log).expect("a read without a fault");
-        let mut state = log.producer_state();
+        let mut state = log.producer_state().unwrap();
         if world.has_bug(Bug::ProducersExpireEarly) {
             state.remove_expired(i64::MAX);
         }

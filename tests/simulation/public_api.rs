@@ -16,7 +16,7 @@ const SIMULATED: [(&str, &str); 20] = [
     ),
     (
         "StoreOptions",
-        "open set durability keep_open_transactions replicated read_only strict_offsets on_append storage \
+        "open set durability keep_open_transactions replicated read_only on_append storage \
          producer_ids markers verifications",
     ),
     (
@@ -29,7 +29,7 @@ const SIMULATED: [(&str, &str); 20] = [
     ("TableOptions", "memory_bytes_max cache_bytes threads checkpoints"),
     ("PartitionSnapshot", "offset get record len is_empty iter"),
     ("TopicConfig", "partitions id set properties consumer_offsets"),
-    ("Records", "removed beyond_end next_offset"),
+    ("Records", "removed next_offset"),
     ("Record", "offset timestamp key value headers"),
     ("Producer", "begin transact transact_async"),
     (
@@ -81,7 +81,7 @@ const EXCEPTIONS: [(&str, &str); 9] = [
          GroupPartition::offset_bytes",
         "they return a field",
     ),
-    ("TopicConfig::compacted TopicConfig::validate", "they are pure functions"),
+    ("TopicConfig::compacted TopicConfig::validate TopicConfig::without_id", "they are pure functions"),
 ];
 
 /// Types whose methods use no store.

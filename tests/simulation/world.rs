@@ -121,9 +121,6 @@ impl<'a> World<'a> {
             .storage(self.disk.mount())
             .durability(durability)
             .set("transactional.id.expiration.ms", id_expiration_ms);
-        if self.settings.has_strict_offsets {
-            options = options.strict_offsets();
-        }
         // With frequent checkpoints, the few producers of a history are treated as many.
         if self.settings.properties.contains(&("redrive.checkpoint.min.bytes", "1")) {
             options = options.keep_active_producers(0);

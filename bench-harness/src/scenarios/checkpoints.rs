@@ -206,7 +206,7 @@ fn load(arguments: &[String]) -> Outcome {
     let records = loaded.partitions.iter().filter_map(|one| Some(one.stats()?.records)).sum();
     let mut by_state = [0; 8];
     for map in loaded.maps() {
-        for (total, (_, ids)) in by_state.iter_mut().zip(map.try_by_state()?.iter()) {
+        for (total, (_, ids)) in by_state.iter_mut().zip(map.by_state()?.iter()) {
             *total += ids;
         }
     }

@@ -292,7 +292,7 @@ fn election_and_replay(dir: &Path, ids: u64) -> [f64; 2] {
     let loaded = replay.run().expect("a load");
     let replay_time = loaded.elapsed;
     // The generator deletes a few ids with tombstones.
-    assert!(loaded.maps().map(|map| map.len() as u64).sum::<u64>() >= ids * 9 / 10);
+    assert!(loaded.maps().map(|map| map.len().expect("counted") as u64).sum::<u64>() >= ids * 9 / 10);
     drop(loaded);
 
     let root = root(dir);

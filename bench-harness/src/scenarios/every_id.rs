@@ -81,10 +81,14 @@ pub(super) fn load_and_decode(arguments: &[String]) -> Outcome {
     let is_map = collection == "map";
     let started = Instant::now();
     let loaded = redrive::replay(root)?.threads(ONE_THREAD).run()?;
-    let mut list = Vec::with_capacity(if is_map { 0 } else { loaded.maps().map(PartitionMap::len).sum() });
+    let mut list = Vec::with_capacity(if is_map {
+        0
+    } else {
+        loaded.maps().map(PartitionMap::len).sum::<Result<_, _>>()?
+    });
     let mut maps = Vec::new();
     for map in loaded.maps() {
-        let mut by_id = HashMap::with_capacity(if is_map { map.len() } else { 0 });
+        let mut by_id = HashMap::with_capacity(if is_map { map.len()? } else { 0 });
         map.for_each(&TransactionState::ALL, |entry| {
             // A value that cannot be decoded is left out, so the caller's check of the count fails.
             if let Ok(view) = entry.view() {

@@ -263,6 +263,18 @@ pub enum Error {
         /// The kind of file found.
         reason: String,
     },
+    /// A [replay](crate::replay()) would lack records: a partition is corrupt, unreadable or absent, or its newest records
+    /// may be only in a journal or a Raft log.
+    #[error(
+        "cannot replay {}: {cause}; `Replay::skip_refused` gives a partial result",
+        name_partitions(partitions)
+    )]
+    Refused {
+        /// The partitions that were found to lack records.
+        partitions: Vec<TopicPartition>,
+        /// The first reason, such as [`Corrupt`](Self::Corrupt) or [`NeedsRecovery`](Self::NeedsRecovery).
+        cause: Box<Error>,
+    },
     /// The id was not found, but it may be in a partition that was refused.
     #[error("{} of the partitions were refused, so the id may exist in one of them; repair them or load another replica", partitions.len())]
     Incomplete {
@@ -347,6 +359,13 @@ fn list_partitions(partitions: &[i32]) -> String {
     }
 }
 
+fn name_partitions(partitions: &[TopicPartition]) -> String {
+    match partitions {
+        [one] => one.to_string(),
+        some => format!("{} partitions", some.len()),
+    }
+}
+
 fn list_paths(paths: &[PathBuf]) -> String {
     paths.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", ")
 }
@@ -411,6 +430,7 @@ impl Error {
             Self::NoPartitions { .. } => "no-partitions",
             Self::DuplicatePartition { .. } => "duplicate-partition",
             Self::NotRead { .. } => "not-read",
+            Self::Refused { .. } => "refused",
             Self::Incomplete { .. } => "incomplete",
             Self::HeldByBroker { .. } => "held-by-broker",
             Self::IoUnavailable { .. } => "io-unavailable",

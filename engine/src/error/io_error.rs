@@ -16,6 +16,7 @@ impl Error {
             | Self::InconsistentTopicId { .. }
             | Self::OffsetOutOfRange { .. }
             | Self::NegativeOffset { .. } => ErrorKind::InvalidInput,
+            Self::Refused { cause, .. } => cause.io_kind(),
             Self::NoPartitions { .. } => ErrorKind::NotFound,
             Self::IoUnavailable { .. } | Self::Unsupported { .. } => ErrorKind::Unsupported,
             Self::Memory { .. } => ErrorKind::OutOfMemory,

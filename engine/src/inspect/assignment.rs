@@ -163,7 +163,8 @@ impl Assignments {
             let has_loss = lost.is_some_and(|lost| lost.offsets.end > snapshot_end);
             assignments.is_partial |= is_corrupt || has_loss || snapshot_end < copy.log.log_start_offset();
 
-            let mut records = copy.log.records(snapshot_end, Isolation::ReadUncommitted);
+            // The snapshot may be newer than the log's end.
+            let mut records = copy.log.view().into_records(snapshot_end, Isolation::ReadUncommitted);
             while let Some(record) = records.next()? {
                 assignments.apply(record.value.unwrap_or_default());
                 assignments.newest_ms = record.timestamp;

@@ -10,6 +10,7 @@ const READERS_CAUSES: [&str; 4] =
 /// Whether the error that has refused a partition shows a problem in that partition's data.
 pub fn is_data_error(error: &Error) -> bool {
     match error {
+        Error::Refused { cause, .. } => is_data_error(cause),
         // Kafka cannot load a record of an unknown version either.
         Error::Unsupported { reason, .. } => reason.ends_with("does not define"),
         Error::Memory { .. } | Error::LogTooLong { .. } | Error::Threads { .. } => false,

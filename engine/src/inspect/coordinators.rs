@@ -189,6 +189,7 @@ impl<'a> Coordinators<'a> {
             |name| names.contains(name),
             |dir, partition| {
                 let replay = Replay::open(Arc::clone(dir.storage()), [&partition.path])?
+                    .segments_only()
                     .limit_threads(threads)
                     .memory_budget(budget)
                     .limits(inspector.limits.clone())
@@ -291,7 +292,7 @@ impl<'a> Coordinator<'a> {
             is_live: dir.is_held(),
             log_end_offset: stats.log_end_offset,
             is_uncompacted,
-            ids: map.len() as u64,
+            ids: map.len()? as u64,
             states,
             evidence,
             placement,

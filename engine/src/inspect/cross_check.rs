@@ -284,7 +284,7 @@ fn without_marker(watch: &Watch<'_>, coordinator: &Coordinator<'_>) -> BTreeMap<
         coordinator.evidence.lacking_markers.values().flat_map(|one| &one.partitions).cold_collect();
     for name in names {
         let Producers { dir, partition, .. } = watch.data[name];
-        let Ok(log) = dir.open_log(partition).map(|log| log.completions()) else { continue };
+        let Ok(log) = dir.open_log(partition).and_then(|log| log.completions()) else { continue };
         for decision in decisions.values_mut().filter(|decision| decision.partitions.contains(name)) {
             let marker = log.marker_since(decision.producer_id, decision.producer_epoch, decision.start_ms);
             if matches!(marker, Ok(Some(_))) {
@@ -382,7 +382,7 @@ impl CrossCheck {
             });
 
             let log = std::cell::LazyCell::new(|| {
-                producers.dir.open_log(producers.partition).map(|log| log.completions())
+                producers.dir.open_log(producers.partition).and_then(|log| log.completions())
             });
             let findings = stray.enumerate().map(|(number, (&producer_id, &(producer_epoch, _)))| {
                 // Look up the marker's offset only for the findings that will be listed.

@@ -194,7 +194,8 @@ impl Inspector {
     ) {
         let name = &producers.partition.topic_partition;
         let opened = std::cell::LazyCell::new(|| {
-            producers.dir.open_log(producers.partition).ok().map(|copy| (copy.log.producer_state(), copy.log))
+            let copy = producers.dir.open_log(producers.partition).ok()?;
+            Some((copy.log.producer_state().ok()?, copy.log))
         });
         for Diagnosis { transaction, verdict, committed, is_commit_in_doubt, records, groups, .. } in open {
             // Count the records of a coordinated transaction only in `__consumer_offsets`, where they name its groups.

@@ -44,7 +44,7 @@ impl Inspector {
         let select = |name: &TopicPartition| waiting.contains_key(name);
         let (reads, _) = self.read_partitions(select, |dir, partition| {
             let (copy, damage) = open_log(dir, partition)?;
-            let log = copy.completions();
+            let log = copy.completions()?;
             let found =
                 waiting[&partition.topic_partition].iter().map(|number| log.of(&transactions[*number]));
             Ok(Lookup { end: copy.log.log_end_offset(), found: found.collect::<Result<_, _>>()?, damage })

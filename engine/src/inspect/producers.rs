@@ -42,7 +42,7 @@ impl<'a> Producers<'a> {
         latest_markers: LatestMarkers,
     ) -> Result<Self, Error> {
         let (copy, damage) = open_log(dir, partition)?;
-        let state = (latest_markers == LatestMarkers::Read).then(|| copy.log.producer_state());
+        let state = (latest_markers == LatestMarkers::Read).then(|| copy.log.producer_state()).transpose()?;
         // Only a marker sets a producer's coordinator epoch, so a producer that has one has had a marker.
         let markers: BTreeMap<_, _> = (state.iter().flat_map(|state| state.entries()))
             .filter(|entry| entry.coordinator_epoch() >= 0 && entry.current_txn_first_offset().is_none())

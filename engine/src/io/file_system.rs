@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -99,6 +99,23 @@ impl Storage for FileSystem {
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         fs::create_dir(path)
+    }
+
+    fn restrict_access(&self, path: &Path, model: &Path) -> io::Result<()> {
+        const GROUP: u32 = 0o070;
+        const OTHERS: u32 = 0o007;
+        let found = fs::metadata(path)?;
+        let model = fs::metadata(model)?;
+
+        // To the model, the members of another group count as others.
+        let for_others = model.mode() & OTHERS;
+        let for_group = if found.gid() == model.gid() { model.mode() & GROUP } else { for_others << 3 };
+        let excess = found.mode() & (GROUP | OTHERS) & !(for_group | for_others);
+        if excess == 0 {
+            return Ok(());
+        }
+        fs::set_permissions(path, fs::Permissions::from_mode(found.mode() & !excess))?;
+        File::open(path)?.sync_all()
     }
 
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {

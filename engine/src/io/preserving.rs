@@ -158,6 +158,7 @@ impl Storage for PreservingFileSystem {
         fn open_direct(&self, path: &Path) -> io::Result<DirectFile>;
         fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>>;
         fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+        fn restrict_access(&self, path: &Path, model: &Path) -> io::Result<()>;
         fn remove_dir(&self, path: &Path) -> io::Result<()>;
         fn sync_directory(&self, path: &Path) -> io::Result<()>;
     }

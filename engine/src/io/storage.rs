@@ -100,6 +100,16 @@ pub trait Storage: Debug + Send + Sync {
         Err(read_only())
     }
 
+    /// Takes from a directory each permission that the directory `model` does not give to the same users. Its owner keeps
+    /// all of them. A wrapper should forward this. The default does nothing, for a storage without permissions.
+    ///
+    /// # Errors
+    /// Any I/O error.
+    fn restrict_access(&self, path: &Path, model: &Path) -> io::Result<()> {
+        let _ = (path, model);
+        Ok(())
+    }
+
     /// Creates an empty regular file, open for reading and writing.
     ///
     /// # Errors

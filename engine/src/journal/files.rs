@@ -117,6 +117,16 @@ impl JournalFiles {
         !self.numbers.is_empty()
     }
 
+    /// Whether the newest file's header says that the store was closed. It reads nothing else.
+    pub(crate) fn is_closed(&self) -> Result<bool, Error> {
+        let Some(&number) = self.numbers.last() else { return Ok(false) };
+        let path = self.path(number);
+        let mut bytes = [0; HEADER_BYTES];
+        let read = self.storage.open(&path).and_then(|file| read_full_at(&*file, 0, &mut bytes));
+        let len = read.map_err(Error::io("read", path))?;
+        Ok(FileHeader::parse(&bytes[..len]).is_ok_and(|header| header.origin == Origin::Close))
+    }
+
     /// Describes the evidence that one copy of a store was written over another, if there is any. A store only renames
     /// its two files, so a third must be from another copy.
     pub(super) fn foreign_files(&self) -> Option<String> {

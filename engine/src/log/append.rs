@@ -10,9 +10,10 @@
 //!
 //! The caller gets a [ticket](crate::durability::Ticket) for the batches.
 
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::ops::Deref;
 
+use super::append_error::AppendError;
 use super::epochs::NegativeEpoch;
 use super::log::{Failure, Log};
 use super::validate::follower::{FollowerAppend, scanned_frames};
@@ -20,18 +21,16 @@ use super::validate::leader::LeaderAppend;
 use super::validate::{AppendOrigin, AppendRejection, InvalidBatch};
 use super::writer::{Bypass, Writer};
 use crate::batch::cursor::Frame;
-use crate::batch::{BatchBuilder, BatchFrame, BuildError};
-use crate::durability::{NotDurable, Ticket, WhyNotDurable};
-use crate::error::{Error, kafka};
+use crate::batch::{BatchBuilder, BatchFrame, HEADER_LEN};
+use crate::durability::Ticket;
+use crate::error::Error;
 use crate::producer_state::append::DuplicateBatch;
 use crate::producer_state::rules::ProducerAppendOrigin;
 use crate::producer_state::transactions::CompletedTransaction;
-use crate::producer_state::{BatchKinds, ProducerRejection, ProducerStateManager, VerificationGuard};
+use crate::producer_state::{BatchKinds, ProducerStateManager, VerificationGuard};
 use crate::segment::index::live::IndexRefusal;
 use crate::segment::writer::{BatchFacts, Incoming, SegmentAppendError};
-use crate::transaction_log::{
-    EncodeError, IdTooLong, TRANSACTION_STATE_TOPIC, TransactionMetadata, ValueVersion, encode_key,
-};
+use crate::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionMetadata, ValueVersion, encode_key};
 use crate::types::{NO_TIMESTAMP, Offset};
 
 /// The verification guard of a batch that needs none.
@@ -111,94 +110,6 @@ pub struct CoordinatorRecord<'a> {
     pub value: Option<&'a [u8]>,
 }
 
-/// A failed append.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum AppendError {
-    /// The batch failed validation.
-    #[error(transparent)]
-    Rejected(#[from] AppendRejection),
-    /// The batch conflicts with its producer's state.
-    #[error(transparent)]
-    Producer(#[from] ProducerRejection),
-    /// A record cannot be encoded.
-    #[error(transparent)]
-    Record(#[from] BuildError),
-    /// The leader epoch is negative.
-    #[error(transparent)]
-    LeaderEpoch(#[from] NegativeEpoch),
-    /// The write failed, or the log no longer accepts writes.
-    #[error(transparent)]
-    Log(#[from] Error),
-    /// The batch was appended but may be lost, because another thread truncated the log before the sync.
-    #[error(transparent)]
-    NotDurable(#[from] NotDurable),
-    /// A transactional id cannot be encoded.
-    #[error(transparent)]
-    Id(#[from] IdTooLong),
-    /// The state of a transactional id cannot be encoded.
-    #[error(transparent)]
-    State(#[from] EncodeError),
-}
-
-impl AppendError {
-    /// The Kafka error name for the client, or `None` for a broker-internal error.
-    pub fn error_name(&self) -> Option<&'static str> {
-        self.code().map(kafka::error_name)
-    }
-
-    pub(crate) fn code(&self) -> Option<i16> {
-        match self {
-            Self::Rejected(rejection) => rejection.error_code(),
-            Self::Producer(rejection) => Some(rejection.error_code()),
-            // Only a follower truncates, so this broker is no longer the leader, and the producer must find the new
-            // one.
-            Self::NotDurable(NotDurable { reason: WhyNotDurable::Truncated(_), .. }) => {
-                Some(kafka::NOT_LEADER_OR_FOLLOWER)
-            }
-            Self::Log(_) | Self::NotDurable(_) => Some(kafka::KAFKA_STORAGE_ERROR),
-            Self::Record(_) | Self::LeaderEpoch(_) | Self::Id(_) | Self::State(_) => None,
-        }
-    }
-
-    /// The closest kind of [`io::Error`].
-    pub(crate) fn io_kind(&self) -> ErrorKind {
-        match self {
-            Self::Rejected(_)
-            | Self::Producer(_)
-            | Self::Record(_)
-            | Self::LeaderEpoch(_)
-            | Self::Id(_)
-            | Self::State(_) => ErrorKind::InvalidInput,
-            Self::Log(error) => error.io_kind(),
-            Self::NotDurable(_) => ErrorKind::Other,
-        }
-    }
-}
-
-/// A rejected batch is `InvalidInput`. [`io::Error::downcast`] returns the original.
-impl From<AppendError> for io::Error {
-    fn from(error: AppendError) -> Self {
-        Self::new(error.io_kind(), error)
-    }
-}
-
-/// The kind is `Other`.
-impl From<NotDurable> for io::Error {
-    fn from(error: NotDurable) -> Self {
-        Self::other(error)
-    }
-}
-
-impl Failure for AppendError {
-    fn of_storage(&self) -> Option<&Error> {
-        match self {
-            Self::Log(error) => error.of_storage(),
-            _ => None,
-        }
-    }
-}
-
 impl Log {
     /// Builds a batch and appends it, as [`append_as_leader`](Self::append_as_leader) does a client's. The log assigns
     /// the offsets, so the builder's base offset should be 0. Without replicas, the leader epoch can stay 0.
@@ -243,7 +154,8 @@ impl Log {
     /// Appends one batch as the leader. Validates it and assigns offsets, the leader epoch and any log append time in
     /// place, or recompresses it if the topic uses another codec. Returns `None` if `buffer` holds no complete batch.
     ///
-    /// Unlike in Kafka, a rejected batch has no side effects: it rolls no segment and starts no leader epoch.
+    /// Unlike in Kafka, a rejected batch has no side effects: it rolls no segment and starts no leader epoch. After any
+    /// error, `buffer` is as it was, so it can be appended again.
     ///
     /// Cost in the usual case: the checks, one write, no allocation.
     ///
@@ -260,6 +172,21 @@ impl Log {
 
     /// Like [`append_as_leader`](Self::append_as_leader), also on a store's log.
     pub(crate) fn append_as_leader_unguarded(
+        &self,
+        buffer: &mut [u8],
+        request: &LeaderRequest,
+    ) -> Result<Option<Appended>, AppendError> {
+        // Validation changes only the header. With the base offset that it assigns, a retry would be rejected.
+        let original = buffer.first_chunk::<HEADER_LEN>().copied();
+        let appended = self.validate_and_append(buffer, request);
+        if let (Err(_), Some(original)) = (&appended, &original) {
+            buffer[..HEADER_LEN].copy_from_slice(original);
+        }
+        appended
+    }
+
+    #[inline(always)]
+    fn validate_and_append(
         &self,
         buffer: &mut [u8],
         request: &LeaderRequest,

@@ -39,6 +39,8 @@ pub struct Fetch {
     /// The aborted transactions with data in the fetched bytes, in marker order, and possibly a few more. Empty for
     /// [`ReadUncommitted`](Isolation::ReadUncommitted).
     pub aborted_transactions: Vec<AbortedTransaction>,
+    /// The highest offset that the fetched batches can have.
+    last_offset_max: Offset,
 }
 
 impl Deref for Fetch {
@@ -50,12 +52,13 @@ impl Deref for Fetch {
 }
 
 impl Fetch {
-    /// The records that a consumer would receive.
+    /// The records that a consumer would receive. It checks each batch's CRC, and that the offsets rise.
     #[inline]
     pub fn records(&self) -> CommittedRecords<Region> {
         let aborted =
             self.aborted_transactions.iter().map(|aborted| (aborted.producer_id, aborted.first_offset));
         CommittedRecords::new(self.read.bytes.clone(), self.fetch_offset, self.isolation, aborted)
+            .checking_order(self.last_offset_max)
     }
 }
 
@@ -107,10 +110,7 @@ impl Log {
     /// # log.append_as_leader(&mut batch, &LeaderRequest::new(leader_epoch, now_ms))?.ok_or("no whole batch")?;
     /// # let end = EndTransactionMarker { committed: false, coordinator_epoch: 0 };
     /// # let marker = TransactionMarker { producer_id: ProducerId(7), producer_epoch: 1, end };
-    /// # let appended = log.append_markers(&[MarkerRequest { marker, transaction_version: 2 }], leader_epoch, now_ms)?;
-    /// # for result in appended.results {
-    /// #     result?; // A rejected marker leaves its transaction open.
-    /// # }
+    /// # log.append_markers(&[MarkerRequest { marker, transaction_version: 2 }], leader_epoch, now_ms)?;
     /// # log.roll(now_ms)?;
     /// # let mut batch = BatchBuilder::new(Offset(0)).push(&record)?.build()?;
     /// # log.append_as_leader(&mut batch, &LeaderRequest::new(leader_epoch, now_ms))?.ok_or("no whole batch")?;
@@ -162,7 +162,16 @@ impl LogView {
             }
             _ => Vec::new(),
         };
-        Ok(Fetch { read, fetch_offset: offset, isolation, aborted_transactions })
+
+        // The batches end below the limit of the isolation level, and below the next segment.
+        let mut end = self.limit(ReadUpTo::of(isolation));
+        if let Some((base_offset, _)) = read.position
+            && let Some(next) = self.pinned_segments().get(self.segment_number(base_offset) + 1)
+        {
+            end = end.min(next.base_offset());
+        }
+        let last_offset_max = Offset(end.0 - 1);
+        Ok(Fetch { read, fetch_offset: offset, isolation, aborted_transactions, last_offset_max })
     }
 
     /// The aborted transactions that have data at or above `start` in a fetched range (`collectAbortedTransactions`).

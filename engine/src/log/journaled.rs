@@ -5,9 +5,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::append::{
-    AppendError, AppendInfo, Appended, CoordinatorRecord, DEFAULT_TRANSACTION_VERSION, NO_GUARD,
-};
+use super::append::{AppendInfo, Appended, CoordinatorRecord, DEFAULT_TRANSACTION_VERSION, NO_GUARD};
+use super::append_error::AppendError;
 use super::core::{Core, Syncing};
 use super::log::Log;
 use super::markers::MarkerRequest;

@@ -3,12 +3,11 @@
 //! A request can have many markers. They are validated and written in *marker groups*, so that many markers share one
 //! write.
 
-use super::append::AppendError;
+use super::append_error::{AppendError, MarkersAppended};
 use super::log::Log;
 use super::writer::{Bypass, Writer};
 use crate::batch::marker::{MARKER_LEN, MarkerBatches};
 use crate::batch::{EndTransactionMarker, TransactionMarker};
-use crate::durability::Ticket;
 use crate::producer_state::{MarkerGroup, NotTaken, ProducerRejection, ProducerStateManager};
 use crate::segment::writer::BatchFacts;
 use crate::types::{Offset, ProducerId};
@@ -27,26 +26,6 @@ impl MarkerRequest {
     pub const fn new(producer_id: ProducerId, producer_epoch: i16, committed: bool) -> Self {
         let end = EndTransactionMarker { committed, coordinator_epoch: 0 };
         Self { marker: TransactionMarker { producer_id, producer_epoch, end }, transaction_version: 0 }
-    }
-}
-
-/// The result of appending markers.
-#[derive(Debug)]
-#[must_use = "a rejected marker leaves its transaction open; call `check`"]
-pub struct MarkersAppended {
-    /// For each marker, in order, its offset or why it was rejected.
-    pub results: Vec<Result<Offset, ProducerRejection>>,
-    /// Completes when the accepted markers are durable according to the log's mode. `None` if all were rejected.
-    pub ticket: Option<Ticket>,
-}
-
-impl MarkersAppended {
-    /// Checks that every marker was appended.
-    ///
-    /// # Errors
-    /// Why the first of the rejected markers was rejected. The others are appended all the same.
-    pub fn check(&self) -> Result<(), ProducerRejection> {
-        self.results.iter().find_map(|result| result.as_ref().err()).cloned().map_or(Ok(()), Err)
     }
 }
 
@@ -91,8 +70,7 @@ impl Log {
     /// is still written, so a retry gets the same answer. Markers of different producers share a write, and those of
     /// one producer are written in order.
     ///
-    /// **A rejected marker does not fail the call,** so [`check`](MarkersAppended::check) the results. With
-    /// transaction version 2, a marker needs a higher producer epoch than the transaction's batches.
+    /// With transaction version 2, a marker needs a higher producer epoch than the transaction's batches.
     ///
     /// [The crate's example](crate#use-all-five-parts) commits one transaction and aborts another.
     ///
@@ -100,7 +78,8 @@ impl Log {
     /// any marker is an ABORT.
     ///
     /// # Errors
-    /// [`AppendError`] if the log cannot be written. Some markers may have been appended; retrying all of them is
+    /// [`AppendError::MarkerRejected`], with the result of each marker; the valid ones are appended. Another
+    /// [`AppendError`] if the log cannot be written. Some markers may then have been appended; retrying all of them is
     /// safe.
     pub fn append_markers(
         &self,
@@ -109,10 +88,10 @@ impl Log {
         now_ms: i64,
     ) -> Result<MarkersAppended, AppendError> {
         self.refuse_in_store("Log::append_markers", "Broker::write_markers")?;
-        self.append_markers_unguarded(markers, leader_epoch, now_ms)
+        self.append_markers_unguarded(markers, leader_epoch, now_ms)?.require_all()
     }
 
-    /// Like [`append_markers`](Self::append_markers), also on a store's log.
+    /// Like [`append_markers`](Self::append_markers), also on a store's log. A rejected marker does not fail it.
     pub(crate) fn append_markers_unguarded(
         &self,
         markers: &[MarkerRequest],
@@ -138,7 +117,8 @@ impl Log {
         self.core.syncs_each_append()
     }
 
-    /// Like [`append_markers`](Self::append_markers), but the caller must sync in `EachAppend` mode.
+    /// Like [`append_markers`](Self::append_markers), but the caller must check the results, and sync in `EachAppend`
+    /// mode.
     pub(crate) fn write_markers(
         &self,
         markers: &[MarkerRequest],

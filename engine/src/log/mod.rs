@@ -63,6 +63,7 @@
 mod abort_counts;
 mod addresses;
 pub(crate) mod append;
+mod append_error;
 mod changes;
 mod checkpoints;
 mod compaction_gate;
@@ -117,14 +118,15 @@ pub(crate) use replace::LastRecords;
 pub(crate) use state_files::{list_snapshots, read_epochs};
 pub(crate) use view::OffsetsWatch;
 
-pub use append::{AppendError, AppendInfo, Appended, LeaderRequest};
+pub use append::{AppendInfo, Appended, LeaderRequest};
+pub use append_error::{AppendError, MarkersAppended};
 pub use config::{CleanupPolicy, LogConfig};
 pub use epochs::LeaderEpochFileCache;
 pub use fetch::{Fetch, FetchLimits};
 pub use leader_epoch_file::{CheckpointError, LeaderEpochCheckpoint, LeaderEpochEntry};
 pub use listing::{LogListing, RecoveryPoint, RecoveryState, SegmentInfo, retry_if_changed};
 pub use log::Log;
-pub use markers::{MarkerRequest, MarkersAppended};
+pub use markers::MarkerRequest;
 pub use offsets::LogOffsets;
 pub use records::LogRecords;
 pub use recovery::{LogRecovery, LogState, ProducerReport, RecoveryReason, SegmentRecovery};

@@ -18,27 +18,13 @@ const EXPIRATION_PAUSE: Duration = Duration::from_micros(100);
 impl Log {
     /// A copy of the producer state. The copy is cheap, but its `entries` decodes every producer.
     ///
-    /// The first call may read the idle producers of the [recovery checkpoint](Self::checkpoint_recovery). If that
-    /// fails for any reason, the copy lacks some of them, and an open log is poisoned.
-    /// [`try_producer_state`](Self::try_producer_state) returns the error instead.
-    pub fn producer_state(&self) -> ProducerStateManager {
-        self.try_producer_state().unwrap_or_else(|error| {
-            tracing::warn!(partition = %self.topic_partition(), %error, "a copy of the producer state is incomplete");
-            if self.lock().active.is_some() {
-                self.core.fail(&error);
-            }
-            let mut producers = self.clone_producers_without_io();
-            producers.forget_unread();
-            producers
-        })
-    }
-
-    /// Like [`producer_state`](Self::producer_state), but the copy is always complete. Appends can run concurrently.
+    /// The first call may read the idle producers of the [recovery checkpoint](Self::checkpoint_recovery). Appends can
+    /// run concurrently.
     ///
     /// # Errors
     /// [`Error::Io`] or [`Error::Corrupt`] if idle producers can be neither read nor rebuilt. That poisons the log,
     /// unless the error is transient, such as a lack of descriptors.
-    pub fn try_producer_state(&self) -> Result<ProducerStateManager, Error> {
+    pub fn producer_state(&self) -> Result<ProducerStateManager, Error> {
         let mut producers = self.clone_producers_without_io();
         let Err(error) = producers.read_all_idle() else { return Ok(producers) };
 
@@ -58,7 +44,7 @@ impl Log {
         if has_unread {
             // A copy of the state shares its blocks with the log's own state. So the blocks that this copy reads are
             // then in memory for the log too, and the copy itself is not needed.
-            self.try_producer_state()?;
+            self.producer_state()?;
         }
         Ok(())
     }

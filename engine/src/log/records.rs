@@ -12,7 +12,7 @@ use crate::read_committed::{
 };
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::types::{Offset, TopicPartition};
 
 /// Records are read in *steps*: ranges of offsets for which the aborted transactions are looked up together. The first
 /// step has this many offsets, and each further step twice as many, so that a short read looks up little.
@@ -50,25 +50,41 @@ pub struct LogRecords {
     segment: usize,
     /// The reader of that segment.
     reader: Option<CommittedRecords<Region>>,
+    /// The log's partition, if every read must fail because the start is beyond the log end offset.
+    out_of_range: Option<TopicPartition>,
 }
 
 impl Log {
     /// Iterates over the records that a consumer would receive now, from `start` or the log start offset, whichever
-    /// is greater.
+    /// is greater. If `start` is beyond the log end offset, [`next`](LogRecords::next) fails.
     pub fn records(&self, start: Offset, isolation: Isolation) -> LogRecords {
-        self.view().into_records(start, isolation)
+        let mut records = self.view().into_records(start, isolation);
+        if start > records.log.offsets().log_end_offset {
+            records.out_of_range = Some(self.topic_partition().clone());
+        }
+        records
     }
 }
 
 impl LogView {
-    /// Like [`Log::records`], on this view.
+    /// Like [`Log::records`], on this view. As in [`fetch`](Self::fetch), an offset beyond the view gives no records.
     pub fn into_records(self, start: Offset, isolation: Isolation) -> LogRecords {
         let next_offset = start.max(self.offsets().log_start_offset);
         let options = ConsumeOptions { limits: self.limits.clone(), ..ConsumeOptions::default() };
         let end = self.limit(ReadUpTo::of(isolation));
         let segment = self.segment_number(next_offset);
         let step = STEP_OFFSETS_MIN.get();
-        LogRecords { log: self, isolation, options, next_offset, end, step, segment, reader: None }
+        LogRecords {
+            log: self,
+            isolation,
+            options,
+            next_offset,
+            end,
+            step,
+            segment,
+            reader: None,
+            out_of_range: None,
+        }
     }
 }
 
@@ -90,18 +106,11 @@ impl LogRecords {
         self.reader.as_ref().map_or(self.next_offset, CommittedRecords::next_offset)
     }
 
-    /// The log end offset, if the start was beyond it. Such a reader gets no records, but has not caught up: its
-    /// offset is from another log, or from records that were truncated.
-    pub fn beyond_end(&self) -> Option<Offset> {
-        let end = self.log.offsets().log_end_offset;
-        (self.next_offset > end).then_some(end)
-    }
-
     /// Returns the next record, or `None` at the limit of the isolation level.
     ///
     /// # Errors
     /// [`Error::Corrupt`] with the position of an unreadable batch; [`Error::Unsupported`]; [`Error::Io`];
-    /// [`Error::Index`].
+    /// [`Error::Index`]; [`Error::OffsetOutOfRange`] for a start beyond the log end offset.
     #[expect(
         clippy::should_implement_trait,
         reason = "the record borrows from this, which Iterator cannot say"
@@ -151,6 +160,16 @@ impl LogRecords {
 
     /// Moves on to the next range of offsets, in this segment or a later one. Returns false at the end.
     fn next_step(&mut self) -> Result<bool, Error> {
+        if let Some(partition) = &self.out_of_range {
+            let offsets = self.log.offsets();
+            return Err(Error::OffsetOutOfRange {
+                partition: partition.clone(),
+                offset: self.next_offset,
+                log_start: offsets.log_start_offset,
+                log_end: offsets.log_end_offset,
+            });
+        }
+
         loop {
             if let Some(reader) = &mut self.reader {
                 // The segment's reader pauses at the end of each step. If it has more to read, give it the next step.

@@ -67,7 +67,7 @@ impl Log {
     /// Returns each producer's last record. Compaction must keep those batches, if only as headers, because after a
     /// restart they are all that is known of their producers.
     pub(crate) fn last_records(&self) -> Result<LastRecords, Error> {
-        self.try_producer_state().map(LastRecords)
+        self.producer_state().map(LastRecords)
     }
 
     /// Creates a `.cleaned` segment to replace all or part of `old`. Returns `None` if `old` is no longer in the log.

@@ -198,7 +198,7 @@ fn a_transaction_that_needs_verification_begins_only_with_its_guard() {
     log.append_as_leader(&mut transactional(ProducerId(7)), &request).expect("verified");
     assert_eq!(log.start_verification(ProducerId(7), 1, 0, false, 1000), Ok(None));
     // An open transaction keeps its producer.
-    assert_eq!((log.remove_expired_producers(i64::MAX), log.producer_state().len()), (0, 1));
+    assert_eq!((log.remove_expired_producers(i64::MAX), log.producer_state().unwrap().len()), (0, 1));
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn markers_and_coordinator_records_with_invalid_headers_are_rejected() {
         |(id, producer_epoch, now_ms)| {
             let marker = TransactionMarker { producer_id: ProducerId(id), producer_epoch, end };
             let appended = log.append_markers(&[MarkerRequest { marker, transaction_version: 0 }], 2, now_ms);
-            appended.expect("a writable log").results[0].is_ok()
+            appended.is_ok()
         },
     );
     assert_eq!(accepted, [false, false, false, false, false, true]);

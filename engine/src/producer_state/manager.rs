@@ -289,11 +289,6 @@ impl ProducerStateManager {
         Ok(whole)
     }
 
-    /// Drops the idle producers that have not been read.
-    pub(crate) fn forget_unread(&mut self) {
-        self.producers.idle.drop_unread(|_| true);
-    }
-
     /// A copy that has only the producers with an open transaction, which suffices to rebuild transaction indexes.
     pub(crate) fn only_open(&self) -> Self {
         let open = self.transactions.open().filter_map(|(_, producer_id)| self.snapshot_entry(producer_id));

@@ -77,6 +77,8 @@ pub(super) struct RunReader {
     aborted: AbortFilter,
     /// Set if the bytes are a segment of an open log rather than the response to a fetch.
     segment: Option<InSegment>,
+    /// Set if the bytes are a fetch from an open log, whose offsets must rise. It is the highest that they can reach.
+    pub(super) fetch_last_offset: Option<Offset>,
     batch: Option<CurrentBatch>,
     /// The cached form of the latest current batch, if the reader has started inside that batch and it is large.
     cached: Option<Arc<CheckedBatch>>,
@@ -120,6 +122,7 @@ impl RunReader {
             pause_offset: Offset(i64::MAX),
             aborted,
             segment: None,
+            fetch_last_offset: None,
             batch: None,
             cached: None,
             decompressor: SpareDecompressor::default(),
@@ -363,7 +366,8 @@ impl RunReader {
     #[inline(always)]
     fn order_of_whole_batches(&self) -> Option<OffsetOrder> {
         let Some(segment) = &self.segment else {
-            return Some(OffsetOrder { next: self.next_offset, last: Offset(self.pause_offset.0 - 1) });
+            let last = self.fetch_last_offset.unwrap_or(Offset(self.pause_offset.0 - 1));
+            return Some(OffsetOrder { next: self.next_offset, last });
         };
         let last = Offset(self.pause_offset.min(segment.visible_end).0 - 1).min(segment.order.last);
         // If the first wanted offset is above the end of the previous batch, the reader may be starting inside the next
@@ -506,6 +510,16 @@ impl RunReader {
         if cached.is_none() && self.options.check_crcs && !has_valid_crc(&frame) {
             // `has_valid_crc` gives no details, so check again to get the error.
             frame.verify().map_err(|mismatch| fault(mismatch.into()))?;
+        }
+
+        // The fetch has checked its first batch, which may start before the requested offset.
+        if let Some(last) = self.fetch_last_offset
+            && position > 0
+        {
+            let order = OffsetOrder { next: self.next_offset, last };
+            if let Err(misplaced) = order.check(base_offset, last_offset, &rest[frame.size()..]) {
+                return Err(ConsumeError { position, offset: order.next, what: misplaced.into() });
+            }
         }
 
         // In a segment, check the order of offsets, and stop at the visible end or at the pause.

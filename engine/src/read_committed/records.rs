@@ -82,6 +82,13 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         Self { bytes, next_offset: reader.next_offset(), reader, run: DecodedRun::default() }
     }
 
+    /// Makes a batch whose offsets are out of order, or above `last`, an error. Kafka's consumer would accept it.
+    #[inline]
+    pub(crate) fn checking_order(mut self, last: Offset) -> Self {
+        self.reader.fetch_last_offset = Some(last);
+        self
+    }
+
     /// Sets the options. Call it before the first record, because up to 64 records are decoded ahead.
     pub fn options(mut self, options: ConsumeOptions) -> Self {
         self.reader.options = options;

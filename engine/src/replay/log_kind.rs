@@ -49,6 +49,9 @@ pub(super) trait LogKind: Sync {
 
     /// The figures of an outcome that the load logs and counts.
     fn summary(outcome: &Self::Outcome) -> OutcomeSummary<'_>;
+
+    /// The reason for refusing a partition, if it was refused.
+    fn into_error(outcome: Self::Outcome) -> Option<Error>;
 }
 
 /// An outcome without its map.

@@ -4,8 +4,8 @@
 //! threads then help with the remaining partitions.
 //!
 //! A partition is loaded completely or refused. A wrong CRC, an undecodable key or value, or a decreasing offset
-//! refuses it with the location and cause; the others still load. Only a torn [`Tail`] is tolerated, and it is
-//! reported.
+//! refuses it with the location and cause. Only a torn [`Tail`] is tolerated, and it is reported. A refused partition or
+//! an [`Omission`] fails the whole load, unless the caller asks for a [partial result](Replay::skip_refused).
 //!
 //! Unlike Kafka's `TransactionStateManager.loadTransactionMetadata`, replay checks CRCs, skips control batches, never
 //! serves a failed scan, and uses several threads.
@@ -29,6 +29,7 @@ mod job;
 mod log_kind;
 mod observer;
 mod offsets;
+mod omissions;
 mod plan;
 mod replay;
 mod report;
@@ -59,6 +60,7 @@ pub use offsets::{
     CommittedOffset, Group, LoadedOffsets, OffsetCounts, OffsetMap, OffsetsPartition, OpenTransaction,
     PendingOffset,
 };
+pub use omissions::Omission;
 pub(crate) use replay::load_offsets_on;
 pub use replay::{Replay, load_offsets, replay};
 pub use settings::Order;

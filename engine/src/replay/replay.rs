@@ -15,6 +15,7 @@ use super::fallback::Announced;
 use super::log_kind::LogKind;
 use super::observer::Observer;
 use super::offsets::{LoadedOffsets, OffsetMap, OffsetsLog};
+use super::omissions;
 use super::plan::Plan;
 use super::report::Report;
 use super::settings::{LiveBytesCount, LoadSettings, Order};
@@ -36,9 +37,6 @@ use crate::types::Offset;
 ///
 /// ```no_run
 /// let loaded = redrive::replay("/var/lib/kafka/data")?.run()?;
-/// for refused in loaded.refused() {
-///     eprintln!("{}: {}", refused.topic_partition, refused.error().unwrap());
-/// }
 /// if let Some(entry) = loaded.get("billing-118")? {
 ///     println!("{} is {} since offset {}", entry.id(), entry.state(), entry.offset());
 /// }
@@ -53,8 +51,8 @@ use crate::types::Offset;
 ///
 /// A broker counts as running if it holds `.lock`. A load reads exactly the files that it listed, identified by device,
 /// inode and birth time. If compaction replaces a segment, the load follows it to its `.deleted` name. If the file is
-/// gone, the load restarts, and fails with [`Error::Changed`] after 13 attempts. A lookup in a loaded map also returns
-/// that error once its segment is gone.
+/// gone, the load restarts, and refuses the partition with [`Error::Changed`] after 13 attempts. A lookup in a loaded map
+/// also returns that error once its segment is gone.
 #[derive(Clone, Debug)]
 pub struct Replay {
     settings: LoadSettings,
@@ -65,16 +63,13 @@ pub struct Replay {
 /// ```
 /// # let log_dir = "../tests/fixtures/txn-state-50";
 /// let loaded = redrive::replay(log_dir)?.run()?;
-/// for partition in &loaded.partitions {
-///     match &partition.result {
-///         Ok((map, _)) => println!("{} has {} ids", partition.topic_partition, map.len()),
-///         // A refused partition does not fail `run`.
-///         Err(error) => eprintln!("{} was refused: {error}", partition.topic_partition),
-///     }
+/// for map in loaded.maps() {
+///     println!("{} ids", map.len()?);
 /// }
-/// # assert!(loaded.is_complete());
 /// # Ok::<(), redrive::Error>(())
 /// ```
+///
+/// The result is whole, or [`Replay::run`] fails with [`Error::Refused`].
 ///
 /// The directory must have a partition of `__transaction_state`, or [`Replay::run`] fails with [`Error::NoPartitions`]. In
 /// a new directory, [create](crate::log_dir::LogManager::create) one first. It may be empty.
@@ -196,7 +191,14 @@ impl Replay {
     /// directory is locked. A [`Log`] never shortens a file that has readers.
     pub(crate) fn own(mut self) -> Self {
         self.settings.is_own = true;
-        self
+        self.segments_only()
+    }
+
+    /// Like [`skip_refused`](Self::skip_refused), but does not look for [omissions](super::Omission). It is for a caller
+    /// that has recovered the directory, or examines it by itself.
+    pub(crate) fn segments_only(mut self) -> Self {
+        self.settings.finds_omissions = false;
+        self.skip_refused()
     }
 
     /// Loads an open log as it is now, instead of listing directories; with `until`, only the batches below that
@@ -263,6 +265,27 @@ impl Replay {
     /// [`LogDir::check_complete`]. Default: every partition is loaded to its end.
     pub fn until(mut self, ends: impl IntoIterator<Item = (i32, Offset)>) -> Self {
         self.settings.until = ends.into_iter().collect();
+        self
+    }
+
+    /// Returns a partial result instead of [`Error::Refused`], so that a broker can serve its healthy partitions.
+    /// [`Loaded::is_complete`] is then false, and [`Loaded::refused`] and [`Loaded::omissions`] say what is lacking.
+    ///
+    /// [`Loaded::maps`] and [`Loaded::pending_completion`] leave out the refused partitions. A partition that lacks its
+    /// newest records is loaded as its segments have it, so its entries may be outdated.
+    ///
+    /// ```no_run
+    /// let loaded = redrive::replay("/var/lib/kafka/data")?.skip_refused().run()?;
+    /// for refused in loaded.refused() {
+    ///     eprintln!("{}: {}", refused.topic_partition, refused.error().unwrap());
+    /// }
+    /// for omission in &loaded.omissions {
+    ///     eprintln!("{}", omission.cause);
+    /// }
+    /// # Ok::<(), redrive::Error>(())
+    /// ```
+    pub fn skip_refused(mut self) -> Self {
+        self.settings.skips_refused = true;
         self
     }
 
@@ -373,9 +396,10 @@ impl Replay {
     /// io_uring). Each partition keeps at most 256 mappings until the load ends.
     ///
     /// # Errors
-    /// [`Error::NoPartitions`], [`Error::ClusterMismatch`], [`Error::HeldByBroker`], [`Error::IoUnavailable`],
-    /// [`Error::Config`], [`Error::Cancelled`], and the errors of [`open`](Self::open). A refused
-    /// partition does not fail the load: see [`Loaded::refused`].
+    /// [`Error::Refused`] if a partition is refused or has an [omission](super::Omission), unless the load
+    /// [skips those](Self::skip_refused). A broker's share of a topic is no omission. [`Error::NoPartitions`],
+    /// [`Error::ClusterMismatch`], [`Error::HeldByBroker`], [`Error::IoUnavailable`], [`Error::Config`],
+    /// [`Error::Cancelled`], and the errors of [`open`](Self::open).
     pub fn run_with(&self, observer: &mut dyn Observer, cancel: &Cancel) -> Result<Loaded, Error> {
         let LoadSettings { counts_states, live_bytes, .. } = self.settings;
         let counts_live_bytes_on_use = live_bytes == LiveBytesCount::OnFirstUse;
@@ -405,7 +429,6 @@ impl Replay {
     ///
     /// ```no_run
     /// let loaded = redrive::replay("/var/lib/kafka/data")?.run_offsets()?;
-    /// assert!(loaded.is_complete());
     /// for group in loaded.maps().flat_map(|map| map.groups()) {
     ///     for committed in &group.offsets {
     ///         println!("{} {}-{}: {}", group.id, committed.topic, committed.partition, committed.commit.offset);
@@ -462,8 +485,17 @@ impl Replay {
             let directories = settings.directories()?;
 
             let plan = Plan::new(&settings, topic, cpu, &directories, started, cancel)?;
+            // Look for omissions first, so that the observer gets no map that lacks its newest records.
+            let mut omissions = if settings.finds_omissions { omissions::find(&plan) } else { Vec::new() };
+            if !settings.skips_refused {
+                omissions::refuse(std::mem::take(&mut omissions))?;
+            }
+
             let fallback = match execute(kind, &plan, &mut callbacks, cancel, preparing)? {
-                LoadAttempt::Finished(executed) => return Report::new(&plan, executed),
+                LoadAttempt::Finished(executed) => {
+                    let report = Report::new(&plan, executed, omissions)?;
+                    return if settings.skips_refused { Ok(report) } else { report.require_all::<K>() };
+                }
                 LoadAttempt::Abandoned(fallback) => fallback,
             };
             drop(plan);

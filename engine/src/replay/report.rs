@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::execute::Executed;
 use super::log_kind::LogKind;
 use super::offsets::{LoadedOffsets, OffsetsPartition};
+use super::omissions::Omission;
 use super::plan::Plan;
 use super::transactions::loaded::replayed_partition::{Identity, Loaded, ReplayedPartition};
 use crate::error::Error;
@@ -20,6 +21,7 @@ use crate::scan::IoUsed;
 pub(super) struct Report<O> {
     topic: String,
     partitions: Vec<O>,
+    omissions: Vec<Omission>,
     notices: Vec<Notice>,
     threads: usize,
     io: IoUsed,
@@ -34,10 +36,15 @@ pub(super) struct Report<O> {
 }
 
 impl<O> Report<O> {
-    pub(super) fn new(plan: &Plan<'_, impl LogKind>, executed: Executed<O>) -> Result<Self, Error> {
+    pub(super) fn new(
+        plan: &Plan<'_, impl LogKind>,
+        executed: Executed<O>,
+        omissions: Vec<Omission>,
+    ) -> Result<Self, Error> {
         Ok(Self {
             topic: plan.topic.to_owned(),
             partitions: executed.outcomes,
+            omissions,
             notices: plan.directories.iter().flat_map(LogDir::notices).cloned().collect(),
             threads: executed.threads,
             io: plan.io,
@@ -50,6 +57,17 @@ impl<O> Report<O> {
             elapsed: executed.elapsed,
             decoding: plan.started.elapsed().saturating_sub(executed.elapsed),
         })
+    }
+
+    /// Fails with [`Error::Refused`] if a partition was refused.
+    pub(super) fn require_all<K: LogKind<Outcome = O>>(self) -> Result<Self, Error> {
+        let refused = self.partitions.iter().map(K::summary).filter(|summary| summary.result.is_err());
+        let partitions: Vec<_> = refused.map(|summary| summary.partition.clone()).collect();
+        if partitions.is_empty() {
+            return Ok(self);
+        }
+        let cause = self.partitions.into_iter().find_map(K::into_error).expect("a partition was refused");
+        Err(Error::Refused { partitions, cause: Box::new(cause) })
     }
 }
 
@@ -77,6 +95,7 @@ impl Report<Arc<ReplayedPartition>> {
         Loaded {
             topic: self.topic,
             partitions: self.partitions,
+            omissions: self.omissions,
             notices: self.notices,
             threads: self.threads,
             io: self.io,
@@ -98,6 +117,7 @@ impl Report<OffsetsPartition> {
         LoadedOffsets {
             topic: self.topic,
             partitions: self.partitions,
+            omissions: self.omissions,
             notices: self.notices,
             threads: self.threads,
             io: self.io,

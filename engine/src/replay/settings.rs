@@ -60,6 +60,8 @@ pub(super) struct LoadSettings {
     /// The budget if the load runs on one thread, for a caller that has subtracted the buffers of each thread.
     pub(super) one_thread_budget: Option<u64>,
     pub(super) lenient: bool,
+    pub(super) skips_refused: bool,
+    pub(super) finds_omissions: bool,
     /// Whether this process owns the logs, so that a locked directory does not mean that they may change.
     pub(super) is_own: bool,
     pub(super) limits: Limits,
@@ -97,6 +99,8 @@ impl LoadSettings {
             memory_budget: None,
             one_thread_budget: None,
             lenient: false,
+            skips_refused: false,
+            finds_omissions: true,
             is_own: false,
             limits: Limits::default(),
             chunk_bytes: CHUNK_BYTES,

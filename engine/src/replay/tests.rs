@@ -56,7 +56,7 @@ fn segment(storage: &MemoryStorage, partition: i32, base: i64, batches: &[Vec<u8
 
 fn load(storage: &MemoryStorage, io: IoChoice) -> Loaded {
     let replay = Replay::open(Arc::new(storage.clone()), [ROOT]).expect("a log directory");
-    replay.io(io).chunk_bytes(100).threads(NonZero::<usize>::MIN).run().expect("a load")
+    replay.skip_refused().io(io).chunk_bytes(100).threads(NonZero::<usize>::MIN).run().expect("a load")
 }
 
 fn refusal(storage: &MemoryStorage) -> (Reason, u64, BrokerView) {
@@ -498,7 +498,7 @@ fn check_many_records(records: i64, id_of: impl Fn(i64) -> i64) -> u64 {
         let found =
             map.sorted().expect("entries").into_iter().map(|entry| (entry.id().into_owned(), entry.offset()));
         assert!(found.eq(expected.clone()), "{io:?}, {identity:?}, {threads} threads");
-        assert_eq!(map.len(), expected.len());
+        assert_eq!(map.len().unwrap(), expected.len());
         peak = loaded.peak_map_bytes;
     }
     peak
@@ -533,7 +533,7 @@ fn a_mapped_load_copies_updated_ids_only_if_its_budget_has_room() {
     let replay = replay.io(IoChoice::Mmap).threads(NonZero::<usize>::MIN).chunk_bytes(32 << 10);
     let has_copies = |budget| {
         let loaded = replay.clone().memory_budget(Some(budget)).run().expect("a load");
-        assert_eq!(loaded.maps().next().expect("a map").len(), 2_000, "{budget} bytes");
+        assert_eq!(loaded.maps().next().expect("a map").len().unwrap(), 2_000, "{budget} bytes");
         loaded.peak_map_bytes > 2_000 * 50
     };
     assert_eq!([80 << 10, 256 << 10, 8 << 20].map(has_copies), [false, false, true]);

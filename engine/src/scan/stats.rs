@@ -22,7 +22,8 @@ impl StateCounts {
         TransactionState::ALL.into_iter().map(|state| (state, self.count(state)))
     }
 
-    pub(crate) fn total(&self) -> usize {
+    /// The number of ids in all states.
+    pub fn total(&self) -> usize {
         self.0.iter().sum::<u64>() as usize
     }
 

@@ -12,12 +12,14 @@
 //! - Damage to the last batches of a closed log changes its log end offset. This is noticed only if a store's journal,
 //!   or the recovery point of a clean shutdown, has the right offset.
 //!
-//! `Log::records` and `Topic::read_committed` check the headers each time. A fetch checks each header only once while
-//! the log is open, and skips the headers that the process has written, so its cost does not grow with its size. **A
-//! fetch therefore misses later damage to a header,** unless it starts at that batch. The consumer's CRC check catches
-//! most such damage, but three fields are outside the CRC. A damaged length can look like an incomplete batch. A
-//! damaged base offset can make the consumer skip records or accept aborted ones; a follower refuses it. A damaged
-//! leader epoch is not noticed.
+//! `Log::records`, `Fetch::records` and `Topic::read_committed` check the headers each time. `Fetch::records` has only
+//! the fetched bytes, so it can miss a raised base offset in a batch that ends where the size limit ends them.
+//!
+//! The fetch itself checks each header only once while the log is open, and skips the headers that the process has
+//! written, so its cost does not grow with its size. Its raw bytes can therefore have later damage to any header but the
+//! first, as in Kafka. A remote consumer's CRC check catches most such damage, but three fields are outside the CRC. A
+//! damaged length can look like an incomplete batch. A damaged base offset can make that consumer skip records or accept
+//! aborted ones; a follower refuses it. A damaged leader epoch is not noticed.
 
 use std::sync::atomic::Ordering;
 

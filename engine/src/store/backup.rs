@@ -80,6 +80,8 @@ impl Store {
     /// rest. To restore it, open it, or copy it to an empty directory. A copy that is unfinished, or has lost records
     /// since, cannot be opened.
     ///
+    /// The target loses each permission that the store's directory does not give to the same users.
+    ///
     /// It also works on a [read-only](super::StoreOptions::read_only) store, and on one that has stopped, as on a full
     /// disk. The copy may then lack a commit that has returned an error.
     ///
@@ -115,6 +117,8 @@ impl Store {
         let storage_error = |error| StoreError::Storage(Arc::new(error));
         check_target(storage, &self.0.path, target)?;
         create_directory(storage, target).map_err(storage_error)?;
+        let restricted = storage.restrict_access(target, &self.0.path);
+        restricted.map_err(Error::io("restrict the permissions of", target)).map_err(storage_error)?;
         let settings_path = target.join(config_file::NAME);
         write(storage, &settings_path, config_file::UNFINISHED_BACKUP).map_err(storage_error)?;
 

@@ -149,6 +149,11 @@ impl Storage for DirectoryGuard {
         self.storage.create_dir(path)
     }
 
+    fn restrict_access(&self, path: &Path, model: &Path) -> io::Result<()> {
+        self.admit(path)?;
+        self.storage.restrict_access(path, model)
+    }
+
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         self.admit(path)?;
         self.storage.create_file(path)

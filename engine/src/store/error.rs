@@ -38,9 +38,8 @@ pub enum StoreError {
     /// The store has no such partition.
     #[error("this store has no partition {} of topic {:?}; create or grow the topic", .0.partition, .0.topic)]
     UnknownPartition(TopicPartition),
-    /// A reader's offset is beyond the end of the log. Reads and waits report this only with
-    /// [`strict_offsets`](super::StoreOptions::strict_offsets). An
-    /// [expected offset](super::Transaction::expect_no_records_from) that is beyond the end always causes it.
+    /// The offset of a read, a wait or an [expectation](super::Transaction::expect_no_records_from) is beyond the end of
+    /// the log. On a follower, it may only be lagging.
     #[error(
         "offset {offset} is beyond the end of {partition}, which is {end}; the topic was recreated, restored or truncated, so read it from the start"
     )]

@@ -250,8 +250,8 @@ fn has_key(
     outcome: &mut UpsertOutcome,
 ) -> bool {
     outcome.reads += usize::from(location.is_compressed());
-    match RecordCursor::new(pattern).key(segments, Some(cache), location) {
-        Ok(older) => older == key,
+    match RecordCursor::new(pattern).has_key(segments, Some(cache), location, key) {
+        Ok(has_key) => has_key,
         Err(fault) => {
             outcome.error = Some(fault);
             false

@@ -335,7 +335,24 @@ impl RecordCursor {
         }
     }
 
-    /// The key of a record.
+    /// Whether a record whose hash matches `key` has that key. If not, it is checked, because damage to its key is a
+    /// likelier cause than a hash collision.
+    #[inline]
+    pub(super) fn has_key(
+        &mut self,
+        segments: &Segments,
+        cache: Option<&BatchCache>,
+        location: KeyLocation,
+        key: &[u8],
+    ) -> Result<bool, Error> {
+        let has_key = self.key(segments, cache, location)? == key;
+        if !has_key && !location.is_compressed() {
+            segments.check_record(location)?;
+        }
+        Ok(has_key)
+    }
+
+    /// The key of a record. That of an in-place record is not checked again.
     #[inline]
     pub(super) fn key<'a>(
         &'a mut self,

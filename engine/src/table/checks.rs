@@ -261,6 +261,21 @@ impl Checks {
         Ok(())
     }
 
+    /// Checks the record at a position again: by the checksums of its blocks if a checkpoint has those, or else by the CRC
+    /// of its batch.
+    pub(super) fn check_again(&self, part: &SegmentPart, position: u64) -> Result<(), Error> {
+        let bytes = part.bytes(Pattern::Lookup)?;
+        if let Some(span) = record_span(bytes, position as usize) {
+            prefetch_if_long(&bytes[span.start..span.end], Pattern::Lookup);
+            if self.compare(part, bytes, position..span.end as u64) == ChecksumComparison::Same {
+                return Ok(());
+            }
+        }
+        // After a difference too, because the damage may be in another batch of those blocks.
+        part.find_batch(Target::Position(position), self.batch_near(part, position), Pattern::Lookup)
+            .map(drop)
+    }
+
     /// Finds the batch of the record at a position. It checks at least the batch's header and that record, even if
     /// their blocks were checked before.
     pub(super) fn batch_of_record<'a>(

@@ -219,6 +219,8 @@ fn apply_layers(
             }
             let from_key = &bytes[span.key_at..];
             let hash = state.lineage.hasher.dispatch_hash_prefix(from_key, span.key_len);
+            // Under a damaged key, the record would no longer hide the older values of its real key.
+            state.confirm_key(layer, location, hash)?;
             let key_at = found.copy_key(from_key, span.key_len);
             // The layers come in log order and have each key once, so a candidate is later than any entry of its key.
             // If one of the two records is in place and the other compressed, the filler lets the rank decide which is

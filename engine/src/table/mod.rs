@@ -31,7 +31,7 @@
 //! | case | it reads |
 //! |---|---|
 //! | a compressed batch | the whole batch |
-//! | `record`, or `get` of a key in two partitions, for a record that no checkpoint covers yet | the whole batch |
+//! | a record that no checkpoint covers yet | the whole batch, to check its CRC |
 //! | a value over 32 KiB that was read before and then evicted | the kernel's read-ahead window |
 //! | a process under `ulimit -v`, or one that has lookups or snapshots in over 4,096 open segments | the same |
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::snapshot::TableSnapshot;
 use super::state::{RecentCache, RecentRecord, RecentRecords, SnapshotState};
 use crate::batch::{BatchFrame, ControlRecord, ControlRecordType, HEADER_LEN, Records, all_spans};
-use crate::error::Error;
+use crate::error::{Error, Reason};
 use crate::io::Region;
 use crate::log::Log;
 use crate::types::Offset;
@@ -65,24 +65,35 @@ impl TableSnapshot {
         recent: &RecentRecords,
         key: &[u8],
     ) -> Result<Option<Option<Region>>, Error> {
-        match self.latest_recent(recent, key) {
+        match self.latest_recent(recent, key)? {
             Some(record) => Ok(Some(record.value.as_ref().map(|value| recent.bytes.slice(range(value))))),
             None => self.lookup(key),
         }
     }
 
     /// The offset of a key's latest record, if that is among the `recent` ones.
-    pub(crate) fn recent_offset(&self, recent: &RecentRecords, key: &[u8]) -> Option<Offset> {
-        self.latest_recent(recent, key).map(|record| record.offset)
+    pub(crate) fn recent_offset(&self, recent: &RecentRecords, key: &[u8]) -> Result<Option<Offset>, Error> {
+        Ok(self.latest_recent(recent, key)?.map(|record| record.offset))
     }
 
-    fn latest_recent<'a>(&self, recent: &'a RecentRecords, key: &[u8]) -> Option<&'a RecentRecord> {
+    fn latest_recent<'a>(
+        &self,
+        recent: &'a RecentRecords,
+        key: &[u8],
+    ) -> Result<Option<&'a RecentRecord>, Error> {
         let hash = self.0.lineage.hasher.hash(key);
-        recent
-            .records
-            .iter()
-            .rev()
-            .find(|record| record.hash == hash && recent.bytes[range(&record.key)] == *key)
+        for record in recent.records.iter().rev().filter(|record| record.hash == hash) {
+            // The list may be old, so check the batch again before its key is compared.
+            let segment = &self.0.segments.parts()[self.0.scanned.end.part].segment;
+            let corrupt = |reason| segment.corrupt(record.batch.into(), record.offset, reason);
+            let frame = BatchFrame::new(&recent.bytes[record.batch as usize..]);
+            let frame = frame.map_err(|fault| corrupt(Reason::Frame(fault)))?;
+            frame.verify().map_err(|mismatch| corrupt(Reason::Crc(mismatch)))?;
+            if recent.bytes[range(&record.key)] == *key {
+                return Ok(Some(record));
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -143,6 +154,7 @@ fn add_records(
             records.push(RecentRecord {
                 hash: state.lineage.hasher.hash(&bytes[span.key_at..][..span.key_len]),
                 offset: Offset(frame.base_offset().0.wrapping_add(span.offset_delta.into())),
+                batch: position as u32,
                 key: in_segment(span.key_at, span.key_len),
                 value: span.has_value.then(|| in_segment(span.value_at, span.value_len)),
             });

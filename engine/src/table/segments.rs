@@ -207,6 +207,13 @@ impl Segments {
         mapped.and_then(|bytes| bytes.get((address - part.address) as usize..)).unwrap_or_default()
     }
 
+    /// Checks that an in-place record is still intact.
+    pub(super) fn check_record(&self, location: KeyLocation) -> Result<(), Error> {
+        debug_assert!(!location.is_compressed(), "decompressing a batch checks it");
+        let part = self.part_at(location.number());
+        self.checks.check_again(part, location.number() - part.address)
+    }
+
     /// The bytes of an in-place record's part, and the positions of the record's fields in them.
     #[inline]
     pub(super) fn in_place(

@@ -45,6 +45,7 @@ pub(super) fn shadowed_by(state: &SnapshotState, number: usize) -> Result<&Shado
     for (done, location) in locations.iter().enumerate() {
         let key = cursor.key(&state.segments, NO_CACHE, *location)?;
         let hash = state.lineage.hasher.hash(key);
+        state.confirm_key(layer, *location, hash)?;
         sought.push(Sought { hash, key: copies.len()..copies.len() + key.len(), is_found: false });
         copies.extend_from_slice(key);
         let is_full = sought.len() >= keys_max || copies.len() >= keys_max * GROUP_BYTES_PER_KEY;
@@ -87,8 +88,12 @@ fn find_below(
         matches.dedup();
         for (location, at) in matches {
             let wanted = &mut sought[at];
-            let older_key = cursor.key(&state.segments, Some(&state.lineage.cache), location)?;
-            if *older_key == copies[wanted.key.clone()] {
+            if cursor.has_key(
+                &state.segments,
+                Some(&state.lineage.cache),
+                location,
+                &copies[wanted.key.clone()],
+            )? {
                 wanted.is_found = true;
                 found.push(location);
             }

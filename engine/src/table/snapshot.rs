@@ -171,9 +171,9 @@ impl TableSnapshot {
     /// The value of a key, unless it has none or was deleted. The value is not copied: it shares the mapped log, or a
     /// decompressed batch.
     ///
-    /// Cost: a bucket in each layer of the index, newest first, and the record in the log. A compressed batch is
-    /// decompressed unless it is cached. Outside the page cache, only those pages are read, or the whole batch if it is
-    /// compressed.
+    /// Cost: a bucket in each layer of the index, newest first, and a check of the record. That reads its pages if a
+    /// checkpoint covers it, and otherwise its whole batch. A compressed batch is checked and decompressed unless it is
+    /// cached.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::Corrupt`], [`Error::Unsupported`] and [`Error::Changed`] if a record cannot be read
@@ -189,6 +189,9 @@ impl TableSnapshot {
         if location.is_tombstone() {
             return Ok(Some(None));
         }
+        if !location.is_compressed() {
+            self.0.segments.check_record(location)?;
+        }
         let (mut bytes, span) = cursor.fields(&self.0.segments, NO_CACHE, location)?;
         if span.value_len > LOOKUP_VALUE_BYTES_MAX.get() && !location.is_compressed() {
             bytes = self.0.segments.part_at(location.number()).bytes(Pattern::Scan)?;
@@ -196,7 +199,7 @@ impl TableSnapshot {
         Ok(Some(Some(bytes.slice(span.value_at..span.value_at + span.value_len))))
     }
 
-    /// Like [`get`](Self::get), with the whole record. It also finds the record's batch and checks its CRC.
+    /// Like [`get`](Self::get), with the whole record. It always checks the CRC of the whole batch.
     ///
     /// # Errors
     /// As [`get`](Self::get).

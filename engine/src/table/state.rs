@@ -83,6 +83,7 @@ pub(crate) struct RecentRecords {
 pub(super) struct RecentRecord {
     pub(super) hash: u64,
     pub(super) offset: Offset,
+    pub(super) batch: u32,
     pub(super) key: Range<u32>,
     pub(super) value: Option<Range<u32>>,
 }
@@ -226,6 +227,25 @@ impl SnapshotState {
         self.scanned.layers.iter().map(|layer| layer.bytes()).sum()
     }
 
+    /// Checks that the key which was read at a layer's location is the one that was indexed, given the key's `hash`. That
+    /// reads less than a CRC of its batch would.
+    pub(super) fn confirm_key(
+        &self,
+        layer: &TableLayer,
+        location: KeyLocation,
+        hash: u64,
+    ) -> Result<(), Error> {
+        let is_confirmed = location.is_compressed()
+            || layer.find(self.lineage.hasher.cpu(), hash, |found| found == location)?.is_some();
+        if is_confirmed {
+            return Ok(());
+        }
+        // A wrong CRC gives the more exact error.
+        self.segments.check_record(location)?;
+        let part = self.segments.part_at(location.number());
+        Err(part.changed(location.number() - part.address))
+    }
+
     /// The location of a key's latest record, which may be a tombstone. If its batch is compressed, `cursor` holds it
     /// afterwards.
     #[inline]
@@ -235,8 +255,8 @@ impl SnapshotState {
         for layer in self.scanned.layers.iter().rev() {
             let mut read_result = Ok(());
             let found = layer.find(hasher.cpu(), hash, |location| {
-                match cursor.key(&self.segments, Some(cache), location) {
-                    Ok(stored) => stored == key,
+                match cursor.has_key(&self.segments, Some(cache), location, key) {
+                    Ok(has_key) => has_key,
                     Err(error) => {
                         read_result = Err(error);
                         false

@@ -8,10 +8,10 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use libfuzzer_sys::fuzz_target;
-use redrive::replay::{Checkpoints, Replay, TransactionEntry};
-use redrive_tests::logs::{Shape, random_log};
-use redrive::testing::MemoryStorage;
 use redrive::io::Storage;
+use redrive::replay::{Checkpoints, Replay, TransactionEntry};
+use redrive::testing::MemoryStorage;
+use redrive_tests::logs::{Shape, random_log};
 
 const FILE: &str = "/logs/__transaction_state-0/redrive-checkpoint";
 /// Positions of the hash key's low half and of the per-state entries.
@@ -27,7 +27,7 @@ static VALID: LazyLock<(MemoryStorage, Replay, Vec<u8>, Vec<TransactionEntry>)> 
         "/logs/replication-offset-checkpoint",
         format!("0\n1\n__transaction_state 0 {}\n", log.log_end_offset - 3),
     );
-    let replay = Replay::open(Arc::new(storage.clone()), ["/logs"]).unwrap();
+    let replay = Replay::open(Arc::new(storage.clone()), ["/logs"]).unwrap().skip_refused();
     let covered = replay.clone().durable_only(true).run().unwrap();
     covered.partitions[0].write_checkpoint(&Checkpoints::Auto, &|_| ControlFlow::Continue(())).unwrap();
     let file = storage.open(Path::new(FILE)).unwrap().map().unwrap().to_vec();

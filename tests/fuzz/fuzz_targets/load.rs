@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use libfuzzer_sys::fuzz_target;
-use redrive_tests::naive::{self, NaiveOptions};
-use redrive::testing::MemoryStorage;
 use redrive::replay::{Identity, IoChoice, Replay, ReplayedPartition};
+use redrive::testing::MemoryStorage;
+use redrive_tests::naive::{self, NaiveOptions};
 
 const DIR: &str = "/logs/__transaction_state-0";
 
@@ -57,7 +57,8 @@ fuzz_target!(|bytes: &[u8]| {
     }
     let identity = if how & 16 == 0 { Identity::Exact } else { Identity::Hash };
     let run = |io| {
-        let replay = Replay::open(Arc::new(storage.clone()), ["/logs"]).expect("a log directory");
+        let replay =
+            Replay::open(Arc::new(storage.clone()), ["/logs"]).expect("a log directory").skip_refused();
         let loaded = replay.io(io).lenient(lenient).identity(identity).chunk_bytes(64).run().expect("a load");
         describe(&loaded.partitions[0]).map(|map| (map, loaded.partitions[0].stats().cloned()))
     };

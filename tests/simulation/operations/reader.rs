@@ -95,9 +95,9 @@ impl Action<'_> {
         let Some(chosen) = self.choose_partition() else { return Ok(()) };
         let from = self.random.below(20) as i64;
         self.read_beyond_end(&chosen)?;
-        // With strict offsets, a read from beyond the end fails.
+        // A read from beyond the end fails.
         let end = chosen.topic.offsets(chosen.place.partition).map_or(0, |readable| readable.end);
-        let from = if self.world.settings.has_strict_offsets { from.min(end) } else { from };
+        let from = from.min(end);
 
         let Some(seen) = self.finish_write("read", read_from(&chosen, from))? else { return Ok(()) };
         let Read { records, next_offset, removed_until, first_at_time } = seen;
@@ -127,30 +127,21 @@ impl Action<'_> {
 
     /// A reader whose offset no history reaches must be told so, and a reader at the start must not.
     fn read_beyond_end(&mut self, Chosen { topic, place }: &Chosen) -> Checked {
-        let is_strict = self.world.settings.has_strict_offsets;
-        // A wait beyond the end returns only with strict offsets. Half of the probes are then waits.
+        // Half of the probes are waits.
         let mut probes = vec![Probe::Read; WAIT_CALLS.len()];
-        if is_strict {
-            probes.extend(WAIT_CALLS.map(Probe::Wait));
-        }
+        probes.extend(WAIT_CALLS.map(Probe::Wait));
         let probe = *self.random.pick(&probes);
 
         let is_beyond = |offset| {
             let result = match probe {
-                Probe::Read => topic
-                    .read_committed(place.partition, offset..)
-                    .map(|records| records.beyond_end().is_some()),
+                Probe::Read => topic.read_committed(place.partition, offset..).map(drop),
                 // A wait at the start of an empty partition would not end.
-                Probe::Wait(_) if offset == 0 => Ok(false),
-                Probe::Wait(call) => {
-                    wait_for(self.store(), topic, place.partition, offset, call).map(|()| false)
-                }
+                Probe::Wait(_) if offset == 0 => Ok(()),
+                Probe::Wait(call) => wait_for(self.store(), topic, place.partition, offset, call),
             };
-
-            // With strict offsets only the error counts, and without them only the iterator's signal.
             match result {
-                Err(StoreError::OffsetBeyondEnd { .. }) if is_strict => Ok(true),
-                result => result.map(|is_signalled| is_signalled && !is_strict),
+                Err(StoreError::OffsetBeyondEnd { .. }) => Ok(true),
+                result => result.map(|()| false),
             }
         };
 

@@ -102,9 +102,7 @@ pub(super) struct Round<'a> {
     /// Whether the round has no [other writer](Operation::is_other_writer). Only then are snapshots part of the
     /// history, because such a write can become visible before a commit that precedes it.
     pub(super) has_only_producers: bool,
-    /// Serializes blind commits, because two large ones may interleave their records, as in Kafka.
-    pub(super) blind_writer: Mutex<()>,
-    /// Serializes the transactions of the broker's clients, whose batches could interleave too.
+    /// Serializes the transactions of the broker's clients, whose batches can interleave, as in Kafka.
     pub(super) client: Mutex<()>,
     /// The calls that have returned, for the checker.
     pub(super) calls: Mutex<Vec<Call>>,
@@ -319,7 +317,6 @@ impl Round<'_> {
     }
 
     fn commit_blindly(&self, producer: &Producer, steps: &mut Vec<Step>, random: &mut Rng) -> Result<Fate> {
-        let _only_writer = lock(&self.blind_writer);
         let mut transaction = producer.begin()?;
         for _ in 0..1 + random.below(3) {
             self.write(&mut transaction, self.fixed_key(random), steps, random)?;

@@ -151,7 +151,6 @@ impl Run<'_> {
             style: *self.random.pick(&[Style::Short, Style::Short, Style::Long, Style::Tombstones]),
             old_end: session.trimmed_end()?,
             has_only_producers,
-            blind_writer: Mutex::default(),
             client: Mutex::default(),
             calls: Mutex::default(),
             torn_snapshots: Mutex::default(),

@@ -198,7 +198,7 @@ fn assert_checkpoints_are_harmless(
         let found = loaded.get(&expected.transactional_id).unwrap().unwrap().metadata().unwrap();
         assert_eq!((found.state.name(), found.producer_epoch), (&*expected.state, expected.producer_epoch));
     }
-    assert_eq!(loaded.maps().map(|map| map.len()).sum::<usize>(), known.len());
+    assert_eq!(loaded.maps().map(|map| map.len().unwrap()).sum::<usize>(), known.len());
 
     let rejected: Vec<_> = loaded.partitions.iter().filter(|one| !one.checkpoint().is_used).collect();
     assert!(rejected.iter().all(|one| compacted.contains_key(&one.topic_partition)));

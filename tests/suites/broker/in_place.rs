@@ -40,8 +40,13 @@ fn a_non_root_broker_starts_after_each_command() {
     };
     // Starts a broker, which must load as many transactional ids as redrive. Returns it, the topic `hang` and that count.
     let serve = || {
-        let ids =
-            redrive::replay(&log_dir).unwrap().run().unwrap().maps().map(|map| map.len()).sum::<usize>();
+        let ids = redrive::replay(&log_dir)
+            .unwrap()
+            .run()
+            .unwrap()
+            .maps()
+            .map(|map| map.len().unwrap())
+            .sum::<usize>();
         let broker = start();
         broker.await_lines(&format!("Finished loading {ids} transaction metadata"), 1);
         let found = read(&run, &broker, "hang");

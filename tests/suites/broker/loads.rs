@@ -164,7 +164,7 @@ fn a_broker_loads_a_generated_log_as_redrive_does() {
     let ours: BTreeMap<i32, usize> = loaded
         .partitions
         .iter()
-        .map(|outcome| (outcome.topic_partition.partition, outcome.map().expect("loaded").len()))
+        .map(|outcome| (outcome.topic_partition.partition, outcome.map().expect("loaded").len().unwrap()))
         .collect();
     let expected = written.partitions.iter().map(|part| (part.partition, part.ids as usize)).collect();
     assert_eq!(ours, expected, "what was written");

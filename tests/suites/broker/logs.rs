@@ -266,7 +266,7 @@ pub(crate) fn find(root: &LogManager) -> Partitions {
 pub(crate) fn find_in(log: &Log) -> Found {
     let (mut records, aborted) = records_of(log);
     let offsets = log.offsets();
-    let state = log.producer_state();
+    let state = log.producer_state().unwrap();
     let stable = state.last_stable_offset(offsets.high_watermark, offsets.log_start_offset).0;
     for record in &mut records {
         record.is_committed = record.offset < stable && !aborted.contains(&record.offset);

@@ -162,7 +162,7 @@ impl<'l> Leader<'l> {
 
     /// Appends as the broker's own idempotent producers, and returns their number.
     fn resume_brokers_producers(&mut self) -> usize {
-        let state = self.log.producer_state();
+        let state = self.log.producer_state().unwrap();
         let mut known = 0;
         for entry in state.entries() {
             let id = entry.producer_id().0;
@@ -270,6 +270,7 @@ fn a_broker_continues_logs_that_redrive_created() {
             // The producers continue their sequences under the new leader.
             leader.sequences = log
                 .producer_state()
+                .unwrap()
                 .entries()
                 .filter_map(|entry| {
                     Some((entry.producer_id().0, entry.last_batch()?.metadata.last_sequence + 1))

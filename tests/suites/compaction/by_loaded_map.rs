@@ -137,7 +137,7 @@ fn tombstone_batches_are_compacted_as_by_keys() {
             let live = load(&storage, IoChoice::Auto, Identity::Exact).live_positions().expect("all");
             assert_eq!(loaded.live_positions().expect("all"), live, "{context}");
             assert_eq!(live.len() > latest.len(), has_tombstones, "{context}");
-            let tombstones = loaded.map().expect("a loaded map").tombstones();
+            let tombstones = loaded.map().expect("a loaded map").tombstones().unwrap();
             assert_eq!(tombstones, live.len() - latest.len(), "{context}");
         }
     }

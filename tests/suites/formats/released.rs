@@ -36,7 +36,7 @@ fn assert_contents_and_recover(path: &Path) -> RootRecovery {
     let loaded = redrive::replay(path).expect("a log directory").run().expect("a load");
     assert!(loaded.is_complete());
     let map = loaded.maps().next().expect("a partition");
-    assert_eq!(map.len(), 2);
+    assert_eq!(map.len().unwrap(), 2);
     for client in 0..2 {
         let entry = map.get(&*format!("billing-{client}")).expect("readable").expect("the id");
         let found = entry.metadata().expect("a value");
@@ -63,7 +63,7 @@ fn assert_contents_and_recover(path: &Path) -> RootRecovery {
     let state = root.log(&TopicPartition::new("__transaction_state", 0)).expect("a log");
     let log = root.log(&orders).expect("a log");
     assert_eq!((state.log_end_offset(), log.log_end_offset()), (Offset(62), Offset(40)));
-    assert_eq!((log.producer_state().len(), log.leader_epochs().latest_epoch()), (2, Some(0)));
+    assert_eq!((log.producer_state().unwrap().len(), log.leader_epochs().latest_epoch()), (2, Some(0)));
     let (mut records, mut values) = (log.records(Offset(0), Isolation::ReadCommitted), Vec::new());
     while let Some(record) = records.next().expect("readable") {
         values.push(String::from_utf8_lossy(record.value.expect("a value")).into_owned());

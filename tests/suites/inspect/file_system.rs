@@ -39,7 +39,10 @@ fn log(ids: &[&str]) -> [SegmentFile; 1] {
 }
 
 fn replay(roots: &[&Path]) -> Replay {
-    Replay::open(Arc::new(FileSystem), roots).expect("log directories").threads(NonZero::<usize>::MIN)
+    Replay::open(Arc::new(FileSystem), roots)
+        .expect("log directories")
+        .skip_refused()
+        .threads(NonZero::<usize>::MIN)
 }
 
 fn ids(loaded: &Loaded) -> Vec<String> {

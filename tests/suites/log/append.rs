@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
+use redrive::batch::TimestampType;
 use redrive::log::validate::AppendRejection;
-use redrive::log::{AppendError, ReadUpTo};
+use redrive::log::{AppendError, LogConfig, ReadUpTo};
 use redrive::producer_state::ProducerRejection;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
-    NOW, bases, batches_from, bounds, every_batch, follow, follow_at, lead_at, memory, places, produced,
-    range, segments_of, timed, transactional,
+    NOW, bases, batches_from, bounds, every_batch, follow, follow_at, lead, lead_at, memory, places,
+    produced, range, request, segments_of, timed, transactional,
 };
 use redrive_tests::logs::{BatchSpec, CONTROL, DELETE_HORIZON, LOG_APPEND_TIME, TRANSACTIONAL};
 
@@ -195,4 +196,23 @@ fn a_follower_rejects_a_plain_batch_only_inside_a_transaction_of_its_producer() 
             Err(other) => panic!("{sequence:?}: {other}"),
         }
     }
+}
+
+#[test]
+fn a_buffer_can_be_appended_again_after_a_failed_append() {
+    let config = LogConfig { message_timestamp_type: TimestampType::LogAppendTime, ..every_batch() };
+    let log = memory().0.open(&config);
+    lead(&log, &produced(0, 1, 7, 0, 0));
+
+    // The second sequence number is missing, which shows only after the offset and the time were assigned.
+    let original = produced(0, 1, 7, 0, 2).encode();
+    let mut buffer = original.clone();
+    let early = log.append_as_leader(&mut buffer, &request(0, NOW + 1));
+    assert!(matches!(early, Err(AppendError::Producer(_))), "{early:?}");
+    assert_eq!(buffer, original);
+
+    lead(&log, &produced(0, 1, 7, 0, 1));
+    let appended =
+        log.append_as_leader(&mut buffer, &request(0, NOW + 1)).expect("a retry").expect("a batch");
+    assert_eq!(appended.first_offset, Offset(2));
 }

@@ -3,10 +3,12 @@
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 
-use redrive::Error;
 use redrive::log::{Log, ReadUpTo};
 use redrive::types::Offset;
-use redrive_tests::harness::log::{Fixture, NOW, every_batch, follow, log_name, memory, on_disk, range};
+use redrive::{Error, FetchLimits, Isolation};
+use redrive_tests::harness::log::{
+    Fixture, NOW, every_batch, follow, log_name, memory, on_disk, range, segments_of,
+};
 use redrive_tests::logs::Rng;
 
 use crate::support::{AT_LEAST_ONE, LENGTH_FIELD};
@@ -123,4 +125,51 @@ fn a_truncation_does_not_make_unread_headers_count_as_checked() {
 
     log.truncate_to(Offset(50), NOW).expect("a truncation");
     assert_eq!(read(&log, 0, 100).expect("a read"), 20);
+}
+
+/// The offsets that a consumer gets from one fetch after another, and whether it has reached the end without an error.
+fn consume(log: &Log) -> (Vec<i64>, bool) {
+    let mut offsets = Vec::new();
+    let mut next = Offset(0);
+    while next < log.high_watermark() {
+        let Ok(fetch) = log.fetch(next, &FetchLimits::default(), Isolation::ReadCommitted) else {
+            return (offsets, false);
+        };
+        let mut records = fetch.records();
+        loop {
+            match records.next() {
+                Ok(Some(record)) => offsets.push(record.offset.0),
+                Ok(None) => break,
+                Err(_) => return (offsets, false),
+            }
+        }
+        next = records.next_offset();
+    }
+    (offsets, true)
+}
+
+#[test]
+fn the_records_of_a_fetch_end_with_an_error_at_a_base_offset_that_was_damaged_later() {
+    const SEGMENT_BATCHES: i64 = 4;
+    let dir = on_disk();
+    let log = dir.open(&segments_of(SEGMENT_BATCHES));
+    append(&log, 0..3 * SEGMENT_BATCHES);
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    let all = Vec::from_iter(0..3 * SEGMENT_BATCHES);
+    assert_eq!(consume(&log), (all.clone(), true));
+
+    // That includes the last batch of a sealed segment and of the log, which no other batch follows in their fetches.
+    for (offset, bit) in all.iter().flat_map(|offset| (0..7).map(move |bit| (*offset, bit))) {
+        let number = offset % SEGMENT_BATCHES;
+        let file =
+            OpenOptions::new().write(true).open(dir.path(log_name(offset - number))).expect("a segment");
+        let set = |value: i64| {
+            file.write_all_at(&value.to_be_bytes(), (number * batch_bytes()) as u64).expect("a write")
+        };
+
+        set(offset ^ 1 << bit);
+        let (offsets, is_whole) = consume(&log);
+        assert!(!is_whole && all.starts_with(&offsets), "bit {bit} of offset {offset}: {offsets:?}");
+        set(offset);
+    }
 }

@@ -70,7 +70,7 @@ fn checkpointed(dir: &Fixture) -> (LogManager, Arc<Log>) {
 /// Each producer's retry is a duplicate, and neither its earlier epoch nor a gap in its sequence is accepted.
 #[track_caller]
 fn assert_known(log: &Log, count: i64) {
-    assert_eq!(log.producer_state().len() as i64, count);
+    assert_eq!(log.producer_state().unwrap().len() as i64, count);
     for id in 0..count {
         let retry = lead(log, &from_producer(id).epoch(3).sequence(7).batch());
         assert!(retry.is_duplicate);
@@ -87,7 +87,7 @@ fn assert_known(log: &Log, count: i64) {
         let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
         let marker = TransactionMarker { producer_id: ProducerId(id), producer_epoch: 2, end };
         let appended = log.append_markers(&[MarkerRequest { marker, transaction_version: 1 }], 0, NOW);
-        assert!(appended.expect("a log").results[0].is_err());
+        assert!(matches!(appended, Err(redrive::log::AppendError::MarkerRejected { .. })));
     }
 }
 

@@ -7,7 +7,7 @@ use redrive::producer_state::ProducerRejection;
 use redrive::testing::Fault;
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::log::{
-    NOW, batches_from, every_batch, lead, memory, producers, request, transactional,
+    NOW, batches_from, every_batch, lead, marker_results, memory, producers, request, transactional,
 };
 use redrive_tests::logs::{BatchSpec, Rng};
 
@@ -42,7 +42,7 @@ fn one_by_one(log: &Log, markers: &[MarkerRequest]) -> Vec<Result<Offset, Produc
 fn produce_to_both(rng: &mut Rng, fast: &Log, slow: &Log) {
     let producer = rng.below(12) as i64;
     let epoch = rng.below(3) as i16;
-    let sequence = fast.producer_state().entry(ProducerId(producer)).and_then(|entry| {
+    let sequence = fast.producer_state().unwrap().entry(ProducerId(producer)).and_then(|entry| {
         let last = entry.last_batch()?.metadata.last_sequence;
         (entry.producer_epoch() == epoch).then_some(last + 1)
     });
@@ -76,7 +76,7 @@ fn appending_markers_together_matches_appending_them_one_by_one() {
             }
 
             let markers: Vec<_> = (0..rng.below(20)).map(|_| random_marker(rng)).collect();
-            let appended = fast.append_markers(&markers, 0, NOW).expect("an append");
+            let appended = marker_results(fast.append_markers(&markers, 0, NOW));
             let expected = one_by_one(&slow, &markers);
             assert_eq!(format!("{:?}", appended.results), format!("{expected:?}"), "seed {seed}");
 
@@ -165,7 +165,7 @@ fn aborts_that_cannot_be_indexed_stay_undecided() {
 
     log.append_markers(&[end(0, ABORT), end(1, ABORT)], 0, NOW).expect_err("a failed write");
     assert_eq!(log.log_end_offset(), Offset(5));
-    assert_eq!(log.producer_state().first_undecided_offset(), Some(Offset(0)));
+    assert_eq!(log.producer_state().unwrap().first_undecided_offset(), Some(Offset(0)));
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn a_rejected_marker_does_not_affect_the_others_in_its_call() {
 
     // Transaction version 2 needs a bumped epoch, which the first marker lacks. The last marker is a retry.
     let markers = [marker(7, 5), marker(8, 1), marker(7, 6), marker(7, 6)];
-    let appended = log.append_markers(&markers, 0, NOW).expect("an append");
+    let appended = marker_results(log.append_markers(&markers, 0, NOW));
     assert!(matches!(appended.results[0], Err(ProducerRejection::InvalidProducerEpoch { .. })));
     let offsets: Vec<_> = appended.results[1..].iter().map(|result| result.clone().ok()).collect();
     assert_eq!(offsets, [Some(Offset(1)), Some(Offset(2)), Some(Offset(3))]);

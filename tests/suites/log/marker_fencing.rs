@@ -8,7 +8,8 @@ use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
 use redrive::transaction_log::TransactionState;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::harness::log::{
-    self as harness, Fixture, NOW, every_batch, lead_at, memory, places, produced, transactional,
+    self as harness, Fixture, NOW, every_batch, lead_at, marker_results, memory, places, produced,
+    transactional,
 };
 use redrive_tests::harness::replay::Root;
 use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key};
@@ -104,7 +105,7 @@ impl Leader {
     /// Appends the markers in one call, and returns the first rejection.
     fn end_all(&self, markers: &[Marker]) -> Result<(), &'static str> {
         let requests: Vec<_> = markers.iter().map(|marker| marker.request()).collect();
-        let results = self.log.append_markers(&requests, 0, NOW).expect("an append").results;
+        let results = marker_results(self.log.append_markers(&requests, 0, NOW)).results;
         assert_eq!(results.len(), markers.len());
         results
             .into_iter()

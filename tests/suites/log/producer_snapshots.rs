@@ -85,10 +85,10 @@ fn an_open_transaction_survives_a_restart_and_can_be_aborted() {
         assert_eq!(snapshots(&dir), [10]);
 
         let log = dir.open(&every_batch());
-        assert_eq!(log.producer_state().first_undecided_offset(), Some(Offset(0)));
+        assert_eq!(log.producer_state().unwrap().first_undecided_offset(), Some(Offset(0)));
         let stable = |log: &Log| {
             log.update_high_watermark(log.log_end_offset()).expect("an offset");
-            log.producer_state().last_stable_offset(log.high_watermark(), log.log_start_offset()).0
+            log.producer_state().unwrap().last_stable_offset(log.high_watermark(), log.log_start_offset()).0
         };
         assert_eq!(stable(&log), 0);
 
@@ -308,7 +308,7 @@ fn truncation_leaves_a_snapshot_at_the_new_log_end() {
         for (target, newest, map_end) in [(2, Some(2), 2), (1, Some(1), 1), (0, None, 0)] {
             log.truncate_to(Offset(target), NOW).expect("truncated");
             assert_eq!(snapshots(&dir).last().copied(), newest, "{target}");
-            assert_eq!(log.producer_state().map_end_offset(), Offset(map_end));
+            assert_eq!(log.producer_state().unwrap().map_end_offset(), Offset(map_end));
             assert_eq!(producers(&log).len(), usize::from(target > 0));
         }
     }
@@ -327,7 +327,7 @@ fn a_full_truncation_removes_all_producers_and_snapshots() {
         log.truncate_fully_and_start_at(Offset(start), None, NOW).expect("restarted");
         assert!(snapshots(&dir).is_empty());
         assert!(producers(&log).is_empty());
-        assert_eq!(log.producer_state().map_end_offset(), Offset(start));
+        assert_eq!(log.producer_state().unwrap().map_end_offset(), Offset(start));
     }
 }
 
@@ -349,7 +349,7 @@ fn truncating_a_marker_reopens_its_transaction() {
         let log = dir.open(&every_batch());
         for (target, expected) in [(106, None), (100, Some(99))] {
             log.truncate_to(Offset(target), NOW).expect("truncated");
-            let open = log.producer_state().first_undecided_offset();
+            let open = log.producer_state().unwrap().first_undecided_offset();
             assert_eq!(open.map(|offset| offset.0), expected, "{target}");
         }
     }

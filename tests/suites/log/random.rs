@@ -133,7 +133,7 @@ impl Run {
         }
 
         assert!(known.values().all(|producer| producer.since < model.start), "{known:?}, {why}");
-        assert_eq!(log.producer_state().map_end_offset().0, model.end, "map end, {why}");
+        assert_eq!(log.producer_state().unwrap().map_end_offset().0, model.end, "map end, {why}");
     }
 }
 

@@ -50,7 +50,7 @@ pub(crate) fn derived_state(log: &Log) -> String {
         let aborted: Vec<_> = segment.aborted_transactions().expect("an index").collect();
         (segment.size(), segment.max_timestamp_so_far().expect("an index"), aborted)
     });
-    let unstable = log.producer_state().first_unstable_offset();
+    let unstable = log.producer_state().unwrap().first_unstable_offset();
     format!("{:?}", (log.offsets(), unstable, producers(log), segments.collect::<Vec<_>>()))
 }
 

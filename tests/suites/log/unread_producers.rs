@@ -179,7 +179,7 @@ fn every_use_of_a_producer_finds_it_with_or_without_the_checkpoint() {
         |log| {
             // The producers at offsets 0 to 2399 expire.
             log.remove_expired_producers(NOW + DAY_MS + 2399);
-            assert_eq!(log.producer_state().len(), 3600);
+            assert_eq!(log.producer_state().unwrap().len(), 3600);
         },
         |log| _ = log.truncate_to(Offset(PRODUCERS - 1), NOW).expect("a truncation"),
         |log| {
@@ -229,24 +229,12 @@ fn a_transient_read_error_fails_the_request_without_a_rebuild_or_poisoning() {
     let error = lead_at(&log, &from_producer(SAMPLE_ID).epoch(3).sequence(7).batch(), 0, NOW)
         .expect_err("a failed read");
     assert!(error.to_string().contains(RECOVERY_CHECKPOINT), "{error}");
-    assert!(log.try_producer_state().is_err());
+    assert!(log.producer_state().is_err());
 
     reads.are_failing.store(false, SeqCst);
     assert_retry_is_duplicate(&log, SAMPLE_OFFSET);
     assert_eq!(log.log_end_offset(), Offset(PRODUCERS));
     assert_eq!(reads.snapshot_bytes.load(SeqCst), 0);
-}
-
-#[test]
-fn a_copy_of_the_state_that_lacks_producers_poisons_the_log() {
-    let dir = checkpointed(PRODUCERS, CLEAN_SHUTDOWN);
-    let Opened { log, reads, manager: _manager } = open(&dir);
-
-    reads.are_failing.store(true, SeqCst);
-    assert_eq!(log.producer_state().entries().count(), 0);
-
-    reads.are_failing.store(false, SeqCst);
-    assert!(lead_at(&log, &from_producer(1).batch(), 0, NOW).is_err());
 }
 
 #[test]
@@ -332,7 +320,7 @@ fn rolled(first_segment: FirstSegment, is_closed: bool) -> Fixture {
 #[track_caller]
 fn assert_knows_all(log: &Log) {
     assert_retry_is_duplicate(log, SAMPLE_OFFSET);
-    assert_eq!(log.producer_state().len() as i64, PRODUCERS);
+    assert_eq!(log.producer_state().unwrap().len() as i64, PRODUCERS);
 }
 
 /// A retry fails with this text, and the next open will not find the checkpoint.
@@ -458,7 +446,7 @@ fn an_open_whose_rebuild_fails_recovers_without_the_checkpoint() {
 
     let Opened { log, manager: _manager, .. } = open(&dir);
     assert_eq!(log.log_end_offset(), Offset(3000));
-    assert_eq!(log.producer_state().len(), 3000);
+    assert_eq!(log.producer_state().unwrap().len(), 3000);
     assert_retry_is_duplicate(&log, SAMPLE_OFFSET);
 }
 
@@ -510,7 +498,7 @@ fn a_deleted_log_reads_no_producers_from_its_old_path() {
     for (name, bytes) in &files {
         dir.put(name, bytes);
     }
-    let error = log.try_producer_state().expect_err("a deleted log");
+    let error = log.producer_state().expect_err("a deleted log");
     assert!(error.to_string().contains("deleted"), "{error}");
 }
 

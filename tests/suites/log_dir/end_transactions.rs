@@ -236,7 +236,7 @@ fn assert_markers_survived(broker: &Broker, history: &History, why: &str) {
             let log = broker.manager.log(partition).expect("a log");
             let open = log.ongoing_transactions();
             assert!(open.iter().all(|one| one.producer_id != marker.producer_id), "{why}: {open:?}");
-            assert!(log.producer_state().entry(marker.producer_id).is_some(), "{why}");
+            assert!(log.producer_state().unwrap().entry(marker.producer_id).is_some(), "{why}");
         }
     }
 }

@@ -421,12 +421,15 @@ fn compact_stops_at_an_open_transaction_and_says_so() -> Outcome {
         now_ms,
     )?;
 
-    let fenced = log.append_markers(&[MarkerRequest::new(PRODUCER, 0, true)], 0, now_ms)?;
-    assert!(fenced.check().is_err());
+    let fenced = log.append_markers(&[MarkerRequest::new(PRODUCER, 0, true)], 0, now_ms);
+    assert!(
+        matches!(&fenced, Err(error) if error.error_name() == Some("INVALID_PRODUCER_EPOCH")),
+        "{fenced:?}"
+    );
     log.sync_and_publish()?;
     assert_eq!(logs.compact(&log)?, Offset(0));
 
-    log.append_markers(&[MarkerRequest::new(PRODUCER, 1, true)], 0, now_ms)?.check()?;
+    log.append_markers(&[MarkerRequest::new(PRODUCER, 1, true)], 0, now_ms)?;
     log.sync_and_publish()?;
     assert_eq!(logs.compact(&log)?, Offset(2));
     assert_eq!(values(&log)?, [b"12"]);

@@ -150,7 +150,7 @@ fn a_load_that_races_with_compaction_has_every_id() {
     for io in [IoChoice::Mmap, IoChoice::Pread] {
         at_every_access(|storage, _| {
             let outcome = &load(storage, Path::new("/"), io).partitions[0];
-            assert_eq!(outcome.map().map(|map| map.len()), Some(3), "{:?}", outcome.error());
+            assert_eq!(outcome.map().map(|map| map.len().unwrap()), Some(3), "{:?}", outcome.error());
         });
     }
 }
@@ -219,7 +219,7 @@ fn preallocated_space_is_not_part_of_the_log() {
             assert_eq!(copy.log.log_end_offset(), Offset(ids));
 
             let outcome = &load(storage.clone(), log_dir, IoChoice::Mmap).partitions[0];
-            assert_eq!(outcome.map().map(|map| map.len()), Some(ids as usize));
+            assert_eq!(outcome.map().map(|map| map.len().unwrap()), Some(ids as usize));
             assert!(outcome.stats().expect("a load").tail.is_none());
 
             for id in ids..ids + 100 {

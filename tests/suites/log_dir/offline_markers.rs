@@ -140,16 +140,14 @@ fn offline_markers_match_those_that_a_running_log_appends() {
         let before = files(&storage);
         let clean = storage.content(CLEAN);
 
-        // The second marker has a stale epoch and is refused. The third, of an unknown producer, is accepted.
-        let markers = [abort(7, 3), abort(7, 2), abort(99, 0)];
+        // The marker of an unknown producer is accepted too.
+        let markers = [abort(7, 3), abort(99, 0)];
         let added = append_offline(&storage, &markers).expect("markers");
 
         let (manager, _) = open_manager(&running).expect("a log directory");
         let log = manager.log(&partition()).expect("a log");
-        let expected = log.append_markers(&markers, 0, MARKER_TIME).expect("markers");
-        assert_eq!(format!("{:?}", added.results), format!("{:?}", expected.results));
-        let offsets: Vec<_> = added.results.iter().map(|result| result.as_ref().ok()).collect();
-        assert_eq!(offsets, [Some(&Offset(6)), None, Some(&Offset(7))]);
+        log.append_markers(&markers, 0, MARKER_TIME).expect("markers");
+        assert_eq!(added.marker_offsets, [Offset(6), Offset(7)]);
         assert_eq!(added.leader_epoch, 0);
         assert_eq!(added.segment.as_deref(), Some(Path::new("/d/t-0/00000000000000000006.log")));
 
@@ -181,15 +179,14 @@ fn offline_markers_match_those_that_a_running_log_appends() {
 }
 
 #[test]
-fn refused_markers_write_nothing() {
+fn a_call_with_a_rejected_marker_writes_nothing() {
     let storage = stopped(0, LastSegment::Filled);
     let files_before = files(&storage);
     let operations_before = storage.operations();
 
     let stale_epoch = 2;
-    let added = append_offline(&storage, &[abort(7, stale_epoch)]).expect("an answer");
-    assert!(added.results[0].is_err() && added.segment.is_none());
-    assert_eq!(added.offsets.last_stable_offset, Offset(2));
+    let added = append_offline(&storage, &[abort(99, 0), abort(7, stale_epoch)]);
+    assert!(matches!(added, Err(AppendError::MarkerRejected { .. })), "{added:?}");
     assert_eq!(files(&storage), files_before);
     assert_eq!(storage.operations(), operations_before);
 }
@@ -264,8 +261,7 @@ fn fail_everywhere(last_segment: LastSegment, sabotage: Option<Sabotage>) -> (Ta
     let without_marker = observe_next_startup(&stopped(0, last_segment));
     let with_marker = {
         let storage = stopped(0, last_segment);
-        let added = append_offline(&storage, &[abort(7, 3)]).expect("a marker");
-        assert!(added.results[0].is_ok());
+        append_offline(&storage, &[abort(7, 3)]).expect("a marker");
         observe_next_startup(&storage)
     };
 

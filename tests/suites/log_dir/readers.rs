@@ -45,7 +45,7 @@ fn only_a_log_that_is_opened_as_it_was_left_hides_its_unreplicated_records() {
 #[test]
 fn only_a_producer_whose_transaction_has_ended_has_a_newest_marker() {
     let (_, dir) = stopped_directory();
-    let completions = dir.open_log(&dir.partitions()[0]).unwrap().completions();
+    let completions = dir.open_log(&dir.partitions()[0]).unwrap().completions().unwrap();
 
     let abort = completions.newest_marker(ProducerId(1)).unwrap().unwrap();
     assert_eq!(abort.offset, Offset(1));

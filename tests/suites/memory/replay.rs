@@ -60,7 +60,9 @@ fn replay_memory_grows_with_live_ids_not_with_records() {
     }
 
     for io in [IoChoice::Pread, IoChoice::Mmap] {
-        let replay = Replay::open(std::sync::Arc::new(storage.clone()), [ROOT]).expect("a log directory");
+        let replay = Replay::open(std::sync::Arc::new(storage.clone()), [ROOT])
+            .expect("a log directory")
+            .skip_refused();
         let replay = replay
             .threads(NonZero::new(workers as usize).expect("workers"))
             .io(io)

@@ -184,8 +184,8 @@ fn a_published_map_keeps_no_keys_and_sorts_alike_on_a_pool() {
     for io in [IoChoice::Mmap, IoChoice::Pread] {
         let outcome = harness::run_one(&root.replay().io(io).threads(NonZero::new(2).unwrap()));
         let map = outcome.map().unwrap();
-        assert_eq!(map.len(), 6_200);
-        assert_eq!(map.tombstones(), 6_200);
+        assert_eq!(map.len().unwrap(), 6_200);
+        assert_eq!(map.tombstones().unwrap(), 6_200);
         assert!(map.bytes() <= 22 * 12_400, "{io:?}: {} bytes", map.bytes());
         rayon::ThreadPoolBuilder::new().num_threads(3).build().unwrap().install(|| check_queries(map));
 

@@ -228,7 +228,7 @@ fn only_unknown_files_in_a_partition_are_reported() {
     }
 
     let outcome = run_one(&root.replay());
-    assert_eq!(outcome.map().expect("loaded").len(), 1);
+    assert_eq!(outcome.map().expect("loaded").len().unwrap(), 1);
     let expected: Vec<_> = foreign.iter().map(|name| ((*name).to_owned(), NoticeKind::Foreign)).collect();
     assert_eq!(notices(&outcome.notices), expected);
 }
@@ -252,7 +252,7 @@ fn the_log_start_checkpoint_skips_earlier_batches_unless_it_is_malformed() {
         let stats = outcome.stats().unwrap_or_else(|| panic!("{text:?}: {:?}", outcome.error()));
         let notices = notices(&replay.run().expect("a load").notices);
         Started {
-            ids: outcome.map().expect("loaded").len(),
+            ids: outcome.map().expect("loaded").len().unwrap(),
             log_start: stats.log_start_offset.0,
             notices: notices.into_iter().map(|(_, kind)| kind).collect(),
         }
@@ -297,7 +297,7 @@ fn the_log_start_checkpoint_skips_earlier_batches_unless_it_is_malformed() {
     // A segment below the log start is about to be deleted, so its corruption is ignored.
     let mut damaged = root.clone().file(name, line(2));
     damaged.0.get_mut(&format!("{PARTITION}/{:020}.log", 0)).expect("a segment").fill(0xff);
-    assert_eq!(run_one(&damaged.replay()).map().expect("loaded").len(), 2);
+    assert_eq!(run_one(&damaged.replay()).map().expect("loaded").len().unwrap(), 2);
 }
 
 #[test]
@@ -311,7 +311,7 @@ fn a_batch_that_spans_the_log_start_is_applied_whole() {
         .file("log-start-offset-checkpoint", "0\n1\n__transaction_state 0 1\n");
 
     let outcome = run_one(&root.replay());
-    assert_eq!(outcome.map().expect("loaded").len(), 3);
+    assert_eq!(outcome.map().expect("loaded").len().unwrap(), 3);
     assert_eq!(outcome.stats().expect("loaded").records, 3);
 }
 
@@ -322,7 +322,7 @@ fn a_partition_without_segments_is_empty_and_a_missing_topic_is_an_error() {
     let stats = outcome.stats().expect("loaded");
     assert_eq!(stats.segments, 0);
     assert_eq!(stats.log_end_offset, Offset(0));
-    assert_eq!(outcome.map().expect("loaded").len(), 0);
+    assert_eq!(outcome.map().expect("loaded").len().unwrap(), 0);
 
     let storage = MemoryStorage::new();
     storage.write(format!("{ROOT}/meta.properties"), &b"version=1\n"[..]);

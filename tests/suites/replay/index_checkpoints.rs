@@ -61,7 +61,7 @@ fn assert_same(found: &ReplayedPartition, full: &ReplayedPartition, others: &BTr
     stats.elapsed = full_stats.elapsed;
     stats.phases = full_stats.phases;
     stats.map_bytes = full_stats.map_bytes;
-    stats.by_state = map.try_by_state().unwrap();
+    stats.by_state = map.by_state().unwrap();
     assert_eq!(&stats, full_stats);
 }
 
@@ -117,11 +117,11 @@ fn a_checkpoint_of_any_prefix_gives_the_map_of_a_full_replay() {
 
         assert!(found.checkpoint().is_used, "seed {seed}: {:?}", found.checkpoint());
         assert_eq!(map.sorted().unwrap(), full.map().unwrap().sorted().unwrap());
-        assert_eq!(map.tombstones(), full.map().unwrap().tombstones());
+        assert_eq!(map.tombstones().unwrap(), full.map().unwrap().tombstones().unwrap());
 
         let counted = run_one(&replay.checkpoints(Checkpoints::Auto));
         assert_eq!(counted.live_bytes(), full.live_bytes());
-        assert_eq!(counted.stats().unwrap().by_state, map.by_state());
+        assert_eq!(counted.stats().unwrap().by_state, map.by_state().unwrap());
     }
     assert!(refused > 0, "a torn tail after a clean shutdown is refused");
 }
@@ -159,7 +159,7 @@ fn batched_tombstones_in_the_tail_hide_covered_ids() {
     assert_same(&found, &run_one(&replay), &ids());
 
     // Of 40 ids, 20 were deleted, and four of those came back.
-    assert_eq!(found.map().unwrap().len(), 24);
+    assert_eq!(found.map().unwrap().len().unwrap(), 24);
     assert!(found.checkpoint().is_used);
 }
 
@@ -202,7 +202,7 @@ fn counts_after_a_long_scattered_tail_are_exact_without_a_replay() {
     // The lookups would exceed this budget, and so would the replay that takes their place.
     let within_budget = redrive::replay(dir.path()).unwrap().memory_budget(Some(150_000));
     let found = run_one(&within_budget.checkpoints(Checkpoints::Auto).counts_states(false));
-    let counts = found.map().unwrap().try_by_state();
+    let counts = found.map().unwrap().by_state();
     assert!(matches!(counts, Err(Error::Memory { .. })), "{counts:?}");
 }
 
@@ -329,7 +329,7 @@ fn corruption_in_a_skipped_segment_refuses_the_partition_once_it_is_read() {
         let error = if by_lookup { map.get("0000").map(drop) } else { found.verify_skipped(&unpaced) };
         assert_eq!(error.unwrap_err().to_string(), expected);
         assert!(map.get("0150").is_err());
-        assert!(map.try_by_state().is_err());
+        assert!(map.by_state().is_err());
         assert!(map.pending_completion().next().unwrap().is_err());
         assert!(!found.checkpoint().is_verified);
     }
@@ -346,7 +346,7 @@ fn only_exact_maps_and_durable_records_are_written() {
         let replay = root.replay();
         write_checkpoint(&replay.clone().durable_only(true));
         assert_eq!(resumed(&replay).checkpoint().end_offset.0, end);
-        assert_eq!(resumed(&replay).map().unwrap().len(), 20);
+        assert_eq!(resumed(&replay).map().unwrap().len().unwrap(), 20);
     }
 
     // A map by hash, one with an unknown key version, and one that has skipped damage are not exact.
@@ -369,5 +369,5 @@ fn the_fixture_of_format_version_1_opens() {
     let found = run_one(&replay.clone().checkpoints(Checkpoints::In(fixtures.join("checkpoint-v1"))));
     assert_same(&found, &run_one(&replay), &ids());
     assert!(found.checkpoint().is_used);
-    assert!(!found.map().unwrap().is_empty());
+    assert!(!found.map().unwrap().is_empty().unwrap());
 }

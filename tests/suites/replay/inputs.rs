@@ -56,7 +56,7 @@ fn storage_of(roots: &[Root]) -> (Arc<MemoryStorage>, Vec<PathBuf>) {
 
 fn replay_of(roots: &[Root]) -> Replay {
     let (storage, paths) = storage_of(roots);
-    Replay::open(storage, paths).unwrap()
+    Replay::open(storage, paths).unwrap().skip_refused()
 }
 
 /// A replica with these leader epochs, each with its offsets.
@@ -200,7 +200,7 @@ fn the_highest_epoch_wins_then_the_longest_log() {
     for _ in 0..roots.len() {
         roots.rotate_left(1);
         let outcome = run_one(&replay_of(&roots));
-        assert_eq!(outcome.map().unwrap().len(), 15);
+        assert_eq!(outcome.map().unwrap().len().unwrap(), 15);
         let chosen = outcome.directory.clone();
         let expected = [
             NoticeKind::ReplicaLags { end: Offset(12), chosen: chosen.clone(), chosen_end: Offset(15) },
@@ -211,7 +211,7 @@ fn the_highest_epoch_wins_then_the_longest_log() {
 
     // A higher epoch wins even if it has no records.
     let idle_leader = run_one(&replay_of(&[broker(1, &[(0, 0..30)]), broker(2, &[(0, 0..10), (1, 10..10)])]));
-    assert_eq!(idle_leader.map().unwrap().len(), 10);
+    assert_eq!(idle_leader.map().unwrap().len().unwrap(), 10);
 
     let in_sync = run_one(&replay_of(&[broker(2, &[(0, 0..5)]), broker(1, &[(0, 0..5)])]));
     assert!(in_sync.notices.is_empty());
@@ -222,7 +222,7 @@ fn the_highest_epoch_wins_then_the_longest_log() {
 fn only_an_up_to_date_replica_replaces_an_incomplete_one() {
     let incomplete = broker(1, &[(0, 0..10)]).recovery_point(20);
     let outcome = run_one(&replay_of(&[incomplete.clone(), broker(2, &[(0, 0..20)])]));
-    assert_eq!(outcome.map().unwrap().len(), 20);
+    assert_eq!(outcome.map().unwrap().len().unwrap(), 20);
     assert!(matches!(outcome.notices[0].kind, NoticeKind::ReplicaDamaged(_)));
 
     let outcome = run_one(&replay_of(&[incomplete, broker(2, &[(0, 0..15)])]));
@@ -265,7 +265,7 @@ fn a_symlinked_partition_belongs_to_the_directory_with_the_link() {
     std::os::unix::fs::symlink(&moved, root.join(PARTITION)).unwrap();
 
     for path in [root.join(PARTITION), root] {
-        assert_eq!(run_one(&redrive::replay(&path).unwrap()).map().unwrap().len(), 6);
+        assert_eq!(run_one(&redrive::replay(&path).unwrap()).map().unwrap().len().unwrap(), 6);
         let dir = LogDir::open(Arc::new(FileSystem), &path).unwrap();
         assert_eq!(dir.open_log(&dir.partitions()[0]).unwrap().log.log_end_offset(), Offset(10));
     }

@@ -40,7 +40,7 @@ fn path(root: &Path, base_offset: i64) -> PathBuf {
 }
 
 fn replay(storage: Arc<dyn Storage>, root: &Path, threads: usize) -> Replay {
-    let replay = Replay::open(storage, [root]).expect("a log directory");
+    let replay = Replay::open(storage, [root]).expect("a log directory").skip_refused();
     replay.threads(NonZero::new(threads).expect("threads"))
 }
 
@@ -221,7 +221,7 @@ fn a_segment_that_shrinks_is_refused_and_appended_bytes_are_ignored() {
             let replay = replay(storage, disk.path(), threads).chunk_bytes(700).lenient(lenient);
             let loaded = replay.io(IoChoice::Uring).run().expect("a load");
             assert_eq!(loaded.io, IoUsed::Uring);
-            assert_eq!(loaded.partitions[1].map().expect("not touched").len(), 5);
+            assert_eq!(loaded.partitions[1].map().expect("not touched").len().unwrap(), 5);
             loaded.partitions[0].clone()
         };
 
@@ -284,7 +284,7 @@ fn a_segment_without_direct_reads_rules_out_io_uring() {
     evict(disk.path());
     let loaded = loads(IoChoice::Auto).expect("a load");
     assert_ne!(loaded.io, IoUsed::Uring);
-    assert_eq!(loaded.partitions[0].map().expect("loaded").len(), 6);
+    assert_eq!(loaded.partitions[0].map().expect("loaded").len().unwrap(), 6);
 }
 
 /// Drops the segments from the page cache, where that can be done.
@@ -304,7 +304,7 @@ fn auto_mode_is_chosen_by_page_cache_residency() {
     let run = |io| {
         let loaded = replay(Arc::new(FileSystem), disk.path(), 2).io(io).counts_live_bytes(false).run();
         let loaded = loaded.expect("a load");
-        assert_eq!(loaded.partitions[0].map().expect("loaded").len(), 1009);
+        assert_eq!(loaded.partitions[0].map().expect("loaded").len().unwrap(), 1009);
         (loaded.cache, loaded.io)
     };
 
@@ -354,7 +354,7 @@ fn auto_mode_follows_the_residency_that_the_storage_reports() {
             assert_eq!(loaded.cache, found, "{caches:?}");
             assert_eq!(loaded.io, used, "{caches:?}");
             assert_eq!(loaded.is_moving, is_locked, "{caches:?}");
-            assert_eq!(loaded.partitions[0].map().expect("loaded").len(), 31);
+            assert_eq!(loaded.partitions[0].map().expect("loaded").len().unwrap(), 31);
         }
     }
 

@@ -21,7 +21,7 @@ fn a_partition_above_one_tebibyte_is_refused() {
     // Otherwise the last segment would count as preallocated.
     std::fs::write(disk.path().join(".kafka_cleanshutdown"), "").expect("written");
 
-    let loaded = redrive::replay(disk.path()).expect("a log directory").run().expect("a load");
+    let loaded = redrive::replay(disk.path()).expect("a log directory").skip_refused().run().expect("a load");
     match loaded.partitions[0].error() {
         Some(Error::LogTooLong { bytes, most, .. }) => {
             assert_eq!(*bytes, segments * i32::MAX as u64);
@@ -58,11 +58,11 @@ fn a_partition_above_the_memory_budget_is_refused_and_the_others_load() {
             }
             other => panic!("{io:?}: {other:?}"),
         }
-        assert_eq!(loaded.partitions[1].map().expect("loaded").len(), 3);
+        assert_eq!(loaded.partitions[1].map().expect("loaded").len().unwrap(), 3);
         assert!(loaded.peak_map_bytes <= 40_000);
 
         let loaded = root.replay().io(io).memory_budget(Some(2_000_000)).run().expect("a load");
-        assert_eq!(loaded.partitions[0].map().expect("loaded").len(), 5000);
+        assert_eq!(loaded.partitions[0].map().expect("loaded").len().unwrap(), 5000);
         // Every id has one record, so all bytes are live; there are enough of them for every check on the way.
         let outcome = &loaded.partitions[0];
         assert_eq!(
@@ -99,12 +99,12 @@ fn many_ids_at_the_start_of_a_log_do_not_inflate_the_map() {
     let outcome =
         harness::run_one(&root.replay().io(IoChoice::Mmap).identity(Identity::Hash).chunk_bytes(2000));
     let map = outcome.map().expect("loaded");
-    assert_eq!(map.len(), 6000);
+    assert_eq!(map.len().unwrap(), 6000);
 
     // These allowances for each id are generous. They leave room for a table that was sized for several times the ids.
     const TABLE_BYTES_PER_ID: usize = 352;
     const COPIED_BYTES_PER_ID: usize = 200;
-    let bytes_max = map.len() * (TABLE_BYTES_PER_ID + COPIED_BYTES_PER_ID);
+    let bytes_max = map.len().unwrap() * (TABLE_BYTES_PER_ID + COPIED_BYTES_PER_ID);
     assert!(map.bytes() < bytes_max, "{} bytes", map.bytes());
 }
 

@@ -25,3 +25,4 @@ mod records;
 mod table;
 mod torn_tail;
 mod walk;
+mod whole;

@@ -124,7 +124,7 @@ fn a_log_that_fits_the_budget_of_one_thread_loads_on_many_and_is_announced_once(
     for count in [2, 16, 64] {
         let mut events = Events::default();
         let loaded = within(least, count).run_with(&mut events, &Cancel::new()).expect("a load");
-        assert_eq!(loaded.maps().map(|map| map.len()).sum::<usize>(), 17_000, "{count} threads");
+        assert_eq!(loaded.maps().map(|map| map.len().unwrap()).sum::<usize>(), 17_000, "{count} threads");
         assert!(loaded.peak_map_bytes <= least);
 
         events.partitions.sort_unstable();

@@ -122,7 +122,7 @@ fn invalid_utf8_keys_that_decode_to_the_same_text_are_one_id() {
 
         let outcome = harness::run_one(&Root::of(&segments).replay());
         let map = outcome.map().expect("loaded");
-        assert_eq!(map.len(), 1);
+        assert_eq!(map.len().unwrap(), 1);
         for form in forms {
             let entry = map.get(form).expect("a look-up").expect("each form finds it");
             assert_eq!(entry.offset().0, 3);
@@ -135,6 +135,6 @@ fn invalid_utf8_keys_that_decode_to_the_same_text_are_one_id() {
         // A tombstone under another form removes it.
         let other = forms[(last + 2) % forms.len()];
         segments[0].bytes.extend(BatchSpec::single(4, encode_key(0, other), None).encode());
-        assert!(harness::run_one(&Root::of(&segments).replay()).map().expect("loaded").is_empty());
+        assert!(harness::run_one(&Root::of(&segments).replay()).map().expect("loaded").is_empty().unwrap());
     }
 }

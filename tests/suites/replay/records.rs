@@ -159,7 +159,7 @@ impl Expected<'_> {
     #[track_caller]
     fn check(&self, outcome: &ReplayedPartition, what: &str) {
         let (map, stats) = outcome.result.as_ref().unwrap_or_else(|error| panic!("{what}: {error}"));
-        assert_eq!(map.len(), self.map.len(), "{what}: ids");
+        assert_eq!(map.len().unwrap(), self.map.len(), "{what}: ids");
         for (id, offset, value) in self.map {
             let entry = map.get(id).expect("a look-up").unwrap_or_else(|| panic!("{what}: no {id}"));
             let found = entry.metadata().expect("a loaded value decodes");
@@ -472,7 +472,7 @@ fn the_read_buffer_grows_and_no_record_is_read_twice() {
     let stats = outcome.stats().expect("loaded");
     assert_eq!(stats.records, 3);
     assert_eq!(stats.log_end_offset, Offset(3));
-    assert_eq!(outcome.map().expect("loaded").len(), 2);
+    assert_eq!(outcome.map().expect("loaded").len().unwrap(), 2);
 }
 
 #[test]
@@ -538,7 +538,7 @@ fn the_map_does_not_depend_on_thread_count_or_timing() {
     let mut dumps = BTreeSet::new();
     for repetition in 0..scaled(20, 200) {
         for workers in [1, 2, 4, 8] {
-            let replay = Replay::open(storage.clone(), [ROOT]).expect("a log directory");
+            let replay = Replay::open(storage.clone(), [ROOT]).expect("a log directory").skip_refused();
             let replay = replay.threads(NonZero::new(workers).expect("workers"));
             let io = if repetition % 2 == 0 { IoChoice::Mmap } else { IoChoice::Pread };
             let loaded = replay.io(io).run().expect("a load");

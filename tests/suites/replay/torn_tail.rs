@@ -27,7 +27,7 @@ fn run_in_every_io_mode(root: &Root) -> std::sync::Arc<ReplayedPartition> {
     let outcomes: Vec<_> =
         harness::ways().map(|(io, bytes)| run_one(&root.replay().io(io).chunk_bytes(bytes))).collect();
     let shown = |outcome: &ReplayedPartition| match &outcome.result {
-        Ok((map, stats)) => format!("{} ids, {:?}", map.len(), stats.tail),
+        Ok((map, stats)) => format!("{} ids, {:?}", map.len().unwrap(), stats.tail),
         Err(error) => error.to_string(),
     };
     for outcome in &outcomes {
@@ -73,7 +73,7 @@ fn a_torn_tail_is_tolerated_and_reported() {
 
         let outcome = run_one(&root.replay());
         let map = outcome.map().expect("loaded");
-        assert_eq!(map.len(), 5);
+        assert_eq!(map.len().unwrap(), 5);
         assert!(map.get("e").expect("a look-up").is_some());
         assert!(map.get("f").expect("a look-up").is_none());
         assert_eq!(outcome.stats().expect("loaded").log_end_offset, Offset(5));
@@ -297,7 +297,7 @@ fn a_batch_inside_a_value_is_not_loaded() {
             let replay = Root::of(&[SegmentFile { base_offset: 0, bytes: bytes.clone() }]).replay();
             let outcome = run_one(&replay.lenient(lenient));
             let map = outcome.map().expect("loaded");
-            assert_eq!(map.len(), 2);
+            assert_eq!(map.len().unwrap(), 2);
             assert!(map.get("hidden").expect("a look-up").is_none());
         }
     }
@@ -310,7 +310,7 @@ fn a_batch_inside_a_value_is_not_loaded() {
     assert_eq!(refusal_of(&root).position, bad as u64);
     let outcome = run_one(&root.replay().lenient(true));
     let map = outcome.map().expect("loaded");
-    assert_eq!(map.len(), 3);
+    assert_eq!(map.len().unwrap(), 3);
     assert!(map.get("hidden").expect("a look-up").is_none());
     assert!(map.get("c").expect("a look-up").is_some());
 
@@ -321,7 +321,7 @@ fn a_batch_inside_a_value_is_not_loaded() {
     let root = Root::of(&[SegmentFile { base_offset: 0, bytes: bytes.clone() }]);
     let outcome = run_one(&root.replay().lenient(true));
     let (map, stats) = outcome.result.as_ref().expect("loaded");
-    assert_eq!(map.len(), 2);
+    assert_eq!(map.len().unwrap(), 2);
     assert!(map.get("hidden").expect("a look-up").is_none());
     assert!(map.get("c").expect("a look-up").is_some());
     assert_eq!(stats.skipped.batches, 1);
@@ -377,7 +377,7 @@ fn a_lenient_load_counts_all_skips_and_lists_the_first_hundred() {
 
     let outcome = run_one(&root.replay().lenient(true).io(IoChoice::Pread));
     let (map, stats) = outcome.result.as_ref().expect("loaded");
-    assert_eq!(map.len(), 150);
+    assert_eq!(map.len().unwrap(), 150);
     assert_eq!(stats.batches, 150);
     assert_eq!(stats.records, 150);
     assert_eq!(stats.skipped.batches, 150);
@@ -408,7 +408,7 @@ fn a_lenient_load_skips_an_unusable_record_and_keeps_the_rest_of_its_batch() {
 
     let outcome = run_one(&root.replay().lenient(true));
     let (map, stats) = outcome.result.as_ref().expect("loaded");
-    assert_eq!(map.len(), 2);
+    assert_eq!(map.len().unwrap(), 2);
     assert_eq!(stats.skipped.records, 1);
     assert_eq!(stats.skipped.batches, 0);
     assert_eq!(stats.skipped.places[0].offset, Offset(1));

@@ -1,9 +1,13 @@
 //! The anomalies of Adya's "Weak Consistency", each with `x` = 10 and `y` = 20 in different partitions.
 
+use std::collections::BTreeSet;
 use std::thread;
 
+use redrive::TopicConfig;
+
+use super::commit_waits::replicated;
 use super::shop::{Shop, assert_conflict};
-use super::support::{ABORT, Outcome};
+use super::support::{ABORT, DIR, Outcome, in_memory};
 
 #[test]
 fn no_dirty_write_mixes_the_values_of_two_transactions() -> Outcome {
@@ -32,6 +36,8 @@ fn no_dirty_write_comes_between_the_records_of_a_large_transaction() -> Outcome 
         is_other_large: bool,
     }
     let cases = [
+        Case { large_reads: false, other_reads: false, is_other_large: false },
+        Case { large_reads: false, other_reads: false, is_other_large: true },
         Case { large_reads: true, other_reads: false, is_other_large: false },
         Case { large_reads: false, other_reads: true, is_other_large: false },
         Case { large_reads: true, other_reads: true, is_other_large: true },
@@ -190,7 +196,7 @@ fn no_write_skew_lets_each_of_two_transactions_change_what_the_other_has_read() 
 #[test]
 fn no_write_skew_spans_two_topics_or_keys_without_a_value() -> Outcome {
     let shop = Shop::new()?;
-    let orders = shop.store.topic("orders", redrive::TopicConfig::partitions(1))?;
+    let orders = shop.store.topic("orders", TopicConfig::partitions(1))?;
     let mut first = shop.begin()?;
     let mut second = shop.begin()?;
 
@@ -201,5 +207,53 @@ fn no_write_skew_spans_two_topics_or_keys_without_a_value() -> Outcome {
 
     first.commit()?;
     assert_conflict(second.commit(), "closed");
+    Ok(())
+}
+
+#[test]
+fn concurrent_commits_of_the_same_keys_have_one_winner_for_all_of_them() -> Outcome {
+    // The second commit writes the keys in the opposite order, so any overlap shows.
+    let cases = [
+        ("Two large commits.", [1000, 1000]),
+        ("A small commit during a large one.", [1000, 1]),
+        ("A large commit behind a queued small one.", [1, 1000]),
+        ("Two small commits.", [1, 1]),
+    ];
+    for ((case, value_bytes), is_replicated) in
+        cases.into_iter().flat_map(|case| [(case, false), (case, true)])
+    {
+        let store = if is_replicated { in_memory().replicated() } else { in_memory() }.open(DIR)?;
+        let table = store.topic("prices", TopicConfig::partitions(2))?.table()?;
+        if is_replicated {
+            store.broker().partitions().iter().try_for_each(|partition| partition.become_leader(1))?;
+        }
+        let run = |commits: Vec<_>| {
+            commits.into_iter().try_for_each(|commit| match is_replicated {
+                true => replicated(&store, commit),
+                false => redrive::block_on(commit),
+            })
+        };
+
+        let keys = Vec::from_iter((0..1000).map(|key| key.to_string()));
+        let mut transactions = Vec::new();
+        for (writer, id) in ["first", "second"].into_iter().enumerate() {
+            let producer = if is_replicated {
+                replicated(&store, store.producer_async(id))?
+            } else {
+                store.producer(id)?
+            };
+            let mut txn = producer.begin()?;
+            for step in 0..keys.len() {
+                let key = if writer == 0 { &keys[step] } else { &keys[keys.len() - 1 - step] };
+                txn.put(&table, key, vec![writer as u8; value_bytes[writer]])?;
+            }
+            transactions.push(txn);
+        }
+        run(transactions.into_iter().map(|txn| txn.commit_async()).collect())?;
+
+        let winners = table.iter()?.map(|record| Ok(record?.value().map(|value| value[0])));
+        let winners = winners.collect::<Result<BTreeSet<_>, redrive::StoreError>>()?;
+        assert_eq!(winners.len(), 1, "{case} Replicated: {is_replicated}");
+    }
     Ok(())
 }

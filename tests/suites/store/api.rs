@@ -84,7 +84,7 @@ fn records_round_trip_across_batches_and_codecs() -> Outcome {
 
         assert!(topic.read_committed(0, 7..=20)?.flatten().map(|record| record.offset()).eq(7..=20));
         assert_eq!(topic.read_committed(0, i64::MIN..2)?.count(), 2);
-        assert_eq!(topic.read_committed(0, i64::MAX..)?.count(), 0);
+        assert!(matches!(topic.read_committed(0, i64::MAX..), Err(StoreError::OffsetBeyondEnd { .. })));
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Online backups.
 
 use std::fs;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -278,6 +278,37 @@ fn a_new_volume_is_a_valid_target_despite_its_lost_and_found() -> Outcome {
 }
 
 #[test]
+fn a_backup_is_open_to_no_user_to_whom_its_store_is_closed() -> Outcome {
+    let mode_of = |path: &Path| fs::metadata(path).map(|metadata| metadata.permissions().mode() & 0o777);
+    let dir = tempfile::tempdir()?;
+    let data = dir.path().join("data");
+    let store = Store::open(&data)?;
+    let read_only = || Store::options().read_only().open(&data);
+
+    // The columns are the modes of the store, of the target if that exists, and of the backup.
+    for (number, (store_mode, target_mode, expected)) in
+        [(0o700, None, 0o700), (0o750, Some(0o777), 0o750), (0o755, Some(0o700), 0o700)]
+            .into_iter()
+            .enumerate()
+    {
+        fs::set_permissions(&data, fs::Permissions::from_mode(store_mode))?;
+        let target = dir.path().join(number.to_string());
+        if let Some(mode) = target_mode {
+            fs::create_dir(&target)?;
+            fs::set_permissions(&target, fs::Permissions::from_mode(mode))?;
+        }
+        store.backup(&target)?;
+        assert_eq!(mode_of(&target)?, expected, "{store_mode:o}");
+    }
+
+    store.close()?;
+    fs::set_permissions(&data, fs::Permissions::from_mode(0o700))?;
+    read_only()?.backup(dir.path().join("copy"))?;
+    assert_eq!(mode_of(&dir.path().join("copy"))?, 0o700);
+    Ok(())
+}
+
+#[test]
 fn a_topic_that_is_deleted_during_a_backup_is_whole_in_the_copy() -> Outcome {
     let storage = CrashStorage::new(0);
     let running = Arc::new(Mutex::new(None::<Store>));
@@ -357,7 +388,7 @@ fn with_emptied_marker(storage: &CrashStorage) -> Outcome<Store> {
 }
 
 fn producers(store: &Store) -> Outcome<Vec<ProducerEntry>> {
-    Ok(store.broker().partition("orders", 0)?.log().producer_state().snapshot().entries)
+    Ok(store.broker().partition("orders", 0)?.log().producer_state().unwrap().snapshot().entries)
 }
 
 #[test]

@@ -20,7 +20,7 @@ fn replicate(store: &Store) {
 }
 
 /// Replicates until the call has ended.
-fn replicated<F: Future>(store: &Store, call: F) -> F::Output {
+pub(super) fn replicated<F: Future>(store: &Store, call: F) -> F::Output {
     let mut call = pin!(call);
     let mut output = None;
     eventually(|| {

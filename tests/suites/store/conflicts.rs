@@ -414,7 +414,7 @@ fn markers_aborted_records_and_other_partitions_leave_the_expected_end_alone() -
 }
 
 #[test]
-fn an_expected_offset_beyond_the_end_is_refused_without_strict_offsets() -> Outcome {
+fn an_expected_offset_beyond_the_end_is_refused() -> Outcome {
     let shop = Shop::new()?;
     let mut txn = shop.begin()?;
 

@@ -41,7 +41,7 @@ fn answers(directory: &Path) -> Outcome<Answers> {
     for number in 0..IDS {
         ids.push(block_on(broker.describe_transaction(format!("id-{number}").as_bytes()))?.producer());
     }
-    let producers = broker.partition("orders", 0)?.log().try_producer_state()?.snapshot().entries;
+    let producers = broker.partition("orders", 0)?.log().producer_state()?.snapshot().entries;
     let offsets = block_on(broker.fetch_offsets("group", None, true))?;
     store.close()?;
     Ok(Answers { ids, producers, offsets })

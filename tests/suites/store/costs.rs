@@ -8,9 +8,10 @@ use std::task::{Context, Poll, Wake};
 
 use redrive::store::TopicConfig;
 use redrive::testing::CrashStorage;
+use redrive::{PartitionSet, TransactionVersion, block_on};
 
 use super::hooked::hooked;
-use super::support::{DIR, Outcome, in_memory, on};
+use super::support::{ABORT, DIR, Outcome, eventually, in_memory, init, on};
 
 #[test]
 fn a_read_only_store_loads_its_positions_once() -> Outcome {
@@ -55,12 +56,18 @@ impl Wake for Task {
 fn a_wait_on_many_partitions_polls_only_the_one_that_changed() -> Outcome {
     let store = in_memory().open(DIR)?;
     let orders = store.topic("orders", TopicConfig::partitions(50))?;
-    let positions = Vec::from_iter((0..50).map(|partition| (&orders, partition, 1)));
+    let positions = Vec::from_iter((0..50).map(|partition| (&orders, partition, 0)));
     let mut wait = pin!(store.wait_any_async(&positions));
     let mut poll = |task: &Arc<Task>| wait.as_mut().poll(&mut Context::from_waker(&Arc::clone(task).into()));
     assert!(poll(&Arc::new(Task)).is_pending());
 
-    orders.append(7, "key", "below the position")?;
+    // A marker wakes the wait for its partition, but is no record.
+    let broker = store.broker();
+    let client = init(&broker, b"client")?;
+    let partitions = PartitionSet::from_iter([("orders", 7)]);
+    block_on(broker.add_partitions(b"client", client, &partitions, TransactionVersion::V2))?;
+    block_on(broker.end_transaction(b"client", client, ABORT, TransactionVersion::V2))?;
+    eventually(|| orders.offsets(7).is_ok_and(|offsets| offsets.end == 1));
     let task = Arc::new(Task);
     assert!(poll(&task).is_pending());
     assert!(Arc::strong_count(&task) <= 2, "{} references", Arc::strong_count(&task));

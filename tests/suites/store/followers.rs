@@ -260,7 +260,7 @@ fn a_follower_with_another_topic_id_is_refused_with_the_remedy() -> Outcome {
     let [leader] = replicas();
     leader.partition.become_leader(0)?;
 
-    let follower = Replica::open(leader.topic.config(), &leader.clock)?;
+    let follower = Replica::open(leader.topic.config().without_id(), &leader.clock)?;
     let error = leader.answer(&follower.partition.next_fetch(0)?).expect_err("a refusal");
     assert_eq!(error.error_code(), INCONSISTENT_TOPIC_ID);
     assert!(error.to_string().contains("TopicConfig::id"), "{error}");
@@ -378,7 +378,7 @@ fn a_follower_that_rolls_at_its_leaders_gap_is_complete_unless_it_loses_a_segmen
         for extension in ["log", "index", "timeindex"] {
             storage.remove_file(format!("{DIR}/{STATE}-0/{lost:020}.{extension}").as_ref())?;
         }
-        assert!(!replay()?.is_complete(), "without segment {lost}");
+        assert!(matches!(replay(), Err(redrive::Error::Refused { .. })), "without segment {lost}");
     }
     Ok(())
 }
@@ -470,5 +470,19 @@ fn a_follower_whose_recovery_would_cut_a_sealed_segment_is_refused_until_its_end
     follower.partition = follower.topic.partition(0)?;
     follower.follow(&leader)?;
     assert_eq!(follower.words(), leader.words());
+    Ok(())
+}
+
+#[test]
+fn replicas_without_a_shared_source_start_their_producer_ids_far_apart() -> Outcome {
+    let first_id = || -> Outcome<i64> {
+        // Each store's clock shows the same time.
+        let store = in_memory().clock(clock()).replicated().open(DIR)?;
+        let request = redrive::InitProducerIdRequest::new(60_000);
+        Ok(block_on(store.broker().init_producer_id(None, &request))?.producer_id.0)
+    };
+    let ids = [first_id()?, first_id()?];
+    // This fails by chance once in 2^28 runs.
+    assert!(ids[0].abs_diff(ids[1]) > 1 << 32, "{ids:?}");
     Ok(())
 }

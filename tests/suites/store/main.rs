@@ -30,6 +30,7 @@ mod topics;
 mod anomalies;
 mod cold_tables;
 mod conflicts;
+mod damaged_tables;
 mod recent_records;
 mod table_upkeep;
 mod tables;
@@ -52,6 +53,7 @@ mod interrupted_work;
 mod journal;
 mod journal_versions;
 mod ledger;
+mod replays;
 mod topic_changes;
 
 // Copied and damaged directories.

@@ -13,10 +13,13 @@ use super::support::{
     LARGE_COMMIT_BYTES, Outcome, commit, eventually, in_memory, spawn_until_blocked, values, with_orders,
 };
 
-/// Commits enough to partition 0 that the calling thread appends the records itself.
+const OFFSETS: &str = "__consumer_offsets";
+
+/// Commits a position, and enough to partition 0 that the calling thread appends the records itself.
 fn commit_large(store: &Store, topic: &Topic) -> Result<(), StoreError> {
     let mut txn = store.producer("large")?.begin()?;
     txn.send(topic, 0, "key", vec![b'x'; LARGE_COMMIT_BYTES])?;
+    txn.set_position("large", topic, 0, 0)?;
     txn.commit()
 }
 
@@ -28,21 +31,23 @@ fn a_new_producer_sees_the_last_commit_of_its_id_after_a_rival_or_cancelled_requ
         let is_stalled = Arc::new(AtomicBool::new(false));
         let has_stalled = Arc::clone(&is_stalled);
         let stall_once = move |partition: &TopicPartition| {
-            if &*partition.topic == "orders" && !has_stalled.swap(true, Ordering::SeqCst) {
+            if &*partition.topic == OFFSETS && !has_stalled.swap(true, Ordering::SeqCst) {
                 drop(held.lock());
             }
         };
 
         let (store, orders) = with_orders(in_memory().on_append(stall_once))?;
+        let bulk = store.topic("bulk", TopicConfig::partitions(1))?;
+        let offsets = store.topic(OFFSETS, TopicConfig::consumer_offsets(1))?;
         let state = || store.broker().coordinator().describe("", b"p").map(|id| id.state());
 
         thread::scope(|scope| -> Outcome {
-            // The open large transaction hides the small one.
+            // The open large transaction hides the position of the small one. They can share no other topic.
             let closed = gate.lock();
-            scope.spawn(|| commit_large(&store, &orders).expect("a commit"));
+            scope.spawn(|| commit_large(&store, &bulk).expect("a commit"));
             eventually(|| is_stalled.load(Ordering::SeqCst));
             let mut small = store.producer("p")?.begin()?;
-            small.send(&orders, 0, "key", "small")?;
+            small.set_position("small", &orders, 0, 0)?;
             let small = small.commit_async();
             eventually(|| state() == Ok(TransactionState::CompleteCommit));
 
@@ -60,9 +65,10 @@ fn a_new_producer_sees_the_last_commit_of_its_id_after_a_rival_or_cancelled_requ
                 drop(rival);
             }
 
-            let newest = spawn_until_blocked(scope, || store.producer("p").map(|_| values(&orders, 0).pop()));
+            let newest =
+                spawn_until_blocked(scope, || store.producer("p").map(|_| values(&offsets, 0).len()));
             drop(closed);
-            assert_eq!(newest.join().expect("no panic")?.as_deref(), Some("small"));
+            assert_eq!(newest.join().expect("no panic")?, 2);
             Ok(block_on(small)?)
         })?;
     }

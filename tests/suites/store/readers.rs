@@ -89,26 +89,8 @@ fn a_malformed_record_ends_the_iterator_after_the_records_before_it() -> Outcome
 }
 
 #[test]
-fn a_reader_of_a_recreated_topic_learns_that_it_is_beyond_the_end() -> Outcome {
-    let (store, old) = with_orders(in_memory())?;
-    let producer = store.producer("p")?;
-    for _ in 0..3 {
-        commit(&producer, &old, "old")?;
-    }
-
-    store.delete_topic("orders")?;
-    let new = store.topic("orders", TopicConfig::partitions(2))?;
-    commit(&producer, &new, "new")?;
-
-    let beyond = |offset| new.read_committed(0, offset..).expect("a partition").beyond_end();
-    assert_eq!([0, 2, 3, 6].map(beyond), [None, None, Some(2), Some(2)]);
-    assert!(!new.wait(0, 6, Duration::from_millis(1))?, "a wait for a later offset stays allowed");
-    Ok(())
-}
-
-#[test]
-fn strict_offsets_fail_every_read_and_wait_beyond_the_end() -> Outcome {
-    let (store, orders) = with_orders(in_memory().strict_offsets())?;
+fn every_read_and_wait_beyond_the_end_fails() -> Outcome {
+    let (store, orders) = with_orders(in_memory())?;
     commit(&store.producer("p")?, &orders, "new")?;
 
     let long = Duration::from_secs(60);
@@ -126,14 +108,20 @@ fn strict_offsets_fail_every_read_and_wait_beyond_the_end() -> Outcome {
         assert_eq!(result.map_err(|error| error.error_code()), Err(OFFSET_OUT_OF_RANGE));
     }
 
+    let log = orders.partition(0)?.log().clone();
+    let has_record =
+        |offset| log.records(Offset(offset), Isolation::ReadCommitted).next().map(|record| record.is_some());
+    assert!(matches!(has_record(3), Err(redrive::Error::OffsetOutOfRange { .. })));
+
+    assert!(!has_record(2)?);
     assert_eq!(orders.read_committed(0, 2..)?.count(), 0);
     assert!(!orders.wait(0, 2, Duration::from_millis(1))?, "the end itself is valid");
     Ok(())
 }
 
 #[test]
-fn a_truncation_ends_a_strict_wait_that_it_leaves_beyond_the_end() -> Outcome {
-    let (_store, orders) = with_orders(in_memory().replicated().strict_offsets())?;
+fn a_truncation_ends_a_wait_that_it_leaves_beyond_the_end() -> Outcome {
+    let (_store, orders) = with_orders(in_memory().replicated())?;
     let partition = orders.partition(0)?;
     partition.reset(Offset(5))?;
 

@@ -183,7 +183,7 @@ fn a_power_loss_after_each_short_life_keeps_the_records_and_the_producers() -> O
         let store = quiet(&disk).read_only().open(DIR)?;
         let topic = store.get_topic("t0").ok_or("no topic")?;
         assert_eq!(values(&topic, 0), written);
-        let producers = topic.partition(0)?.log().producer_state();
+        let producers = topic.partition(0)?.log().producer_state().unwrap();
         let epochs = Vec::from_iter(producers.snapshot().entries.iter().map(|entry| entry.producer_epoch));
         // Each life raises the epoch when it takes the id, and again when it commits.
         assert_eq!(epochs, [2 * life as i16 + 1]);

@@ -570,3 +570,23 @@ fn a_record_is_checked_on_each_read_with_its_header_but_without_the_rest_of_its_
     }
     Ok(())
 }
+
+#[test]
+fn a_removed_key_stays_removed_if_a_writer_had_chosen_another_partition_and_no_table_is_open() -> Outcome {
+    let clock = clock();
+    let options = with_clock_jumps(in_memory(), &clock);
+    let (store, stock) = with_stock(options, TopicConfig::partitions(2).compacted())?;
+    let default = stock.partition_for("apples");
+    stock.append(1 - default, "apples", "12")?;
+    clock.advance(1);
+    write(&store, &stock, default, "apples pears")?;
+
+    // The first pass starts the retention of the tombstones, and a later one could remove them.
+    for day in 0..3 {
+        stock.append(default, "day", day.to_string())?;
+        stock.compact()?;
+        clock.advance(2 * DAY_MS);
+    }
+    assert_eq!(get(&stock.table()?, "apples")?, None);
+    Ok(())
+}

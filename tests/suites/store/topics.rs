@@ -35,19 +35,22 @@ fn abort(store: &Store) -> Outcome {
 }
 
 #[test]
-fn a_copied_configuration_gets_a_new_id_and_a_used_id_is_refused() -> Outcome {
+fn a_copied_configuration_keeps_its_id_for_a_replica_and_needs_a_new_one_for_another_topic() -> Outcome {
     let store = in_memory().open(DIR)?;
     let orders = store.topic("orders", TopicConfig::partitions(3).compacted())?;
-    let copy = store.create_topic("copy", orders.config())?;
+    let replica = in_memory().replicated().open(DIR)?;
+    assert_eq!(replica.topic("orders", orders.config())?.id(), orders.id());
+
+    let copy = store.create_topic("copy", orders.config().without_id())?;
     let id = orders.id().ok_or("no id")?;
-    assert_eq!(copy.config(), orders.config());
+    assert_eq!(copy.config().without_id(), orders.config().without_id());
     assert_eq!(copy.partition_count(), 3);
     assert!(copy.id().is_some_and(|other| other != id));
 
-    let refused = store.topic("other", orders.config().id(id));
+    let refused = store.topic("other", orders.config());
     assert!(matches!(refused, Err(StoreError::InvalidConfig(text)) if text.contains("topic orders")));
     assert!(store.get_topic("other").is_none());
-    assert_eq!(store.topic("orders", orders.config().id(id))?.id(), Some(id));
+    assert_eq!(store.topic("orders", orders.config())?.id(), Some(id));
     Ok(())
 }
 
@@ -66,7 +69,7 @@ fn changes_to_topics_with_similar_names_are_all_stored() -> Outcome {
 
     let topics = on(&storage).open(DIR)?.topics();
     // The first topic is `__transaction_state`.
-    let stored = Vec::from_iter(topics[1..].iter().map(|topic| (topic.name(), topic.config())));
+    let stored = Vec::from_iter(topics[1..].iter().map(|topic| (topic.name(), topic.config().without_id())));
     assert_eq!(stored, [("ab", config(55_555)), ("abc", config(6)), ("b", config(7))]);
     Ok(())
 }
@@ -151,7 +154,7 @@ fn a_reader_learns_which_offsets_retention_removed() -> Outcome {
         assert_eq!(records.next_offset(), next_offset);
     }
     assert_eq!(orders.read_committed(0, 1..2)?.next_offset(), 2);
-    assert_eq!(orders.read_committed(0, 9..)?.next_offset(), 9);
+    assert_eq!(orders.read_committed(0, 4..)?.next_offset(), 4);
 
     clock.advance(2 * DAY_MS);
     eventually(|| orders.offsets(0).is_ok_and(|offsets| offsets.start == 4));
@@ -197,6 +200,7 @@ fn a_wait_on_several_partitions_returns_all_that_have_records() -> Outcome {
     let (store, orders) = with_orders(in_memory())?;
     let refunds = store.topic("refunds", TopicConfig::partitions(1))?;
     let producer = store.producer("p")?;
+    orders.append(1, "key", "before the position")?;
     // A position is a topic, a partition and an offset. The result lists indexes of positions.
     let positions = [(&orders, 0, 0), (&orders, 1, 1), (&refunds, 0, 0)];
     let long = Duration::from_secs(60);
@@ -212,6 +216,7 @@ fn a_wait_on_several_partitions_returns_all_that_have_records() -> Outcome {
 
     // Partition 1 has only a marker at its position.
     commit(&producer, &orders, "order")?;
+    let positions = [(&orders, 0, 0), (&orders, 1, 2), (&refunds, 0, 0)];
     assert_eq!(store.wait_any(&positions, long)?, [0, 2]);
 
     let unknown = store.wait_any(&[(&orders, 0, 0), (&orders, 2, 0)], long);

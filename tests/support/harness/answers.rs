@@ -71,7 +71,7 @@ pub fn consumed(log: &Log, isolation: Isolation) -> (Vec<Value>, Offset) {
 
 /// The producers as DescribeProducers reports them, sorted by id.
 pub fn producers(log: &Log) -> Vec<Value> {
-    let state = log.producer_state();
+    let state = log.producer_state().unwrap();
     let described = state.entries().map(|entry| {
         json!({
             "producerId": entry.producer_id().0,

@@ -12,7 +12,9 @@ use redrive::compaction::{CleanerConfig, CleaningRange};
 use redrive::internals::{read_small, remove_if_there};
 use redrive::io::{FileSystem, Storage};
 use redrive::log::validate::AppendOrigin;
-use redrive::log::{AppendError, AppendInfo, LeaderRequest, Log, LogConfig, LogRecovery, LogState, ReadUpTo};
+use redrive::log::{
+    AppendError, AppendInfo, LeaderRequest, Log, LogConfig, LogRecovery, LogState, MarkersAppended, ReadUpTo,
+};
 use redrive::testing::MemoryStorage;
 use redrive::types::{Offset, TopicPartition};
 use tempfile::TempDir;
@@ -298,7 +300,7 @@ pub fn first(log: &Log, offset: i64, bytes_max: u32, at_least_one: bool) -> Opti
 
 /// The producer state as snapshot entries, sorted by producer id.
 pub fn producers(log: &Log) -> Vec<redrive::producer_state::ProducerEntry> {
-    let producers = log.producer_state();
+    let producers = log.producer_state().unwrap();
     let mut entries: Vec<_> = producers.entries().map(|entry| entry.to_snapshot()).collect();
     entries.sort_by_key(|entry| entry.producer_id);
     entries
@@ -321,4 +323,16 @@ pub fn cleanable_from(log: &Log, first_dirty_offset: i64) -> CleaningRange {
     let stable = log.last_stable_offset();
     let first_uncleanable_offset = *bases.iter().rfind(|base| **base <= stable).unwrap_or(&bases[0]);
     CleaningRange { first_dirty_offset: Offset(first_dirty_offset), first_uncleanable_offset }
+}
+
+/// The result of each marker, as a broker takes it from a call that may have rejected some.
+pub fn marker_results(result: Result<MarkersAppended, AppendError>) -> MarkersAppended {
+    match result {
+        Ok(appended) => {
+            assert!(appended.results.iter().all(Result::is_ok), "a rejection is an error: {appended:?}");
+            appended
+        }
+        Err(AppendError::MarkerRejected { appended, .. }) => *appended,
+        Err(error) => panic!("{error}"),
+    }
 }

@@ -89,9 +89,12 @@ impl Root {
     }
 }
 
-/// A load of the root in a storage.
+/// A load of the root in a storage, which reports a refused partition in its result.
 pub fn open(storage: MemoryStorage) -> Replay {
-    Replay::open(Arc::new(storage), [ROOT]).expect("a log directory").threads(NonZero::<usize>::MIN)
+    Replay::open(Arc::new(storage), [ROOT])
+        .expect("a log directory")
+        .threads(NonZero::<usize>::MIN)
+        .skip_refused()
 }
 
 /// The I/O modes to test, each with a buffer size. The smallest buffer holds only a batch header.
@@ -121,9 +124,9 @@ pub fn only(loaded: &Loaded) -> &Arc<ReplayedPartition> {
     outcome
 }
 
-/// Runs a load of one partition.
+/// Runs a load of one partition, which may be refused.
 pub fn run_one(replay: &Replay) -> Arc<ReplayedPartition> {
-    only(&replay.run().expect("a load")).clone()
+    only(&replay.clone().skip_refused().run().expect("a load")).clone()
 }
 
 /// Converts an entry to the reference model's form.
@@ -163,7 +166,7 @@ pub fn entries(map: &PartitionMap) -> HashMap<String, NaiveEntry> {
         .map(|entry| entry.expect("the log is still there"))
         .map(|entry| (entry.id().into_owned(), as_naive(&entry)))
         .collect();
-    assert_eq!(entries.len(), map.len(), "ids are unique as text");
+    assert_eq!(entries.len(), map.len().unwrap(), "ids are unique as text");
     entries
 }
 

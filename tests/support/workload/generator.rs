@@ -298,7 +298,7 @@ impl Generator {
         }
 
         if self.shape.asks_log
-            && let Some(known) = log.producer_state().entry(ProducerId(producer_id))
+            && let Some(known) = log.producer_state().unwrap().entry(ProducerId(producer_id))
         {
             let sequence = known.last_batch().map_or(0, |last| last.metadata.last_sequence + 1);
             position.sequence = if known.producer_epoch() >= position.epoch { sequence } else { 0 };

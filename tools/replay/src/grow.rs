@@ -116,7 +116,7 @@ fn write_ids(
 
 /// Returns the samples, and the number of partitions of the input's topic.
 fn draw_samples(input: &Loaded) -> Result<(Vec<TransactionEntry>, NonZero<u32>), Box<dyn Error>> {
-    let ids: usize = input.maps().map(|map| map.len()).sum();
+    let ids = input.maps().map(|map| map.len()).sum::<Result<usize, _>>()?;
     if ids == 0 {
         return Err("the log has no ids to repeat; try the directory tests/fixtures/txn-state-50".into());
     }
@@ -242,11 +242,9 @@ fn time_plain_read(segments: &[PathBuf], threads: usize) -> io::Result<Duration>
 
 /// Checks that the load has every partition, and as many ids in each state as were written.
 fn check_states(loaded: &Loaded, written: &StateCounts) -> Result<(), String> {
-    if let Some(error) = loaded.refused().find_map(|partition| partition.error()) {
-        return Err(format!("the replay of the copy failed: {error}"));
-    }
     for state in TransactionState::ALL {
-        let found: u64 = loaded.maps().map(|map| map.by_state().count(state)).sum();
+        let stats = loaded.partitions.iter().filter_map(|partition| partition.stats());
+        let found: u64 = stats.map(|stats| stats.by_state.count(state)).sum();
         let expected = written[state as usize];
         if found != expected {
             return Err(format!(

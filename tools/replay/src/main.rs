@@ -115,13 +115,16 @@ fn parse_ids(value: &str) -> Option<u64> {
 }
 
 fn replay(options: Options, cancel: &Cancel) -> Result<ExitCode, Box<dyn Error>> {
-    let replay = Replay::open(Arc::new(FileSystem), options.directories)?;
+    let replay = Replay::open(Arc::new(FileSystem), options.directories)?.skip_refused();
     for directory in replay.directories()? {
         check_has_all_records(&directory)?;
     }
 
     // `()` is the observer of the load's progress, and ignores it.
-    let loaded = replay.run_with(&mut (), cancel)?;
+    let mut loaded = replay.run_with(&mut (), cancel)?;
+    if let Some(omission) = loaded.omissions.pop() {
+        return Err(omission.cause.into());
+    }
     match options.grow_to {
         None => print(&summary(&loaded))?,
         // The rate and the states of the input would only distract from those of the copy.
@@ -169,7 +172,7 @@ impl Totals {
     fn of(loaded: &Loaded) -> Self {
         let stats = || loaded.partitions.iter().filter_map(|partition| partition.stats());
         Self {
-            ids: loaded.maps().map(|map| map.len() as u64).sum(),
+            ids: stats().map(|stats| stats.by_state.total() as u64).sum(),
             records: stats().map(|stats| stats.records).sum(),
             bytes: stats().map(|stats| stats.bytes).sum(),
         }
@@ -213,7 +216,8 @@ fn summary(loaded: &Loaded) -> String {
         totals.sizes(),
     ];
     for state in TransactionState::ALL {
-        let count: u64 = loaded.maps().map(|map| map.by_state().count(state)).sum();
+        let stats = loaded.partitions.iter().filter_map(|partition| partition.stats());
+        let count: u64 = stats.map(|stats| stats.by_state.count(state)).sum();
         if count > 0 {
             lines.push(format!("  {:<17} {:>11}", state.name(), units::count(count)));
         }

@@ -89,9 +89,9 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
         |_| if load.cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
     // Returns the partition's number with the result of its write, or `None` if the load refused the partition.
     let write = |outcome: &ReplayedPartition| {
-        let (map, stats) = outcome.result.as_ref().ok()?;
+        let stats = outcome.stats()?;
         let partition = outcome.topic_partition.partition;
-        let ids = map.len() as u64;
+        let ids = stats.by_state.total() as u64;
         let end_offset = stats.log_end_offset.0;
         let covered_bytes = stats.bytes;
         let written = outcome

@@ -70,7 +70,7 @@ pub fn run(args: &DescribeProducersArgs, console: &mut Console) -> Result<Status
     coverage.ignore_before(partition.copy.log.log_start_offset());
     coverage.report(console);
 
-    let state = partition.copy.log.producer_state();
+    let state = partition.copy.log.producer_state()?;
     let producers = producers(&state, args.open);
     let out = &mut *console.out;
     let written = match args.format {

@@ -223,6 +223,7 @@ impl LoadArgs {
         let (storage, directories) = storage_for(paths, &partition, console)?;
         let threads = threads_or_cores(self.threads);
         let mut replay = Replay::open(Arc::clone(&storage), directories)?
+            .skip_refused()
             .cpu(flags.cpu.unwrap_or(CpuPath::Auto))
             .checkpoints(flags.checkpoint.clone())
             .limits(flags.limit.limits())
@@ -393,12 +394,18 @@ impl Load {
         Ok(LoadView::from(&self.loaded).pin_logs(&self.replay.directories()?))
     }
 
+    /// The number of ids in each loaded partition.
+    pub(crate) fn id_counts(&self) -> impl Iterator<Item = u64> {
+        let stats = self.loaded.partitions.iter().filter_map(|outcome| outcome.stats());
+        stats.map(|stats| stats.by_state.total() as u64)
+    }
+
     /// Starts a pool with as many threads as the load used, or with fewer if the memory is too small for each of them
     /// to copy a partition's entries.
     pub(crate) fn pool(&self) -> Result<ThreadPool, Error> {
-        let ids_max = self.loaded.maps().map(PartitionMap::len).max().unwrap_or(0);
+        let ids_max = self.id_counts().max().unwrap_or(0);
         let threads = threads_or_cores(NonZero::new(self.loaded.threads));
-        pool(memory::threads_holding(ids_max as u64 * ENTRY_BYTES, threads))
+        pool(memory::threads_holding(ids_max * ENTRY_BYTES, threads))
     }
 
     /// The refused partitions for JSON.

@@ -87,7 +87,7 @@ pub(crate) fn assert_loads_as(root: &Path, summary: &Summary, what: &str) {
         assert_eq!((stats.gaps, stats.gap_offsets), (expected.gaps, expected.gap_offsets), "{what}: gaps");
         assert_eq!(stats.log_end_offset.0, expected.log_end_offset, "{what}: log end offset");
         assert_eq!((stats.odd_values, stats.unknown_records), (0, 0), "{what}");
-        assert_eq!(outcome.map().map(|map| map.len() as u64), Some(expected.ids), "{what}: ids");
+        assert_eq!(outcome.map().map(|map| map.len().unwrap() as u64), Some(expected.ids), "{what}: ids");
 
         for state in TransactionState::ALL {
             assert_eq!(stats.by_state.count(state), expected.in_state(state), "{what}: {state}");

@@ -253,7 +253,7 @@ impl FollowedLog {
         }
         // Counting the ids of a provisional index would replay the whole log, which closing could not cancel.
         let index = self.index().filter(|index| !index.outcome.is_provisional());
-        index.and_then(|index| Some(index.outcome.map()?.len())).unwrap_or(0)
+        index.and_then(|index| index.outcome.map()?.len().ok()).unwrap_or(0)
     }
 
     // ---- loads ----

@@ -43,7 +43,7 @@ impl LoadedLog {
     ) -> Result<Self, Error> {
         loop {
             let before = log.settled_view()?;
-            let loaded = replay().run_with(&mut *observer, cancel)?;
+            let loaded = replay().segments_only().run_with(&mut *observer, cancel)?;
             let outcome = loaded.partitions.into_iter().next().ok_or(Error::Cancelled)?;
             if !has_only_grown(log, &before.version())? {
                 // The load may have mixed two versions of the log, so even its errors mean nothing.

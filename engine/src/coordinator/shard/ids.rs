@@ -119,8 +119,9 @@ impl TransactionalIds {
     pub(super) fn decode_all(&mut self) -> Result<(), Error> {
         let Some(loaded) = self.loaded.take() else { return Ok(()) };
         let Some(map) = loaded.partition.map() else { return Ok(()) };
-        self.by_slot.reserve_exact(map.len());
-        self.slots.reserve(map.len(), |entry| spread(entry.hash));
+        let len = map.len()?;
+        self.by_slot.reserve_exact(len);
+        self.slots.reserve(len, |entry| spread(entry.hash));
         for entry in map.iter() {
             let entry = entry?;
             let is_decoded = matches!(self.find(entry.stored_id()), IdStatus::Decoded(_));

@@ -154,6 +154,7 @@ impl Storage for FileCache {
         to self.pool.storage;
         fn resolve(&self, path: &Path) -> io::Result<PathBuf>;
         fn create_dir(&self, path: &Path) -> io::Result<()>;
+        fn restrict_access(&self, path: &Path, model: &Path) -> io::Result<()>;
         fn remove_dir(&self, path: &Path) -> io::Result<()>;
     }
 }

@@ -268,6 +268,11 @@ impl<'a> Comparison<'a> {
             && !self.has_later_segment()
     }
 
+    /// Whether the journal's active segment is missing, or ends before the recorded end.
+    pub(super) fn is_short(&self) -> bool {
+        self.active().map_or(0, |active| active.len) < self.end().position
+    }
+
     /// The offset after the last readable batch in the files.
     pub(super) fn stored_end(&self) -> Result<Option<Offset>, Error> {
         let Some(last) = self.listing.segments.last() else { return Ok(None) };

@@ -14,6 +14,7 @@
 //! | `comparison` | checks one log |
 //! | `compacted_copy` | tells the output of `redrive compact` from a log that has lost a segment |
 //! | `journal_recovery` | writes what the logs lack |
+//! | `lagging` | tells a replay whether its logs need the journal |
 //! | `policies` | checks the settings that delete records |
 //! | `repairs`, `assigned_id` | replace the small files that are damaged, but no topic id that Kafka has assigned |
 //! | `witness` | tells an interrupted open from the work of another program |
@@ -26,6 +27,7 @@ mod case;
 mod compacted_copy;
 mod comparison;
 mod journal_recovery;
+mod lagging;
 mod policies;
 mod repairs;
 mod witness;

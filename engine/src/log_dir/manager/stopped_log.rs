@@ -22,7 +22,6 @@ use crate::log::{AppendError, Log, LogOffsets, MarkerRequest, ReadUpTo, read_epo
 use crate::log_dir::JournalRecovery;
 use crate::log_dir::files::layout::CLEAN_SHUTDOWN;
 use crate::log_dir::view::{LogCopy, LogDir, PartitionDir, RootOwner, lock_root, refuse_symlink};
-use crate::producer_state::ProducerRejection;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
 
@@ -38,15 +37,14 @@ pub struct StoppedLog {
 
 /// Markers that were added to a log.
 #[derive(Clone, Debug)]
-#[must_use = "a rejected marker leaves its transaction open; check `results`"]
 pub struct AddedMarkers {
-    /// For each marker, in order, its offset or why it was refused.
-    pub results: Vec<Result<Offset, ProducerRejection>>,
+    /// The offset of each marker, in order.
+    pub marker_offsets: Vec<Offset>,
     /// The leader epoch of the markers, which is the log's latest.
     pub leader_epoch: i32,
     /// The log's offsets, assuming a single replica.
     pub offsets: LogOffsets,
-    /// The `.log` file with the markers, or `None` if all were rejected.
+    /// The `.log` file with the markers, or `None` if there were none.
     pub segment: Option<PathBuf>,
 }
 
@@ -102,11 +100,11 @@ impl StoppedLog {
         &self.log
     }
 
-    /// Appends the markers that [`Log::append_markers`] accepts, and syncs them. The clean-shutdown marker stays valid.
+    /// Appends the markers as [`Log::append_markers`] does, and syncs them. The clean-shutdown marker stays valid.
     ///
     /// # Errors
-    /// [`AppendError`]. The files are then unchanged. If the rollback fails too, startup finds all of the markers or
-    /// none.
+    /// [`AppendError`]. The files are then unchanged, also if only one marker was rejected. If the rollback fails too,
+    /// startup finds all of the markers or none.
     pub fn append_markers(self, markers: &[MarkerRequest], now_ms: i64) -> Result<AddedMarkers, AppendError> {
         let Self { log, changes, storage, _lock } = self;
         log.roll(now_ms)?;
@@ -119,9 +117,10 @@ impl StoppedLog {
             None => last_batch_epoch(&log)?,
         };
         let results = log.append_markers(markers, leader_epoch, now_ms)?.results;
+        let marker_offsets = results.into_iter().collect::<Result<_, _>>()?;
         log.update_high_watermark(log.log_end_offset())?;
 
-        let mut added = AddedMarkers { results, leader_epoch, offsets: log.offsets(), segment: None };
+        let mut added = AddedMarkers { marker_offsets, leader_epoch, offsets: log.offsets(), segment: None };
         if log.log_end_offset() == base_offset {
             return Ok(added);
         }

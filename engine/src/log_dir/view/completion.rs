@@ -38,8 +38,11 @@ pub struct Completions {
 
 impl LogCopy {
     /// Returns a marker lookup for this log. Copies the producer state.
-    pub fn completions(&self) -> Completions {
-        Completions { log: self.log.view(), producers: self.log.producer_state() }
+    ///
+    /// # Errors
+    /// As [`Log::producer_state`](crate::log::Log::producer_state).
+    pub fn completions(&self) -> Result<Completions, Error> {
+        Ok(Completions { log: self.log.view(), producers: self.log.producer_state()? })
     }
 }
 
@@ -190,7 +193,7 @@ mod tests {
     const SHARED_EPOCH: i16 = 0;
 
     fn completions(test: &TestLog) -> Completions {
-        Completions { log: test.log.view(), producers: test.log.producer_state() }
+        Completions { log: test.log.view(), producers: test.log.producer_state().unwrap() }
     }
 
     /// The coordinator's state of a transaction that started at `NOW_MS`, and that `written` commits.

@@ -52,6 +52,13 @@ impl StoredOffsets {
         entries.get(partition).copied()
     }
 
+    /// The numbers of a topic's partitions that have an entry.
+    pub(crate) fn numbers_of(&self, topic: &str) -> impl Iterator<Item = i32> {
+        let names = TopicPartition::new(topic, 0)..=TopicPartition::new(topic, i32::MAX);
+        let entries = if let Self::Entries(entries) = self { Some(entries.range(names)) } else { None };
+        entries.into_iter().flatten().map(|(name, _)| name.partition)
+    }
+
     pub(crate) fn is_readable(&self) -> bool {
         matches!(self, Self::Entries(_))
     }

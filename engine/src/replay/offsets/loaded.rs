@@ -14,6 +14,7 @@ use crate::machine::cpu::CpuPath;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::replay::job::PartitionJob;
 use crate::replay::log_kind::{LogKind, OutcomeSummary};
+use crate::replay::omissions::Omission;
 use crate::scan::stats::PartitionStats;
 use crate::scan::{Finished, IoUsed, LoadContext, ScanStart};
 use crate::types::TopicPartition;
@@ -89,17 +90,22 @@ impl LogKind for OffsetsLog {
         let result = outcome.result.as_ref().map(|(map, stats)| (map.counts().offsets as usize, stats));
         OutcomeSummary { partition: &outcome.topic_partition, result }
     }
+
+    fn into_error(outcome: OffsetsPartition) -> Option<Error> {
+        outcome.result.err()
+    }
 }
 
 /// The result of [`Replay::run_offsets`](crate::replay::Replay::run_offsets): an outcome for every requested partition.
 #[derive(Debug)]
 #[non_exhaustive]
-#[must_use = "a partition may have been refused; check `is_complete`"]
 pub struct LoadedOffsets {
     /// The topic.
     pub topic: String,
     /// Outcomes by partition number.
     pub partitions: Vec<OffsetsPartition>,
+    /// The records that are not in the segments. Empty without [`skip_refused`](crate::replay::Replay::skip_refused).
+    pub omissions: Vec<Omission>,
     /// Notices about the log directories, such as ignored entries.
     pub notices: Vec<Notice>,
     /// Number of worker threads.
@@ -122,18 +128,19 @@ pub struct LoadedOffsets {
 
 impl LoadedOffsets {
     /// The maps of the loaded partitions.
-    /// **Refused partitions are left out without an error,** so check [`is_complete`](Self::is_complete) first.
     pub fn maps(&self) -> impl Iterator<Item = &OffsetMap> {
         self.partitions.iter().filter_map(OffsetsPartition::map)
     }
 
-    /// Partitions that were refused.
+    /// Partitions that were refused. There are none without [`skip_refused`](crate::replay::Replay::skip_refused).
     pub fn refused(&self) -> impl Iterator<Item = &OffsetsPartition> {
         self.partitions.iter().filter(|outcome| outcome.result.is_err())
     }
 
-    /// Whether every partition was loaded, and nothing was skipped in it.
+    /// Whether no partition was refused, and no record skipped or omitted. That always holds for a load that is neither
+    /// [lenient](crate::replay::Replay::lenient) nor [partial](crate::replay::Replay::skip_refused).
     pub fn is_complete(&self) -> bool {
-        self.partitions.iter().all(|outcome| outcome.stats().is_some_and(|stats| !stats.skipped.any()))
+        self.omissions.is_empty()
+            && self.partitions.iter().all(|outcome| outcome.stats().is_some_and(|stats| !stats.skipped.any()))
     }
 }

@@ -40,7 +40,12 @@ pub(crate) fn producer_id_file(options: &StoreOptions, directory: &Path) -> Resu
     // Each run starts at the Unix time in ms times 1,024, and so above the ids of all earlier runs. That is also far
     // above the ids of a Kafka controller, which counts from 0. The clamp keeps the product from overflowing.
     let now_ms = options.clock.now_ms().clamp(0, 1 << 50);
-    let first = ProducerId((now_ms << 10).max(OWN_IDS_FROM));
+    let mut first = ProducerId((now_ms << 10).max(OWN_IDS_FROM));
+    if options.is_replicated || options.markers.is_some() {
+        // Other stores hand out ids for the same partitions, and their clocks agree. So start at a random distance of
+        // less than 2^61, which leaves half of all ids for later runs.
+        first.0 += (RandomState::new().hash_one(0) >> 3).cast_signed();
+    }
     let file = ProducerIdFile::open(Arc::clone(&options.storage), &directory.join(PRODUCER_IDS), first)?;
 
     // If the file is ahead of the clock, only chance can keep two runs from the same file apart.

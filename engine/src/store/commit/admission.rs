@@ -1,8 +1,8 @@
 //! Admission control: a fair lock on sets of topics, for the commits that must not overlap.
 //!
 //! A small commit appends all its records at once, so the commit queue alone orders it. A large commit appends its
-//! records over time. A transaction that has read must come wholly before or after each other commit, so it must not
-//! overlap a large commit on the same topic.
+//! records over time, and so does every commit of a replicated store. It must not overlap another commit on the same
+//! topic, or each could win for some of their keys. A commit that has read must not overlap a deletion of records.
 //!
 //! Such commits first take a [`Claim`] on their topics. Claims are admitted in their order of arrival, so none starves.
 //! The usual commit, which is small and has read nothing, needs a claim only while an exclusive claim exists. `Access`
@@ -24,11 +24,11 @@ pub(crate) type Topics = BTreeSet<usize>;
 pub(crate) enum Access {
     /// A small commit that has read nothing, or an append.
     Small,
-    /// A large commit that has read nothing, or a deletion of records.
-    Large,
+    /// A deletion of records.
+    Deletion,
     /// A small commit that has read, and whose reads must therefore be checked.
     Checked,
-    /// A large commit that has read, or a transaction that is retried with priority after conflicts.
+    /// A commit that appends over time, or a transaction that is retried with priority after conflicts.
     Exclusive,
 }
 
@@ -38,14 +38,14 @@ impl Access {
             (self, other),
             (Self::Exclusive, _)
                 | (_, Self::Exclusive)
-                | (Self::Large, Self::Checked)
-                | (Self::Checked, Self::Large)
+                | (Self::Deletion, Self::Checked)
+                | (Self::Checked, Self::Deletion)
         )
     }
 
     /// Whether a claim with this access is *long*. Of any two accesses that exclude each other, at least one is long.
     fn is_long(self) -> bool {
-        matches!(self, Self::Large | Self::Exclusive)
+        matches!(self, Self::Deletion | Self::Exclusive)
     }
 }
 
@@ -60,7 +60,7 @@ pub(crate) struct Admission {
 /// The claims that are admitted or waiting, by their number of arrival.
 #[derive(Debug, Default)]
 struct Claims {
-    /// The large and exclusive claims. They have their own map, so that the many short claims need not be compared with
+    /// The deletions and the exclusive claims. They have their own map, so that the many short claims need not be compared with
     /// each other.
     long: BTreeMap<u64, ClaimEntry>,
     /// All other claims.
@@ -209,16 +209,16 @@ impl Drop for Claim {
 
 #[cfg(test)]
 mod tests {
-    use super::Access::{Checked, Exclusive, Large, Small};
+    use super::Access::{Checked, Deletion, Exclusive, Small};
     use super::*;
 
     #[test]
     fn a_claim_waits_only_for_an_earlier_one_that_excludes_it_on_the_same_topic() {
-        let all = [Small, Large, Checked, Exclusive];
+        let all = [Small, Deletion, Checked, Exclusive];
         for (earlier, excluded) in [
             (Small, &[Exclusive][..]),
-            (Large, &[Checked, Exclusive]),
-            (Checked, &[Large, Exclusive]),
+            (Deletion, &[Checked, Exclusive]),
+            (Checked, &[Deletion, Exclusive]),
             (Exclusive, &all),
         ] {
             let admission = Arc::new(Admission::default());

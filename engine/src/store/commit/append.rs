@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 
+use super::admission::Claim;
 use super::buffer::{Placed, Write};
 use crate::batch::increment_sequence;
 use crate::coordinator::ProducerIdAndEpoch;
@@ -77,10 +78,12 @@ pub(crate) struct AppendedRecords {
 /// Appends and frees the record batches. Waits for each appended batch as `sync_by` says, also after an error.
 ///
 /// Each item of `writes` has one partition's records, and the proof that they belong to an open transaction.
+/// `claim` is released after the last append.
 pub(crate) async fn append_records(
     producer: ProducerIdAndEpoch,
     writes: impl Iterator<Item = (&mut Write, Verified)>,
     sync_by: SyncBy,
+    claim: Option<Claim>,
 ) -> AppendedRecords {
     let mut placed = Placed::new();
     let mut written = Vec::new();
@@ -140,6 +143,7 @@ pub(crate) async fn append_records(
         }
         write.buffers.clear();
     }
+    drop(claim);
 
     for append in unsettled {
         result = result.and(append.wait().await);

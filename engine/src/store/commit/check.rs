@@ -15,9 +15,9 @@
 //! | belongs to an earlier commit of this batch | that commit's buffers |
 //!
 //! A record of an open transaction counts as a change, because it would take effect at its offset, before this commit.
-//! A large commit appends records before its check, and so is an open transaction too. But
-//! [admission](super::admission) makes large commits wait, so only a broker's client can have another transaction open
-//! during the check.
+//! A large commit appends records before its check, and so is an open transaction too. But its
+//! [admission](super::admission) claim is exclusive, so only a broker's client can have another transaction open during
+//! the check.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::{ControlFlow, Range};

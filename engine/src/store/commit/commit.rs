@@ -103,10 +103,9 @@ impl Buffered {
     /// Takes an [admission](super::admission) claim, which waits for the commits that must come first. Returns `None`
     /// for a small commit without reads, which needs a claim only if the queue asks for one.
     async fn claim(&self, queue: &CommitQueue) -> Option<Claim> {
-        let has_reads = self.reads.is_some();
         let access = if self.is_large() {
-            if has_reads { Access::Exclusive } else { Access::Large }
-        } else if has_reads {
+            Access::Exclusive
+        } else if self.reads.is_some() {
             Access::Checked
         } else {
             return None;
@@ -167,6 +166,7 @@ pub(crate) async fn commit(
     };
 
     let is_large = buffered.is_large();
+    let topics = if is_ordered_by_journal { Topics::new() } else { buffered.topics() };
     let Buffered { writes, bytes, mut reads } = buffered;
 
     // Usually the batch checks the reads, but there are two reasons to check them now. A commit without writes joins no
@@ -178,6 +178,9 @@ pub(crate) async fn commit(
             ReadCheck::Unchanged(checked) => reads = Some(checked),
             ReadCheck::Failed(error) => return Ok(CommitOutcome::refused(error, producer)),
         }
+    } else if is_large && is_ordered_by_journal {
+        // Those small commits would otherwise land between this commit's records.
+        queue.wait_for_queued(caller).await?;
     }
     if writes.is_empty() {
         return Ok(CommitOutcome { result: Ok(Vec::new()), next: Ok(producer) });
@@ -187,7 +190,7 @@ pub(crate) async fn commit(
     let commit = NewCommit { id: Arc::clone(&holder.id), producer, writes, reads };
     if !is_ordered_by_journal {
         assert!(commit.reads.is_none(), "such a store refuses reads");
-        commit_replicated(&queue.requests, holder, commit, passes).await
+        commit_replicated(queue, holder, commit, topics, passes).await
     } else if is_large {
         commit_large(queue, holder, commit, caller).await
     } else {
@@ -257,7 +260,7 @@ async fn commit_large(
     let producer = begun.producer();
     let writes = begun.writes.iter_mut().map(|write| (write, Verified::Exclusive));
     let sync_by = if caller == CallMode::Blocking { SyncBy::ThisThread } else { SyncBy::GroupCommit };
-    let appended = append_records(producer, writes, sync_by).await;
+    let appended = append_records(producer, writes, sync_by, None).await;
     begun.placed = appended.placed;
     begun.result = appended.result;
 
@@ -284,11 +287,13 @@ async fn commit_large(
 /// Has the coordinator take the steps as for a Kafka client. Each step starts only when the high watermark has passed
 /// the previous step's records. Those records then survive a crash and a change of leader.
 async fn commit_replicated(
-    requests: &Requests,
+    queue: &CommitQueue,
     holder: &Holder,
     mut commit: NewCommit,
+    topics: Topics,
     passes: Vec<Pass>,
 ) -> Result<CommitOutcome> {
+    let requests = &queue.requests;
     let id = &*holder.id;
 
     // Step 1.
@@ -298,8 +303,11 @@ async fn commit_replicated(
     };
     let producer = commit.producer;
 
-    // Step 2.
-    let appended = append_records(producer, commit.writes.iter_mut().zip(guards), SyncBy::GroupCommit).await;
+    // Step 2. Even a small commit appends partition by partition, so only a claim keeps its records together. The claim
+    // ends with the last append, and so commits still overlap their waits for replication.
+    let claim = queue.admission.claim(Access::Exclusive, topics).await;
+    let writes = commit.writes.iter_mut().zip(guards);
+    let appended = append_records(producer, writes, SyncBy::GroupCommit, Some(claim)).await;
     // The positions are now in the log, where a deletion of their topic finds them. So let such a deletion proceed. It
     // must not have to wait for the caller's marker transport.
     drop(passes);
@@ -359,7 +367,7 @@ async fn prepare_retry(
 }
 
 /// Waits until readers see a commit whose markers are durable. An earlier large commit that is still open in a
-/// partition hides the records there.
+/// partition hides the records there, which can happen only in `__consumer_offsets`.
 async fn wait_until_visible(ended: BegunCommit) -> CommitOutcome {
     let next = Ok(ended.producer());
     let mut result = ended.result;

@@ -123,6 +123,19 @@ impl CommitQueue {
         }
     }
 
+    /// Waits until the commits that are queued now are in their logs.
+    ///
+    /// # Errors
+    /// The store has stopped.
+    pub(crate) async fn wait_for_queued(self: &Arc<Self>, caller: CallMode) -> Result<()> {
+        let is_busy = self.waiting.lock().is_busy;
+        if is_busy {
+            let no_reads = Box::default();
+            self.check(no_reads, caller).await?;
+        }
+        Ok(())
+    }
+
     /// Waits for the batch that is running now, if any.
     pub(crate) fn wait_for_running(&self) {
         drop(self.running.lock());

@@ -65,6 +65,11 @@ impl TopicConfig {
         self
     }
 
+    /// Removes the topic id, so that the [settings of one topic](crate::Topic::config) can create another.
+    pub fn without_id(self) -> Self {
+        Self { id: None, ..self }
+    }
+
     /// Sets one of Kafka's topic properties; [`LogConfig`] lists them.
     pub fn set(mut self, property: &str, value: impl ToString) -> Self {
         self.properties.insert(property.to_owned(), value.to_string());

@@ -30,7 +30,6 @@ pub struct StoreOptions {
     pub(crate) is_replicated: bool,
     pub(crate) is_read_only: bool,
     pub(crate) accepts_data_loss: bool,
-    pub(crate) has_strict_offsets: bool,
     /// Overrides how many producers a log always keeps decoded in memory. The others may be kept in an encoded form. A
     /// simulation lowers the number, so that it reaches that code with only a few producers.
     pub(crate) active_producers_min: Option<usize>,
@@ -55,7 +54,6 @@ impl Default for StoreOptions {
             is_replicated: false,
             is_read_only: false,
             accepts_data_loss: false,
-            has_strict_offsets: false,
             active_producers_min: None,
             on_append: None,
             producer_ids: None,
@@ -105,15 +103,6 @@ impl StoreOptions {
     /// ISR then.
     pub fn accept_data_loss(mut self) -> Self {
         self.accepts_data_loss = true;
-        self
-    }
-
-    /// Makes every read and wait fail with [`OffsetBeyondEnd`](crate::store::StoreError::OffsetBeyondEnd) if its offset
-    /// is beyond the log end offset, as after a topic was recreated or a backup restored. Without this option, such a
-    /// wait lasts until the log has grown that far. Only [`Records::beyond_end`](crate::store::Records::beyond_end)
-    /// then shows the problem.
-    pub fn strict_offsets(mut self) -> Self {
-        self.has_strict_offsets = true;
         self
     }
 

@@ -15,8 +15,8 @@ use crate::error::Error;
 use crate::io::Storage;
 pub(crate) use crate::journal::OWN_IDS_FROM;
 use crate::log::append::CoordinatorRecord;
-use crate::log::{AppendError, Log, MarkerRequest};
 use crate::log::{Damage, Opener};
+use crate::log::{Log, MarkerRequest};
 use crate::log_dir::{LogDir, LogManager, PartitionDir};
 use crate::replay::Replay;
 use crate::store::error::Result;
@@ -106,13 +106,10 @@ pub(crate) fn repair(
     let mut highest_id = known.keys().copied().max();
     let leader_epoch = |log: &Log| log.leader_epochs().latest_epoch().unwrap_or(0);
     for log in &logs {
-        let highest_id_in_log =
-            log.try_producer_state()?.snapshot_entries().map(|entry| entry.producer_id).max();
+        let highest_id_in_log = log.producer_state()?.snapshot_entries().map(|entry| entry.producer_id).max();
         highest_id = highest_id.max(highest_id_in_log);
         let markers = abort_markers(log, &stray_epochs, losses);
-        for result in log.append_markers(&markers, leader_epoch(log), now_ms)?.results {
-            result.map_err(AppendError::from)?;
-        }
+        log.append_markers(&markers, leader_epoch(log), now_ms)?;
         log.sync()?;
     }
 
@@ -156,7 +153,7 @@ fn abort_markers(
 /// The stray producers in one log. Only the store's own producer ids count, because a lower id may belong to the
 /// coordinator on another broker.
 fn strays(log: &Log, known: &HashMap<ProducerId, Known>) -> Result<Vec<Stray>, Error> {
-    let producers = log.try_producer_state()?;
+    let producers = log.producer_state()?;
     let strays = producers.snapshot_entries().filter(|entry| {
         let is_open = entry.current_txn_first_offset.is_some();
         is_ahead_of_coordinator(entry.producer_epoch, is_open, known.get(&entry.producer_id))
@@ -194,7 +191,7 @@ fn is_ahead_of_coordinator(log_epoch: i16, is_open: bool, known: Option<&Known>)
 
 /// Loads `__transaction_state`, and returns the coordinator's view of each producer.
 fn known_producers(storage: &Arc<dyn Storage>, root: &Path) -> Result<HashMap<ProducerId, Known>, Error> {
-    let loaded = Replay::open(Arc::clone(storage), [root])?.run()?;
+    let loaded = Replay::open(Arc::clone(storage), [root])?.segments_only().run()?;
     let mut known = HashMap::new();
     for partition in &loaded.partitions {
         let (transactions, _stats) = partition.loaded()?;

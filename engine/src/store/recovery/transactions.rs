@@ -90,7 +90,7 @@ fn try_finish(requests: &Requests, shard: &Shard, id: &[u8]) -> Result<bool> {
 fn raise_epochs(requests: &Requests) -> Result<bool> {
     let mut newest = None;
     for partition in requests.catalog.partitions().iter() {
-        let producers = partition.log().try_producer_state()?;
+        let producers = partition.log().producer_state()?;
         newest = newest.max(producers.snapshot_entries().map(|entry| entry.coordinator_epoch).max());
     }
     let epoch = newest.unwrap_or(0);

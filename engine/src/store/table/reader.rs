@@ -86,7 +86,9 @@ impl FoundValue {
 
     fn is_at_or_after(&self, key: &[u8], from: Offset) -> Result<bool> {
         let snapshot = &self.index.snapshot;
-        if let Some(offset) = self.recent.as_ref().and_then(|recent| snapshot.recent_offset(recent, key)) {
+        if let Some(recent) = &self.recent
+            && let Some(offset) = snapshot.recent_offset(recent, key)?
+        {
             return Ok(offset >= from);
         }
         Ok(snapshot.latest_from(key, from)?.is_some())

@@ -53,9 +53,9 @@ use crate::store::topic::record::Record;
 /// 3. The record in the partition that [`Topic::partition_for`] gave at that time is newer, or else the record in the
 ///    higher partition.
 ///
-/// If partitions were added or a table is open, compaction keeps a batch's tombstones while another partition has a
-/// value for one of their keys. Without an open table, each pass scans its partition to find out, and the other
-/// partitions too if a tombstone has expired. Retention and [`Topic::delete_records`] keep no tombstones.
+/// Compaction keeps a batch's tombstones while another partition has a value for one of their keys. Without an open
+/// table, each pass scans its partition to find out, and the other partitions too if a tombstone has expired.
+/// Retention and [`Topic::delete_records`] keep no tombstones.
 ///
 /// # Changes to the log
 ///
@@ -142,8 +142,8 @@ impl Table {
     ///
     /// Cost: a lookup in the key's default partition, [`Topic::partition_for`], and one in each partition that has any
     /// key outside its default partition. After a load it looks in all partitions, until their keys have been checked
-    /// in the background. A lookup reads a bucket in each layer of the index, and the record. If its batch is compressed
-    /// and not cached, it decompresses the whole batch.
+    /// in the background. A lookup reads a bucket in each layer of the index, and checks the CRC of the record's pages or batch.
+    /// If the batch is compressed and not cached, it decompresses the whole batch.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Region>> {
         self.value(key.as_ref())
     }
@@ -291,7 +291,7 @@ impl Table {
             Ok(())
         })?;
 
-        // Ranking a record costs a search for its batch, so that is done only if several partitions have the key.
+        // Ranking a record costs another search for its batch, so that is done only if several partitions have the key.
         if partitions_with_key > 1 {
             return Ok(self.newest(&partitions, key)?.map(|record| record.value()));
         }

@@ -3,8 +3,8 @@
 //! Compaction sees one partition at a time. If it removed such a tombstone, the key's old value in the other partition
 //! would remain, and would appear in the table again.
 //!
-//! A key usually gets into a second partition through an [addition](crate::store::topic), after which the partitioner
-//! sends some keys elsewhere. The topic records each partition's end offset at each addition.
+//! A key gets into a second partition if a writer chooses that, or through an [addition](crate::store::topic), after
+//! which the partitioner sends some keys elsewhere. The topic records each partition's end offset at each addition.
 //!
 //! The search uses a *snapshot* of each partition, which gives the latest record of each key. The snapshots come from
 //! an open table of the topic if there is one, and are otherwise loaded for this search alone.
@@ -42,11 +42,6 @@ pub(super) fn kept_tombstones(
         Some(table) => table.partitions()?.ranking.additions.clone(),
         None => Additions::default().with(partitions.values())?,
     };
-    // Without an open table, the search would have to load the partitions. That is worth it only if the topic has
-    // gained partitions, because that moves keys from one partition to another.
-    if tables.is_empty() && additions.is_empty() {
-        return Ok(KeptTombstones::None);
-    }
 
     let Some(own) = partitions.remove(&number) else { return Ok(KeptTombstones::All) };
     // The search cannot see the records after another partition's open transaction. If there was an addition since

@@ -37,10 +37,6 @@ impl Additions {
         Ok(self)
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// The partition count that the topic had after its first `additions` additions. Returns `None` if no addition
     /// followed, so that the current count applies.
     pub(crate) fn partition_count_after(&self, additions: usize) -> Option<i32> {

@@ -273,8 +273,10 @@ impl Catalog {
             && let Some(id) = config.id
             && let Some(owner) = self.topic_by_id(id).filter(|owner| owner.name != name)
         {
-            let reason =
-                format!("topic {name}: id {id} belongs to topic {}; omit it to get a new one", owner.name);
+            let reason = format!(
+                "topic {name}: id {id} belongs to topic {}; omit it, or call `without_id`, to get a new one",
+                owner.name
+            );
             return Err(StoreError::InvalidConfig(reason));
         }
 

@@ -221,8 +221,7 @@ impl Partition {
     ///
     /// # Errors
     /// [`StoreError::NotLeader`] if the role changes; [`StoreError::UnknownPartition`] if the topic is deleted; the
-    /// error that stopped the store; [`StoreError::OffsetBeyondEnd`] with
-    /// [`strict_offsets`](crate::store::StoreOptions::strict_offsets).
+    /// error that stopped the store; [`StoreError::OffsetBeyondEnd`] if `offset` is beyond the log end offset.
     pub async fn wait_for(&self, offset: Offset, isolation: Isolation) -> Result<()> {
         self.wait_as_reader(offset, offset, isolation).await
     }

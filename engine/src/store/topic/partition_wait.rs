@@ -15,8 +15,7 @@ use crate::types::Offset;
 
 impl Partition {
     /// Waits until `offset` can be fetched. `reader` is the offset that the user asked for, which must not be beyond
-    /// the log's end if offsets are strict. `offset` is higher if the caller has since skipped markers or aborted
-    /// records.
+    /// the log's end. `offset` is higher if the caller has since skipped markers or aborted records.
     pub(crate) async fn wait_as_reader(
         &self,
         reader: Offset,
@@ -37,9 +36,9 @@ impl Partition {
         wait.await.and(checked)
     }
 
-    /// With strict offsets, refuses a reader's offset that is beyond the end of the log.
+    /// Refuses a reader's offset that is beyond the end of the log. Such a reader would skip the records up to it.
     pub(crate) fn check_reader(&self, offset: Offset, offsets: LogOffsets) -> Result<()> {
-        if self.0.context.options.has_strict_offsets && offset > offsets.log_end_offset {
+        if offset > offsets.log_end_offset {
             let partition = self.topic_partition().clone();
             return Err(StoreError::OffsetBeyondEnd {
                 partition,

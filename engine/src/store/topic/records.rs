@@ -28,7 +28,6 @@ pub struct Records {
     /// The offset at which the iteration ends, exclusive.
     end: i64,
     removed: Option<Range<i64>>,
-    beyond_end: Option<i64>,
 }
 
 impl Records {
@@ -39,13 +38,6 @@ impl Records {
     /// [`next_offset`](Self::next_offset), not at a record's offset plus one.
     pub fn removed(&self) -> Option<Range<i64>> {
         self.removed.clone()
-    }
-
-    /// The log end offset, if the requested range starts beyond it. Such a reader gets no records, but has not caught
-    /// up: its offset is from before the topic was recreated, restored or truncated.
-    /// [`strict_offsets`](crate::store::StoreOptions::strict_offsets) makes this an error, also in waits.
-    pub fn beyond_end(&self) -> Option<i64> {
-        self.beyond_end
     }
 
     /// Returns the offset at which to continue after the records so far. It skips the markers and aborted records that
@@ -61,7 +53,6 @@ impl Records {
         Self {
             decoded: DecodedRecords::default(),
             error: None,
-            beyond_end: source.beyond_end().map(|end| end.0),
             source: Some(source),
             count: 0,
             next_offset: offsets.start,

@@ -57,10 +57,10 @@ impl Topic {
         self.state.config.read().partitions
     }
 
-    /// The current settings, without the [id](Self::id), so that they can configure another topic. **A replica
-    /// needs the id too:** add it with [`TopicConfig::id`].
+    /// The current settings with the [id](Self::id), as a replica needs them. For another topic, use
+    /// [`TopicConfig::without_id`].
     pub fn config(&self) -> TopicConfig {
-        TopicConfig { id: None, ..self.state.config.read().clone() }
+        self.state.config.read().clone()
     }
 
     /// Returns the partition that Kafka's Java producer picks for a key. It changes with the partition count.
@@ -106,11 +106,11 @@ impl Topic {
 
     /// Iterates over a snapshot of a partition's committed records in a range of offsets. Offsets have gaps for
     /// markers, aborted records and records that were compacted or deleted. [`Records::removed`] tells whether
-    /// retention has deleted the start of the range, and [`Records::beyond_end`] whether the log ends before it.
+    /// retention has deleted the start of the range.
     ///
     /// # Errors
-    /// [`StoreError::UnknownPartition`]; [`StoreError::Closed`]; [`StoreError::OffsetBeyondEnd`] with
-    /// [`strict_offsets`](crate::store::StoreOptions::strict_offsets).
+    /// [`StoreError::UnknownPartition`]; [`StoreError::Closed`]; [`StoreError::OffsetBeyondEnd`] if the range starts
+    /// beyond the log's end.
     pub fn read_committed(&self, partition: i32, offsets: impl RangeBounds<i64>) -> Result<Records> {
         if self.engine.context().is_closed() {
             return Err(StoreError::Closed);
@@ -141,8 +141,7 @@ impl Topic {
     ///
     /// # Errors
     /// [`StoreError::UnknownPartition`], also if the topic is deleted during the wait; the error that stopped the
-    /// store. An offset beyond the log's end is waited for, unless
-    /// [`strict_offsets`](crate::store::StoreOptions::strict_offsets) makes that [`StoreError::OffsetBeyondEnd`].
+    /// store; [`StoreError::OffsetBeyondEnd`] for an offset beyond the log's end. To wait for new records, pass the end.
     pub fn wait(&self, partition: i32, offset: i64, timeout: Duration) -> Result<bool> {
         match block_for(self.wait_async(partition, offset), timeout) {
             Some(result) => result.map(|()| true),
@@ -157,7 +156,8 @@ impl Topic {
         let mut offset = requested;
         loop {
             partition.wait_as_reader(requested, offset, ReadCommitted).await?;
-            let mut records = partition.log().records(offset, ReadCommitted);
+            // After a concurrent truncation, the next wait reports an offset that is beyond the end.
+            let mut records = partition.log().view().into_records(offset, ReadCommitted);
             if records.next()?.is_some() {
                 return Ok(());
             }
@@ -236,7 +236,7 @@ impl Topic {
         // Readers see the deletion before it is durable, and a commit must not depend on a deletion that a crash could
         // undo. This claim makes the commits that have read the topic wait until the call ends.
         let topics = Topics::from([self.state.serial]);
-        let _claim = block_on(self.engine.commits.admission.claim(Access::Large, topics));
+        let _claim = block_on(self.engine.commits.admission.claim(Access::Deletion, topics));
         let _maintaining = self.engine.maintaining.read();
         self.engine.context().check()?;
         let partition = self.partition(partition)?;

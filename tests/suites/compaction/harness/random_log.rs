@@ -85,7 +85,7 @@ pub(crate) struct BatchEnd {
 
 /// Returns the position of each producer, by producer id.
 pub(crate) fn producers(log: &Log) -> BTreeMap<i64, ProducerPosition> {
-    let producers = log.producer_state();
+    let producers = log.producer_state().unwrap();
     let positions = producers.entries().map(|entry| {
         let last_batch = entry.last_batch().map(|last| BatchEnd {
             offset: last.metadata.last_offset.0,
@@ -98,7 +98,7 @@ pub(crate) fn producers(log: &Log) -> BTreeMap<i64, ProducerPosition> {
 
 /// Captures the input of a pass for the reference model.
 pub(crate) fn pass_input(log: &Log, range: CleaningRange, now_ms: i64, keys_max: usize) -> PassInput {
-    let producers = log.producer_state();
+    let producers = log.producer_state().unwrap();
     let last_records = producers.entries().map(|entry| {
         let last = entry.last_batch().map(|batch| batch.metadata.last_offset.0);
         (entry.producer_id().0, (last, entry.producer_epoch()))

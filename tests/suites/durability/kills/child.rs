@@ -271,7 +271,7 @@ impl Child {
                 continue;
             }
 
-            let producers = log.producer_state();
+            let producers = log.producer_state().unwrap();
             let last = producers.entry(ProducerId(producer_id)).and_then(|entry| entry.last_batch().copied());
             let sequence = last.map_or(0, |last| i64::from(last.metadata.last_sequence) + 1);
             let (operation, first_offset) = self.send(&[next_batch(producer_id, sequence)]);

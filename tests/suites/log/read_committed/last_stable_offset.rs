@@ -131,7 +131,7 @@ fn an_aborted_transaction_is_stable_after_any_restart() {
             let log = restart(&dir, log, &every_batch(), how, None);
             replicate(&log);
             assert_eq!(log.last_stable_offset(), Offset(2));
-            assert_eq!(log.producer_state().first_unstable_offset(), None);
+            assert_eq!(log.producer_state().unwrap().first_unstable_offset(), None);
         }
     }
 }

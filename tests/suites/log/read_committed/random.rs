@@ -122,7 +122,7 @@ impl Run {
     fn stable(&self) -> i64 {
         match self.bug {
             Some(Bug::EarlyMarkers) => {
-                let open = self.log().producer_state().first_undecided_offset();
+                let open = self.log().producer_state().unwrap().first_undecided_offset();
                 let Partition { start, high_watermark, .. } = *self.model();
                 open.map_or(high_watermark, |open| open.0.clamp(start, high_watermark))
             }

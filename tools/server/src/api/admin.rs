@@ -119,7 +119,7 @@ pub(super) fn describe_producers(
             let response = PartitionResponse::default().with_partition_index(index);
             // Followers answer too, which lets `--broker-id` compare replicas.
             let partition = context.broker.partition(lookup_name(&topic.name), index);
-            match partition.and_then(|partition| Ok(partition.log().try_producer_state()?)) {
+            match partition.and_then(|partition| Ok(partition.log().producer_state()?)) {
                 Ok(state) => response.with_active_producers(state.entries().map(producer_state).collect()),
                 Err(error) => response.with_error_code(error.error_code()),
             }

@@ -143,14 +143,14 @@ fn adopt(
 }
 
 fn max_epoch(log: &Log) -> Result<i32> {
-    let coordinator = log.try_producer_state()?.entries().map(|entry| entry.coordinator_epoch()).max();
+    let coordinator = log.producer_state()?.entries().map(|entry| entry.coordinator_epoch()).max();
     Ok(coordinator.max(log.leader_epochs().latest_epoch()).unwrap_or(0))
 }
 
 /// The highest producer id that a log knows, or −1 if it knows none.
 fn max_producer_id(log: &Log) -> Result<i64> {
     let mut max = log
-        .try_producer_state()?
+        .producer_state()?
         .entries()
         .map(|entry| entry.producer_id().0)
         .filter(|id| *id < PRODUCER_ID_MAX)

@@ -296,12 +296,7 @@ fn abort(
 
     let marker = abort_marker(&transaction);
     let added = stopped.append_markers(&[MarkerRequest { marker, transaction_version: 0 }], now_ms())?;
-    let offset = match added.results.into_iter().next() {
-        Some(Ok(offset)) => Some(offset),
-        Some(Err(rejection)) => return Err(AppendError::from(rejection).into()),
-        None => None,
-    };
-    let (Some(offset), Some(segment)) = (offset, added.segment) else {
+    let (Some(&offset), Some(segment)) = (added.marker_offsets.first(), added.segment) else {
         return Err(Failure::Input("the log rejected the marker".to_owned()).into());
     };
     let leader_epoch = added.leader_epoch;

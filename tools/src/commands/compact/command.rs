@@ -432,6 +432,7 @@ impl CompactionRun<'_> {
             return Ok(None);
         }
         let replay = redrive::replay(root)?
+            .skip_refused()
             .partitions(numbers)
             .limits(self.cleaning.limits.clone())
             .threads(self.phases.threads)

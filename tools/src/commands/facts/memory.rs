@@ -129,7 +129,8 @@ impl Comparison<'_> {
     fn remove_logged(&self, mirror: &Path, keys: &mut Keys) -> Result<(), Failure> {
         let threads = threads_or_cores(None);
         for (&partition, &start) in self.starts {
-            let replay = redrive::replay(mirror)?.topic(self.of.topic()).partitions([partition]);
+            let replay =
+                redrive::replay(mirror)?.skip_refused().topic(self.of.topic()).partitions([partition]);
             let replay =
                 replay.threads(threads).memory_budget_by_threads(|threads| map_budget(None, threads));
             let refused = |error: &redrive::Error| Failure::Input(error.to_string());

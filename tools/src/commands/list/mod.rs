@@ -120,7 +120,7 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
             view.write_head(out, "transactions")?;
         }
         let rows = write_rows(out)?;
-        let ids = load.loaded.maps().map(|map| map.len() as u64).sum();
+        let ids = load.id_counts().sum();
         match args.format {
             Format::Text => writeln!(out, "{} of {}", count(rows as u64), counted(ids, "id")),
             Format::Json => writeln!(out, "]}}"),

@@ -112,11 +112,7 @@ impl ReplayedPartitionJson {
             partition: outcome.topic_partition.partition,
             outcome: if outcome.result.is_ok() { "loaded" } else { "refused" },
             directory: path_text(outcome.directory.as_os_str()),
-            loaded: outcome
-                .result
-                .as_ref()
-                .ok()
-                .map(|(map, stats)| LoadedJson::new(outcome, map.len(), stats)),
+            loaded: outcome.stats().map(|stats| LoadedJson::new(outcome, stats.by_state.total(), stats)),
             error: outcome.error().map(ErrorJson::from),
             notices: outcome.notices.iter().map(NoticeJson::from).collect(),
         }

@@ -30,7 +30,7 @@ impl Totals {
     pub(crate) fn of(loaded: &Loaded) -> Self {
         let mut totals = Self { by_state: named(&StateCounts::default()), ..Self::default() };
         for outcome in &loaded.partitions {
-            let Ok((map, stats)) = &outcome.result else {
+            let Some(stats) = outcome.stats() else {
                 totals.refused += 1;
                 continue;
             };
@@ -38,7 +38,7 @@ impl Totals {
             totals.bytes += stats.bytes;
             totals.batches += stats.batches;
             totals.records += stats.records;
-            totals.ids += map.len() as u64;
+            totals.ids += stats.by_state.total() as u64;
             totals.tombstones += stats.tombstones;
             totals.unknown_records += stats.unknown_records;
             totals.control_batches += stats.control_batches;

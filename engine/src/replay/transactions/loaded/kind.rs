@@ -85,6 +85,14 @@ impl LogKind for TransactionLog {
         })
     }
 
+    fn into_error(outcome: Arc<ReplayedPartition>) -> Option<Error> {
+        match Arc::try_unwrap(outcome) {
+            Ok(outcome) => outcome.result.err(),
+            // An observer has kept the outcome, so only its message can be copied.
+            Err(shared) => shared.loaded().err(),
+        }
+    }
+
     fn summary(outcome: &Self::Outcome) -> OutcomeSummary<'_> {
         let result = outcome.result.as_ref().map(|(_, stats)| (stats.by_state.total(), stats));
         OutcomeSummary { partition: &outcome.topic_partition, result }

@@ -58,24 +58,28 @@ impl PartitionMap {
     }
 
     /// Number of ids: the total of [`by_state`](Self::by_state).
-    pub fn len(&self) -> usize {
-        self.by_state().total()
+    ///
+    /// # Errors
+    /// As [`by_state`](Self::by_state).
+    pub fn len(&self) -> Result<usize, Error> {
+        Ok(self.by_state()?.total())
     }
 
     /// Whether there are no ids.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
+    ///
+    /// # Errors
+    /// As [`by_state`](Self::by_state).
+    pub fn is_empty(&self) -> Result<bool, Error> {
+        Ok(self.len()? == 0)
     }
 
     /// Number of ids whose newest record is a tombstone. [`len`](Self::len) does not count them. A checkpoint does not
-    /// store them, so a map that was loaded from one replays the log, and returns 0 if that fails.
-    pub fn tombstones(&self) -> usize {
-        self.stack().whole().map_or(0, |layer| layer.index.len() - layer.counts.total())
-    }
-
-    /// Number of ids in each state. If [`try_by_state`](Self::try_by_state) fails, the counts as of the checkpoint.
-    pub fn by_state(&self) -> StateCounts {
-        self.try_by_state().unwrap_or_else(|_| self.stack().bottom_summary().counts)
+    /// store them, so a map that was loaded from one replays the log.
+    ///
+    /// # Errors
+    /// As [`by_state`](Self::by_state).
+    pub fn tombstones(&self) -> Result<usize, Error> {
+        self.stack().whole().map(|layer| layer.index.len() - layer.counts.total())
     }
 
     /// Number of ids in each state, computed now if [`Replay::counts_states`](crate::replay::Replay::counts_states)
@@ -83,7 +87,7 @@ impl PartitionMap {
     ///
     /// # Errors
     /// The errors of a load, and only if the map was loaded from a checkpoint.
-    pub fn try_by_state(&self) -> Result<StateCounts, Error> {
+    pub fn by_state(&self) -> Result<StateCounts, Error> {
         Ok(self.stack().summary(LogAccess::Positioned)?.counts)
     }
 
@@ -116,11 +120,10 @@ impl PartitionMap {
     /// use rayon::prelude::*;
     ///
     /// # let loaded = redrive::replay("../tests/fixtures/txn-state-50")?.run()?;
-    /// assert!(loaded.is_complete());
     /// for map in loaded.maps() {
     ///     let decoded = map.par_iter()?.map(|entry| entry.map(|entry| entry.metadata()));
     ///     let all = decoded.collect::<Result<Vec<_>, _>>()?;
-    ///     assert_eq!(all.len(), map.len());
+    ///     assert_eq!(all.len(), map.len()?);
     /// }
     /// # Ok::<(), redrive::Error>(())
     /// ```
@@ -181,7 +184,6 @@ impl PartitionMap {
     /// ```
     /// # use redrive::transaction_log::TransactionState::Ongoing;
     /// # let loaded = redrive::replay("../tests/fixtures/txn-state-50")?.run()?;
-    /// assert!(loaded.is_complete());
     /// for map in loaded.maps() {
     ///     let open = map.select(&[Ongoing], |entry| entry.id().starts_with("acct-"))?;
     ///     open.range(0..10).for_each(|entry| println!("{}", entry.id()));

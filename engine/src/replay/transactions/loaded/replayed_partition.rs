@@ -15,6 +15,7 @@ use crate::error::Error;
 use crate::io::{Cache, Storage};
 use crate::log_dir::Notice;
 use crate::machine::cpu::CpuPath;
+use crate::replay::omissions::Omission;
 use crate::replay::transactions::query::{LogAccess, TransactionEntry};
 use crate::replay::transactions::resume::base_checkpoint;
 use crate::scan::checkpoint::{CheckpointStatus, Checkpoints};
@@ -223,12 +224,13 @@ impl ReplayedPartition {
 /// The result of a load: an outcome for every requested partition.
 #[derive(Debug)]
 #[non_exhaustive]
-#[must_use = "a partition may have been refused; check `is_complete`"]
 pub struct Loaded {
     /// The topic.
     pub topic: String,
     /// Outcomes by partition number.
     pub partitions: Vec<Arc<ReplayedPartition>>,
+    /// The records that are not in the segments. Empty without [`skip_refused`](crate::replay::Replay::skip_refused).
+    pub omissions: Vec<Omission>,
     /// Notices about the log directories, such as ignored entries.
     pub notices: Vec<Notice>,
     /// Number of worker threads.
@@ -282,7 +284,8 @@ impl Loaded {
     /// partitions have the id, which no broker writes, the lowest-numbered one wins.
     ///
     /// # Errors
-    /// [`Error::Incomplete`] if the id was not found and a partition was refused; the errors of [`PartitionMap::get`].
+    /// [`Error::Incomplete`] if the id was not found, and a partition was refused or has an omission; the errors of
+    /// [`PartitionMap::get`].
     pub fn get(&self, id: impl AsRef<[u8]>) -> Result<Option<TransactionEntry>, Error> {
         let id = id.as_ref();
         for map in self.maps() {
@@ -290,12 +293,13 @@ impl Loaded {
                 return Ok(Some(entry));
             }
         }
-        let partitions: Vec<_> = self.refused().map(|outcome| outcome.topic_partition.clone()).collect();
+        let refused = self.refused().map(|outcome| &outcome.topic_partition);
+        let omitted = self.omissions.iter().flat_map(|omission| &omission.partitions);
+        let partitions: Vec<_> = refused.chain(omitted).cloned().collect();
         if partitions.is_empty() { Ok(None) } else { Err(Error::Incomplete { partitions }) }
     }
 
     /// Entries in PrepareCommit and PrepareAbort of all loaded partitions, in no order across partitions.
-    /// **Refused partitions are left out without an error,** so check [`is_complete`](Self::is_complete) first.
     ///
     /// Ends a partition after an error, as [`PartitionMap::iter`] does. If there are many entries, the call reads up to
     /// about 32 MiB of them ahead, on at most as many [`threads`](Self::threads) as the load had.
@@ -304,18 +308,19 @@ impl Loaded {
         pending::read(loaded.collect(), self.threads).flatten()
     }
 
-    /// Partitions that were refused.
+    /// Partitions that were refused. There are none without [`skip_refused`](crate::replay::Replay::skip_refused).
     pub fn refused(&self) -> impl Iterator<Item = &Arc<ReplayedPartition>> {
         self.partitions.iter().filter(|outcome| outcome.result.is_err())
     }
 
-    /// Whether every partition was loaded, and nothing was skipped in it.
+    /// Whether no partition was refused, and no record skipped or omitted. That always holds for a load that is neither
+    /// [lenient](crate::replay::Replay::lenient) nor [partial](crate::replay::Replay::skip_refused).
     pub fn is_complete(&self) -> bool {
-        self.partitions.iter().all(|outcome| outcome.stats().is_some_and(|stats| !stats.skipped.any()))
+        self.omissions.is_empty()
+            && self.partitions.iter().all(|outcome| outcome.stats().is_some_and(|stats| !stats.skipped.any()))
     }
 
     /// The maps of the loaded partitions.
-    /// **Refused partitions are left out without an error,** so check [`is_complete`](Self::is_complete) first.
     pub fn maps(&self) -> impl Iterator<Item = &PartitionMap> {
         self.partitions.iter().filter_map(|outcome| outcome.map())
     }

@@ -349,7 +349,7 @@ impl Stack {
     }
 
     /// The totals of the bottom.
-    pub(crate) fn bottom_summary(&self) -> MapTotals {
+    fn bottom_summary(&self) -> MapTotals {
         match self.checkpoint().map(|checkpoint| &checkpoint.image.header) {
             Some(header) => {
                 MapTotals { counts: StateCounts(header.ids), live_bytes: Some(header.live_bytes) }

@@ -78,9 +78,9 @@ impl Scanner<'_> {
             Some(ScanJob::new(&outcome.topic_partition, result, log.as_ref(), loaded.io, loaded.is_moving))
         });
 
-        let counter_bytes = counter_bytes(bound_bytes(), loaded.maps().map(|map| map.len() as u64).sum());
+        let counter_bytes = counter_bytes(bound_bytes(), load.id_counts().sum());
         let memory = |job: &ScanJob<'_, PartitionMap>| {
-            let superseded = job.stats.records.saturating_sub(job.map.len() as u64);
+            let superseded = job.stats.records.saturating_sub(job.stats.by_state.total() as u64);
             2 * job.stats.map_bytes + Counters::bytes_max(superseded).min(counter_bytes)
         };
         self.each(jobs.collect(), memory, |job| self.scan_transactions(load, job, counter_bytes))
@@ -127,7 +127,7 @@ impl Scanner<'_> {
     }
 
     fn scan_transactions(&self, load: &Load, job: &ScanJob<'_, PartitionMap>, counter_bytes: u64) -> Scan {
-        let &ScanJob { name, map, stats, .. } = job;
+        let &ScanJob { name, stats, .. } = job;
         let started = Instant::now();
         let mut scan = Scan { partition: name.partition, ..Scan::default() };
 
@@ -140,7 +140,12 @@ impl Scanner<'_> {
         scan.error = read.err().map(|error| format!("{name}: {error}"));
         scan.decode = started.elapsed();
         let counted = scan.latest.work + scan.history.cleanable + scan.history.active;
-        scan.work = Work { records: stats.records, bytes: stats.bytes, ids: map.len() as u64, ..counted };
+        scan.work = Work {
+            records: stats.records,
+            bytes: stats.bytes,
+            ids: stats.by_state.total() as u64,
+            ..counted
+        };
         scan
     }
 

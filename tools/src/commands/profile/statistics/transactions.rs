@@ -259,8 +259,8 @@ pub(crate) fn read_latest(
     context: &Context<'_>,
 ) -> Result<(LiveRecordStats, LiveOffsets), Error> {
     let mut pass = LatestPass::new(partition, context);
-    let mut live =
-        LiveOffsets { offsets: Vec::with_capacity(map.len()), groups: Vec::with_capacity(map.len()) };
+    let ids = map.len()?;
+    let mut live = LiveOffsets { offsets: Vec::with_capacity(ids), groups: Vec::with_capacity(ids) };
     map.for_each(&TransactionState::ALL, |entry| {
         let group = pass.latest.groups.index(entry.stored_id());
         pass.add(entry, group);
