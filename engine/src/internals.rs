@@ -16,7 +16,6 @@ pub use crate::coordinator::markers::{MarkerChannels, MarkerStats};
 pub use crate::coordinator::state_machine::{exhausted_epoch, is_valid_transition, known, transactional_id};
 pub use crate::inspect::assignment::topic_ids_in;
 pub use crate::inspect::batches::{BatchRange, PrefetchingRecords};
-pub use crate::inspect::causes::{is_data_error, is_data_error_message};
 pub use crate::inspect::server_nodes::is_replicated_by_servers;
 pub use crate::inspect::truncations::truncations;
 pub use crate::io::crash::Sabotage;
@@ -32,6 +31,7 @@ pub use crate::log_dir::changed_files::{ChangeTracker, FileChange};
 pub use crate::log_dir::files::identity::java_properties;
 pub use crate::log_dir::journal_recovery::mark_compacted_copy;
 pub use crate::log_dir::manager::open_for_recovery;
+pub use crate::machine::acl::has_acl;
 pub use crate::machine::lease::{FileUsers, is_open_elsewhere};
 pub use crate::machine::mapping::evict_file;
 pub use crate::machine::memory::{free_container_memory, memory_limit};
@@ -39,7 +39,7 @@ pub use crate::machine::memory_bound::{
     BoundedAllocator, bound_memory, lift_memory_bound, memory_headroom, refuse_if_bounded,
 };
 pub use crate::machine::residency::{exact_residency, has_seccomp_filter};
-pub use crate::machine::signals::is_signal_ignored;
+pub use crate::machine::signals::{exit_on_bus_error, is_signal_ignored};
 pub use crate::machine::sync::set_preemption_hook;
 pub use crate::machine::uring::probe as probe_uring;
 pub use crate::offsets_log::load_check::{LoadCheck, LoadEffect, LoadFailure};
@@ -80,6 +80,16 @@ pub fn clean_fastest(
     now_ms: i64,
 ) -> Result<crate::compaction::CleaningReport, crate::Error> {
     cleaner.clean_fastest(log, range, now_ms, &|_| std::ops::ControlFlow::Continue(()))
+}
+
+/// Returns an [`Error::Unsupported`](crate::Error::Unsupported) for a limit or a missing codec.
+pub fn unsupported(
+    path: std::path::PathBuf,
+    offset: crate::types::Offset,
+    position: u64,
+    reason: String,
+) -> crate::Error {
+    crate::Error::unsupported(path, offset, position, reason)
 }
 
 /// Returns a handle for one request of the transactional id `id`. That request counts as having arrived now, and not at its

@@ -8,18 +8,17 @@ use std::io;
 use std::path::Path;
 
 use redrive::Error;
-use redrive::internals::{is_data_error, is_data_error_message};
 
 /// The result of a command that ran to completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
-    /// No problem was found: exit status 0.
+    /// The answer is whole and current, and shows no problem: exit status 0.
     Fine,
     /// The input has a problem: exit status 1.
     FoundWrong,
     /// The command reported invalid usage: exit status 2.
     BadUsage,
-    /// The command reported unreadable input: exit status 3.
+    /// The input is unreadable, or not enough for a whole answer: exit status 3.
     Unreadable,
 }
 
@@ -36,12 +35,17 @@ impl Status {
 
     /// The status for an error that has refused one partition. A limit or a failed read is no problem in the data.
     pub(crate) fn of_error(error: &Error) -> Self {
-        if is_data_error(error) { Self::FoundWrong } else { Self::Unreadable }
+        Self::of_cause(error.is_data_error())
     }
 
-    /// Like [`Self::of_error`], for an error that is known only by its message.
-    pub(crate) fn of_message(message: &str) -> Self {
-        if is_data_error_message(message) { Self::FoundWrong } else { Self::Unreadable }
+    /// Like [`Self::of_error`], given the result of [`Error::is_data_error`].
+    pub(crate) fn of_cause(is_data_error: bool) -> Self {
+        if is_data_error { Self::FoundWrong } else { Self::Unreadable }
+    }
+
+    /// This status, or `other` if this is [`Self::Fine`]. A doubt should not hide a problem that is certain.
+    pub(crate) fn or(self, other: Self) -> Self {
+        if self == Self::Fine { other } else { self }
     }
 
     /// Of two statuses, returns that with the higher exit status.

@@ -119,6 +119,7 @@ pub enum Error {
     },
     /// The data may be valid, but this build cannot read it.
     #[error("{} at offset {offset}, byte {position}: {reason}", path.display())]
+    #[non_exhaustive]
     Unsupported {
         /// The file.
         path: PathBuf,
@@ -128,6 +129,8 @@ pub enum Error {
         position: u64,
         /// The unsupported feature.
         reason: String,
+        /// Whether the cause is a record version that Kafka cannot load either, and not a limit or a missing codec.
+        is_unknown_version: bool,
     },
 
     // ---- remove the cause and retry ----
@@ -398,6 +401,22 @@ impl Error {
         }
     }
 
+    /// Builds an [`Unsupported`](Self::Unsupported) error for something that only this build or its limits lack.
+    pub(crate) fn unsupported(path: PathBuf, offset: Offset, position: u64, reason: String) -> Self {
+        Self::Unsupported { path, offset, position, reason, is_unknown_version: false }
+    }
+
+    /// Whether the cause is in the stored data, and so calls for a repair. It is not for a wrong argument, a limit, a
+    /// failed system call, or a file that has changed under its reader.
+    pub fn is_data_error(&self) -> bool {
+        match self {
+            Self::Unsupported { is_unknown_version, .. } => *is_unknown_version,
+            Self::Refused { cause, .. } => cause.is_data_error(),
+            Self::Changed { .. } => false,
+            _ => self.io_kind() == io::ErrorKind::InvalidData,
+        }
+    }
+
     /// Whether the failed call cannot have changed a file. That is so if file descriptors ran out, or if the call was
     /// an open, a read, a mapping or a listing. `EIO` never counts, because it shows that the disk is failing.
     pub(crate) fn is_transient(&self) -> bool {
@@ -467,7 +486,7 @@ impl Corruption {
             Self { path, offset, position, reason: Reason::Compression(fault), .. }
                 if fault.is_unsupported() =>
             {
-                Error::Unsupported { path, offset, position, reason: fault.to_string() }
+                Error::unsupported(path, offset, position, fault.to_string())
             }
             corruption => Error::Corrupt(Box::new(corruption)),
         }

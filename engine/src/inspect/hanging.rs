@@ -48,7 +48,7 @@ pub struct CheckedReplica {
     pub partition: PartitionDir,
     /// Its offsets.
     pub offsets: LogOffsets,
-    /// Why it could be read only in part, if so.
+    /// The corruption or loss because of which it could be read only in part, if any.
     pub damage: Option<String>,
 }
 

@@ -17,8 +17,14 @@ pub enum MarkerState {
     Checked(Completion),
     /// The partition is not among the inputs.
     Absent,
-    /// The partition is unreadable or incomplete, for this reason.
-    Unreadable(String),
+    /// The partition is unreadable or incomplete.
+    #[non_exhaustive]
+    Unreadable {
+        /// The error's message.
+        reason: String,
+        /// Whether the cause is in the data, as for [`Error::is_data_error`].
+        is_data_error: bool,
+    },
 }
 
 impl Inspector {
@@ -55,8 +61,13 @@ impl Inspector {
             for (index, number) in waiting[&name].iter().enumerate() {
                 let state = match read.as_ref().map(|lookup| (lookup.found[index], &lookup.damage)) {
                     Ok((found @ Completion::Written(_), _) | (found, None)) => MarkerState::Checked(found),
-                    Ok((_, Some(damage))) => MarkerState::Unreadable(damage.clone()),
-                    Err(error) => MarkerState::Unreadable(error.to_string()),
+                    Ok((_, Some(damage))) => {
+                        MarkerState::Unreadable { reason: damage.clone(), is_data_error: true }
+                    }
+                    Err(error) => MarkerState::Unreadable {
+                        reason: error.to_string(),
+                        is_data_error: error.is_data_error(),
+                    },
                 };
                 markers[*number].insert(name.clone(), state);
             }

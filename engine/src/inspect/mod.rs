@@ -32,7 +32,6 @@
 // `verify` checks the files, and `cross_check` adds that comparison to it.
 pub(crate) mod assignment;
 pub(crate) mod batches;
-pub(crate) mod causes;
 mod compat;
 mod contents;
 mod coordinators;

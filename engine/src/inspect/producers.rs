@@ -65,14 +65,18 @@ impl ReplicaRead for Producers<'_> {
     }
 }
 
-/// Opens a log, with the reason why it is incomplete, if it is.
+/// Opens a log, with the damage that has left it incomplete, if any. A check that cannot run is an error, not damage.
 pub(super) fn open_log(dir: &LogDir, partition: &PartitionDir) -> Result<(LogCopy, Option<String>), Error> {
     let copy = dir.open_log(partition)?;
     // A torn tail is normal after a crash, so it does not count as damage.
     let corruption = truncations(&copy).find(|(_, is_torn)| !is_torn);
     let damage = match corruption {
         Some((message, _)) => Some(message),
-        None => dir.check_complete(partition).err().map(|error| error.to_string()),
+        None => match dir.check_complete(partition) {
+            Ok(()) => None,
+            Err(error) if error.is_data_error() => Some(error.to_string()),
+            Err(error) => return Err(error),
+        },
     };
     Ok((copy, damage))
 }

@@ -217,7 +217,7 @@ fn corrupt(log: &LogView, segment: usize, fault: ConsumeError) -> Error {
     let position = fault.position as u64;
     if let ConsumeErrorKind::Frame(FrameError::Magic { magic: magic @ (0 | 1) }) = fault.what {
         let reason = format!("message format {magic} is not supported for consuming records");
-        return Error::Unsupported { path, offset, position, reason };
+        return Error::unsupported(path, offset, position, reason);
     }
     Corruption {
         path,

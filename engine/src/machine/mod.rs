@@ -7,6 +7,7 @@
 //! allocate their tables, `mapping`, `uring` and `residency` read files, `sending` passes them to sockets, `lease`
 //! finds their other users, and `deleted` shortens them. The `*_probe` files are for tests.
 
+pub(crate) mod acl;
 #[cfg(target_arch = "x86_64")]
 mod clmul;
 pub(crate) mod counted;

@@ -215,7 +215,8 @@ impl<'a, C: Covered> PartitionJob<'a, C> {
         let reason = missing.to_string();
         // The list is bounded, so make space for this entry.
         stats.skipped.places.truncate(Skipped::PLACES_MAX - 1);
-        stats.skipped.places.push(SkippedRange { path: missing.directory, offset, position: 0, reason });
+        let path = missing.directory;
+        stats.skipped.places.push(SkippedRange { path, offset, position: 0, reason, is_data_error: true });
         Ok(())
     }
 

@@ -68,7 +68,10 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         let Problem { fault, offset, position, record_name, .. } = problem;
         let path = reader.path().to_path_buf();
         match fault {
-            ScanError::Unsupported(reason) => Error::Unsupported { path, offset, position, reason },
+            ScanError::Unsupported(reason) => Error::unsupported(path, offset, position, reason),
+            ScanError::UnknownVersion(reason) => {
+                Error::Unsupported { path, offset, position, reason, is_unknown_version: true }
+            }
             ScanError::Corrupt(reason) => {
                 let broker =
                     self.broker_view(reader, index, position, &reason).unwrap_or(BrokerView::Unknown);
@@ -159,7 +162,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
 
         self.scan.stats.skipped.bytes += resume_at - problem.position;
         self.meter.add(resume_at - problem.position, 0);
-        self.scan.record_skip(reader.path(), problem.offset, problem.position, problem.fault.to_string());
+        self.scan.record_skip(reader.path(), problem.offset, problem.position, &problem.fault);
         reader.skip_to(resume_at);
         Ok(())
     }

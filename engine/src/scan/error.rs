@@ -5,7 +5,17 @@ use crate::error::Reason;
 /// Why a batch or record cannot be used.
 pub(crate) enum ScanError {
     Corrupt(Reason),
+    /// A limit, or a codec that this build lacks.
     Unsupported(String),
+    /// A record version that Kafka cannot load either.
+    UnknownVersion(String),
+}
+
+impl ScanError {
+    /// As [`Error::is_data_error`](crate::Error::is_data_error).
+    pub(crate) fn is_data_error(&self) -> bool {
+        !matches!(self, Self::Unsupported(_))
+    }
 }
 
 impl<R: Into<Reason>> From<R> for ScanError {
@@ -18,7 +28,7 @@ impl std::fmt::Display for ScanError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Corrupt(reason) => reason.fmt(f),
-            Self::Unsupported(reason) => f.write_str(reason),
+            Self::Unsupported(reason) | Self::UnknownVersion(reason) => f.write_str(reason),
         }
     }
 }

@@ -431,7 +431,8 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             // The first scan ignored the records below the start offset, so read the log again.
             drop(slow_path);
             let mut slow_path = self.rescan(listing.segments[0].base_offset)?;
-            let skipped = SkippedRange { path, offset, position, reason: reason.to_string() };
+            let skipped =
+                SkippedRange { path, offset, position, reason: reason.to_string(), is_data_error: true };
             slow_path.scan.stats.skipped.places.push(skipped);
             return Ok(slow_path);
         }

@@ -380,7 +380,7 @@ impl<'a, C: Candidates> BatchScanner<'a, C> {
                 return Err(unnamed_failure(reason));
             }
             self.tracker.rewind_to(base);
-            self.record_skip(segment.path, base, position, reason.to_string());
+            self.record_skip(segment.path, base, position, &reason.into());
         }
         let largest = segment.last_offset();
         if last > largest {
@@ -463,7 +463,7 @@ impl<'a, C: Candidates> BatchScanner<'a, C> {
             match read(self, &record) {
                 Err((fault, _)) if self.config.lenient => {
                     self.stats.skipped.records += 1;
-                    self.record_skip(segment.path, record.offset, position, fault.to_string());
+                    self.record_skip(segment.path, record.offset, position, &fault);
                 }
                 result => result?,
             }
@@ -487,10 +487,12 @@ impl<'a, C: Candidates> BatchScanner<'a, C> {
     }
 
     /// Lists a range that a lenient load skips, unless the list is full.
-    pub(crate) fn record_skip(&mut self, path: &Path, offset: Offset, position: u64, reason: String) {
+    pub(crate) fn record_skip(&mut self, path: &Path, offset: Offset, position: u64, fault: &ScanError) {
         if self.stats.skipped.places.len() < Skipped::PLACES_MAX {
             let path = path.to_path_buf();
-            self.stats.skipped.places.push(SkippedRange { path, offset, position, reason });
+            let reason = fault.to_string();
+            let is_data_error = fault.is_data_error();
+            self.stats.skipped.places.push(SkippedRange { path, offset, position, reason, is_data_error });
         }
     }
 }

@@ -185,7 +185,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         if !self.context.config.lenient {
             return Err(self.refusal(reader, index, problem));
         }
-        self.scan.record_skip(&segment.path, problem.offset, 0, problem.fault.to_string());
+        self.scan.record_skip(&segment.path, problem.offset, 0, &problem.fault);
         if self.scan.tracker.is_previous_batch_suspect(segment.base_offset) {
             self.scan.tracker.rewind_to(segment.base_offset);
         }

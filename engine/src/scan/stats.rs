@@ -85,6 +85,8 @@ pub struct SkippedRange {
     pub position: u64,
     /// A description of the problem: corruption, or something this build does not support, such as a codec.
     pub reason: String,
+    /// Whether the cause is in the data, as for [`Error::is_data_error`](crate::Error::is_data_error).
+    pub is_data_error: bool,
 }
 
 /// The data that a lenient load skipped.

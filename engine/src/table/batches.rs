@@ -131,7 +131,7 @@ impl ReadBatch {
         let offset = found.frame.base_offset();
         let unsupported = |reason| {
             let path = part.segment.path(SegmentFileKind::Log);
-            Error::Unsupported { path, offset, position, reason }
+            Error::unsupported(path, offset, position, reason)
         };
         let corrupt = |reason| part.segment.corrupt(position, offset, reason);
 

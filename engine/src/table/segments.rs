@@ -77,12 +77,9 @@ impl Segments {
                 return Err(Error::LogTooLong { partition: partition.clone(), bytes: address + len, most });
             }
             if (ordinal + SEGMENT_OFFSETS) >> NUMBER_BITS != 0 {
-                return Err(Error::Unsupported {
-                    path: segment.path(SegmentFileKind::Log),
-                    offset: segment.base_offset(),
-                    position: 0,
-                    reason: "the segments span more than 2^41 offsets; delete old records first".to_owned(),
-                });
+                let path = segment.path(SegmentFileKind::Log);
+                let reason = "the segments span more than 2^41 offsets; delete old records first";
+                return Err(Error::unsupported(path, segment.base_offset(), 0, reason.to_owned()));
             }
 
             parts.push(Arc::new(SegmentPart {

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redrive::inspect::Origin;
-use redrive::internals::is_data_error;
+use redrive::internals::exit_on_bus_error;
 use redrive::io::{Cache, FileSystem};
 use redrive::log_dir::{JournalStatus, LogDir};
 use redrive::replay::{Cancel, Loaded, Replay};
@@ -52,7 +52,10 @@ fn main() -> ExitCode {
         return ExitCode::from(BAD_USAGE);
     };
 
-    // Catch signals only with `--grow-to`, whose temporary copy must be deleted. Without it, they end the process.
+    if let Err(error) = exit_on_bus_error("error: ", NO_ANSWER) {
+        return fail(&error);
+    }
+    // Catch the other signals only with `--grow-to`, whose temporary copy must be deleted. Without it, they end the process.
     let mut interruption = None;
     if options.grow_to.is_some() {
         match Interruption::catch() {
@@ -134,7 +137,8 @@ fn replay(options: Options, cancel: &Cancel) -> Result<ExitCode, Box<dyn Error>>
     if !loaded.is_complete() {
         report("error", "the summary omits the refused partitions; `redrive verify` names the remedies");
         // A limit or a failed read is no problem in the data.
-        let is_bad_data = loaded.refused().filter_map(|partition| partition.error()).all(is_data_error);
+        let is_bad_data =
+            loaded.refused().filter_map(|partition| partition.error()).all(redrive::Error::is_data_error);
         return Ok(ExitCode::from(if is_bad_data { BAD_DATA } else { NO_ANSWER }));
     }
 

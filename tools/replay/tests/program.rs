@@ -177,6 +177,21 @@ fn signal_during_copy(mut command: Command, temporary: &Path, signal: Signal) ->
 }
 
 #[test]
+fn sigbus_ends_the_program_with_a_message() {
+    let temporary = tempfile::tempdir().unwrap();
+    let mut command = grow_command(&fixtures().join("txn-state-50"), "2000000", temporary.path());
+    let child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    while fs::read_dir(temporary.path()).unwrap().count() == 0 {
+        thread::sleep(Duration::from_millis(2));
+    }
+
+    kill(Pid::from_raw(child.id() as i32), Signal::SIGBUS).unwrap();
+    let output = child.wait_with_output().unwrap();
+    assert_eq!(output.status.code(), Some(3));
+    assert!(output.stderr.starts_with(b"error: cannot read a mapped file (SIGBUS)"));
+}
+
+#[test]
 fn ctrl_c_deletes_the_copy() {
     let temporary = tempfile::tempdir().unwrap();
     let command = grow_command(&fixtures().join("txn-state-50"), "2000000", temporary.path());

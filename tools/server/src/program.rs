@@ -47,6 +47,7 @@ fn printable(text: &str) -> String {
 }
 
 async fn serve(config: Config) -> io::Result<()> {
+    redrive::internals::exit_on_bus_error("error: ", 1)?;
     // A signal during recovery takes effect once the store is open.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

@@ -3,10 +3,10 @@
 /// The exit statuses of every command that does not define its own.
 pub(super) const EXIT_STATUS: &str = "\
 Exit status:
-  0    no problem found (a torn tail is reported but tolerated, since a broker truncates it)
+  0    a whole answer, and no problem found (a torn tail is tolerated, since a broker truncates it)
   1    problem found: corruption, lost records, a hanging transaction, an unknown id
   2    invalid usage
-  3    no answer: unreadable or incomplete input, too little --memory, a limit, or unwritable output
+  3    no whole answer: unreadable or incomplete input, too little --memory, a limit, unwritable output
   130  interrupted";
 
 pub(super) const CLUSTER_EXIT_STATUS: &str = "\
@@ -34,7 +34,7 @@ checkpoint /var/lib/kafka/data --out checkpoints
 read /var/lib/kafka/data orders-0 --isolation read-committed
 read /var/lib/kafka/data/orders-0 --from 1074 --max-records 10 --show-control
 read /var/lib/kafka/data _schemas-0 --latest --format ndjson
-read /var/lib/kafka/data --topic accounts --latest --key alice --isolation read-committed
+read /var/lib/kafka/data --topic accounts --latest --key alice
 read /var/lib/kafka/data --topic accounts --latest --summary
 describe-producers /var/lib/kafka/data orders-0 --open
 describe-producers /var/lib/kafka/data --topic orders --partition 0

@@ -27,6 +27,7 @@ use crate::commands::{
     offsets, probe, profile, read, recover, replay, verify,
 };
 use crate::failure::{Failure, Status};
+use crate::input::journal;
 use crate::input::paths::{self, Access};
 use crate::output::console::{ColorChoice, Console, Style};
 use crate::output::text::{is_hostile, sanitize};
@@ -226,6 +227,7 @@ fn explain(error: &clap::Error, color: ColorChoice) -> ExitCode {
 fn run_dump(args: &dump::DumpArgs, flags: dump::DumpFlags, console: &mut Console) -> Result<Status, Failure> {
     end_on_interrupt()?;
     let flags = flags.resolved(console)?;
+    let unapplied_status = journal::check_files(args.paths(&flags), console);
     match dump::run_with(args, &flags, console.out_is_terminal, &mut *console.out, &mut *console.err) {
         Ok(status) => {
             let status = match status {
@@ -234,9 +236,9 @@ fn run_dump(args: &dump::DumpArgs, flags: dump::DumpFlags, console: &mut Console
                 DumpStatus::Usage => Status::BadUsage,
                 DumpStatus::Unreadable => Status::Unreadable,
             };
-            console.finish(Ok(()), status)
+            console.finish(Ok(()), status.or(unapplied_status))
         }
-        Err(e) => console.finish(Err(e), Status::Fine),
+        Err(e) => console.finish(Err(e), unapplied_status),
     }
 }
 

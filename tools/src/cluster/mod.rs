@@ -5,7 +5,7 @@
 //! ids that the user names.
 //!
 //! `flags` makes a `client`, which has the connections and the retry policy. `topology` finds the brokers and the leaders, and
-//! `configs`, `log_dirs` and `log_starts` each ask one broker one question.
+//! `configs`, `log_dirs`, `log_starts` and `topic_ids` each ask one broker one question.
 
 mod client;
 pub(crate) mod configs;
@@ -14,6 +14,7 @@ mod flags;
 mod log_dirs;
 mod log_starts;
 mod sasl;
+mod topic_ids;
 mod topology;
 
 use redrive_security::{properties, tls};
@@ -25,6 +26,7 @@ pub(crate) use flags::ClusterFlags;
 pub(crate) use log_dirs::StoredReplica;
 pub(crate) use log_starts::{CONSUMER_REPLICA_ID, EARLIEST, LATEST, MAX_TIMESTAMP, ReplicaId};
 pub(crate) use redrive_security::socket::Wait;
+pub(crate) use topic_ids::topic_ids;
 pub(crate) use topology::{
     BROKERS_MAX, Bootstrap, Leader, NamedTopic, Replicas, Topic, Topology, broker_addresses, topic_name,
 };

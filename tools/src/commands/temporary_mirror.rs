@@ -7,13 +7,18 @@ use std::env;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+use std::sync::Arc;
 
+use redrive::io::FileSystem;
+use redrive::log_dir::LogDir;
 use tempfile::TempDir;
 
+use super::facts::{Directories, LostStart};
 use super::mirror::{self, Scope};
 use crate::cluster::{Client, ClusterFlags};
 use crate::exit::DeleteOnExit;
 use crate::failure::Failure;
+use crate::input::coordinator::Coordinator;
 use crate::input::load::{LoadArgs, Loader, QueryFlags};
 use crate::output::console::Console;
 use crate::output::destination::{PRIVATE, check_outside_logs};
@@ -63,6 +68,23 @@ impl TemporaryMirror {
         let client = cluster.client(console)?;
         mirror::copy(&client, &place.path(), scope, console)?;
         Ok(Some(Self { path: place.path(), client, _place: place }))
+    }
+
+    /// If retention has deleted the start of a coordinator's log, asks the coordinators whether they hold state that
+    /// the log lacks. If any `groups` are named, only those count.
+    pub(crate) fn lost_start(
+        &self,
+        of: Coordinator,
+        groups: &[String],
+        console: &mut Console,
+    ) -> Result<Option<LostStart>, Failure> {
+        let dir = LogDir::open(Arc::new(FileSystem), &self.path)?;
+        // A partition that was not fetched is empty, and starts at 0.
+        let Some(mut lost) = LostStart::find(of, &Directories::new(vec![dir]).facts(of, of.topic())) else {
+            return Ok(None);
+        };
+        lost.compare(&self.client, &self.path, groups, console)?;
+        Ok(Some(lost))
     }
 }
 

@@ -31,8 +31,8 @@ use crate::output::json::RefusedJson;
 use crate::output::text::{sanitize, size};
 use crate::parallel::{pool, threads_or_cores};
 use crate::process::memory;
+use crate::process::signals::cancel_on_interrupt;
 pub use crate::process::signals::end_on_interrupt;
-use crate::process::signals::{cancel_on_interrupt, exit_on_bus_error};
 use crate::progress::Bar;
 
 /// The warning for a directory whose files can change while they are read.
@@ -297,16 +297,9 @@ impl Loader<'_> {
     }
 }
 
-/// Warns about a running broker and turns SIGBUS into exit status 3. Reading a mapped segment raises that signal
-/// if the broker has truncated the file.
-pub(crate) fn exit_on_sigbus(console: &mut Console) -> Result<(), Failure> {
-    console.say(
-        Style::Warning,
-        format!(
-            "{RUNNING_BROKER}; the command ends early, with exit status 3, if the broker truncates the log"
-        ),
-    );
-    exit_on_bus_error()
+/// Warns that the files can change while they are read.
+pub(crate) fn warn_about_running_broker(console: &mut Console) {
+    console.say(Style::Warning, RUNNING_BROKER);
 }
 
 impl Load {
@@ -426,7 +419,7 @@ impl Load {
 pub(crate) fn warn_about_load(load: &LoadView<'_>, console: &mut Console) {
     warn_about_partitions(load, console);
     if load.is_moving {
-        console.say(Style::Warning, RUNNING_BROKER);
+        warn_about_running_broker(console);
     }
 }
 

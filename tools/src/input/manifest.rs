@@ -33,6 +33,9 @@ pub(crate) struct Manifest {
     pub(crate) topic_id: String,
     /// By partition.
     pub(crate) partitions: Vec<PartitionState>,
+    /// For `__consumer_offsets`, the id of each of the cluster's topics, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) cluster_topic_ids: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]

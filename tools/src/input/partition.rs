@@ -20,7 +20,7 @@ use super::paths::{Access, resolve};
 use super::segment::storage_for;
 use super::values::parse_topic_partition;
 use crate::failure::Failure;
-use crate::input::load::{exit_on_sigbus, warn_about_replicas};
+use crate::input::load::{warn_about_replicas, warn_about_running_broker};
 use crate::output::console::{Console, Style};
 use crate::output::json::write_json;
 
@@ -146,7 +146,7 @@ impl Inputs {
         let dir = replica.dir;
         if dir.is_held() && !self.has_warned_about_broker.get() {
             self.has_warned_about_broker.set(true);
-            exit_on_sigbus(console)?;
+            warn_about_running_broker(console);
         }
         let copy = dir.open_log(replica.partition).map_err(Failure::of_log)?;
         let coverage = self.evidence.borrow_mut().of_log(dir, replica.partition, &copy);

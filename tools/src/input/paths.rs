@@ -14,21 +14,20 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::{fs, io};
 
-use redrive::inspect::Origin;
 use redrive::internals::{ColdSort, java_properties, read_small};
 use redrive::io::FileSystem;
+use redrive::log_dir::DirectoryName;
 use redrive::log_dir::files::layout::{CLEAN_SHUTDOWN, LEADER_EPOCHS, META_PROPERTIES, PARTITION_METADATA};
-use redrive::log_dir::{DirectoryName, JournalStatus, LogDir};
 use redrive::segment::SegmentFileName;
 
 use crate::failure::Failure;
+use crate::input::journal::warn_about_unapplied;
 use crate::input::manifest::check_complete;
 use crate::output::console::{Console, Style};
 use crate::output::shell::{CommandLine, shell_word};
-use crate::output::text::{counted, first_few};
+use crate::output::text::first_few;
 
 /// The number of levels below an argument that are searched for log directories.
 const DEPTH_MAX: usize = 8;
@@ -83,7 +82,7 @@ pub(crate) fn resolve(
 
     tracing::debug!(?arguments, ?resolved, "resolved the input paths");
     if access != Access::Write {
-        warn_about_journals(&resolved, console);
+        warn_about_unapplied(&resolved, console);
     }
     Ok(resolved)
 }
@@ -106,57 +105,9 @@ fn report_substitution(
     Ok(())
 }
 
-/// Compares a directory's logs with its journal, in which a redrive store records its writes first.
-///
-/// If a store's journal cannot be read, it may hold any record, so it counts as inconsistent. If the directory is not a
-/// store's, it has no journal, so a read error is ignored. That happens with the unreadable parent of a copied
-/// partition.
-pub(crate) fn journal_status(dir: &LogDir) -> JournalStatus {
-    if dir.is_clean_shutdown() {
-        return JournalStatus::Complete;
-    }
-    dir.journal_status().unwrap_or_else(|error| match Origin::try_of(dir) {
-        Ok(Origin::Store | Origin::Server) => JournalStatus::Inconsistent(error),
-        _ => JournalStatus::Complete,
-    })
-}
-
-/// Whether a store's journal may have a marker or an id's state that the logs lack. No transaction can then be called
-/// hanging, because an abort could discard committed records.
-pub(crate) fn has_unapplied_journal(dirs: &[LogDir]) -> bool {
-    dirs.iter().any(|dir| !matches!(journal_status(dir), JournalStatus::Complete))
-}
-
-/// Reports each crashed store whose logs are not what it acknowledged. `paths` are log or partition directories.
-fn warn_about_journals(paths: &[PathBuf], console: &mut Console) {
-    let mut seen = HashSet::new();
-    let dirs = paths.iter().filter_map(|path| LogDir::open(Arc::new(FileSystem), path).ok());
-    for dir in dirs.filter(|dir| seen.insert(dir.root().to_owned())) {
-        match journal_status(&dir) {
-            JournalStatus::Unapplied(partitions) => {
-                let root = dir.root();
-                let count = counted(partitions.len() as u64, "partition");
-                let recover = CommandLine::new("recover").path(root);
-                let text = format!(
-                    "this output lacks the last records of {count}, which are only in the store's journal"
-                );
-                console
-                    .say(Style::Warning, format!("{}: {text}; run `{recover} --in-place`", root.display()));
-            }
-            JournalStatus::Inconsistent(error) => console.say(Style::Warning, error),
-            _ => {}
-        }
-    }
-}
-
 /// Resolves the arguments of `dump`: a file is itself, and a directory or `server.properties` is all its segments.
 pub(crate) fn resolve_files(arguments: &[PathBuf], console: &mut Console) -> Result<Vec<PathBuf>, Failure> {
     let paths = Vec::from_iter(arguments.iter().flat_map(|argument| split(argument)));
-
-    // A log directory has one journal, so one of its partitions is enough to check it.
-    let mut partitions = Vec::from_iter(paths.iter().filter_map(|path| partition_dir_of(path)));
-    partitions.dedup_by(|one, other| one.parent() == other.parent());
-    warn_about_journals(&partitions, console);
 
     let mut files = Vec::new();
     for path in &paths {
@@ -173,15 +124,6 @@ pub(crate) fn resolve_files(arguments: &[PathBuf], console: &mut Console) -> Res
         files.push(path.clone());
     }
     Ok(files)
-}
-
-/// Returns the partition directory that `path` is, or that holds the file `path`.
-fn partition_dir_of(path: &Path) -> Option<PathBuf> {
-    if path.is_dir() {
-        has_partition_name(path).then(|| path.to_owned())
-    } else {
-        canonical(path).parent().filter(|parent| has_partition_name(parent)).map(Path::to_owned)
-    }
 }
 
 /// Returns the `.log` files that a directory or a broker's configuration file stands for. Fails if there are none.

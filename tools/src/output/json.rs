@@ -168,7 +168,7 @@ impl From<&Error> for ErrorJson {
                     json.transactional_id_base64 = base64_unless_text(id);
                 }
             }
-            Error::Unsupported { path, offset, position, reason } => {
+            Error::Unsupported { path, offset, position, reason, .. } => {
                 json.path = Some(path_text(path.as_os_str()));
                 json.offset = Some(offset.0);
                 json.position = Some(*position);

@@ -40,7 +40,9 @@ impl Marker {
         match &self.found {
             MarkerState::Checked(Completion::Written(_)) => MarkerStatus::Written,
             MarkerState::Checked(Completion::Open(_) | Completion::Missing) => MarkerStatus::Missing,
-            MarkerState::Checked(Completion::Unknown) | MarkerState::Unreadable(_) => MarkerStatus::Unknown,
+            MarkerState::Checked(Completion::Unknown) | MarkerState::Unreadable { .. } => {
+                MarkerStatus::Unknown
+            }
             MarkerState::Absent => MarkerStatus::Absent,
         }
     }
@@ -72,7 +74,7 @@ impl fmt::Display for Marker {
             MarkerState::Checked(Completion::Missing) => f.write_str("missing, but nothing is open"),
             MarkerState::Checked(Completion::Unknown) => f.write_str("unknown, but nothing is open"),
             MarkerState::Absent => f.write_str("not in these directories"),
-            MarkerState::Unreadable(_) => f.write_str("unknown: the log cannot be read"),
+            MarkerState::Unreadable { .. } => f.write_str("unknown: the log cannot be read"),
         }
     }
 }
@@ -130,7 +132,7 @@ impl<'a> From<&'a Marker> for MarkerJson<'a> {
                 _ => None,
             },
             reason: match &marker.found {
-                MarkerState::Unreadable(reason) => Some(reason),
+                MarkerState::Unreadable { reason, .. } => Some(reason),
                 _ => None,
             },
         }

@@ -13,6 +13,12 @@ use redrive::coordinator::{Clock, SystemClock};
 
 pub use crate::input::values::{parse_duration, parse_size};
 
+/// Whether a spreadsheet would run a CSV cell with this text as a formula. Quotes do not prevent that, and some locales
+/// also accept the full-width signs.
+pub(crate) fn is_formula(cell: &str) -> bool {
+    cell.trim_start().starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠'])
+}
+
 /// Whether a character must be escaped before it reaches a terminal. These are the control characters (C0, DEL, C1),
 /// and the invisible characters that reorder, join, hide or break text.
 pub fn is_hostile(c: char) -> bool {

@@ -1,20 +1,18 @@
-//! Handles SIGINT, SIGTERM and SIGHUP.
+//! Handles SIGINT, SIGTERM and SIGHUP. It also turns SIGBUS into a message, with exit status 3.
 //!
-//! Each of them cancels the command's work, or ends a command that has nothing to cancel. The exit status is 130.
+//! Each of the first three cancels the command's work, or ends a command that has nothing to cancel. The exit status is 130.
 //!
 //! A cancelled command may be blocked, for example on its output. A user can then press Ctrl-C again to force the exit.
 //! SIGTERM and SIGHUP come from programs, which send them only once, or twice at the same time. So these two signals
 //! force the exit after [`GRACE`].
 
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use std::{io, thread};
 
 use parking_lot::Mutex;
-use redrive::internals::is_signal_ignored;
+use redrive::internals::{exit_on_bus_error, is_signal_ignored};
 use redrive::replay::Cancel;
-use signal_hook::consts::{SIGBUS, SIGHUP, SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::{Handle, Signals};
 
 use crate::exit::exit_now;
@@ -59,9 +57,11 @@ static STATE: Mutex<SignalState> = Mutex::new(SignalState {
     listener: None,
 });
 
-/// Starts handling all three signals. It is called at the start of a command line, because the first process of a
+/// Starts handling all these signals. It is called at the start of a command line, because the first process of a
 /// container does not receive a signal for which it has no handler.
 pub(crate) fn handle_all() -> Result<(), Failure> {
+    exit_on_bus_error("redrive: ", Status::Unreadable.code()).map_err(no_signals)?;
+
     let mut state = STATE.lock();
     state.forced_exit = None;
     state.has_signal = false;
@@ -103,13 +103,6 @@ pub(crate) fn cancel_on_interrupt() -> Result<Cancel, Failure> {
 /// Ctrl-C cancels the work but never exits, for commands that must clean up.
 pub(crate) fn clean_up_on_interrupt() -> Result<Cancel, Failure> {
     cancel_on_signal(ForcedExit::Never)
-}
-
-/// Turns SIGBUS into exit status 3.
-pub(crate) fn exit_on_bus_error() -> Result<(), Failure> {
-    let always = Arc::new(AtomicBool::new(true));
-    let status = Status::Unreadable.code().into();
-    signal_hook::flag::register_conditional_shutdown(SIGBUS, status, always).map(drop).map_err(no_signals)
 }
 
 pub(crate) fn no_signals(source: io::Error) -> Failure {

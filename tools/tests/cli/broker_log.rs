@@ -101,6 +101,7 @@ fn every_layout_gives_the_same_window() {
         ),
         ("GELF", "{\"version\":\"1.1\",\"short_message\":\"%m\",\"timestamp\":%u.000}\n"),
         ("GcpLayout", "{\"timestampSeconds\":%u,\"timestampNanos\":0,\"message\":\"%m\"}\n"),
+        ("Google Cloud", "{\"timestamp\":{\"seconds\":%u,\"nanos\":0},\"message\":\"%m\"}\n"),
         ("Docker", "{\"log\":\"INFO %m\\n\",\"stream\":\"stdout\",\"time\":\"2026-11-30T%t.000000001Z\"}\n"),
         ("journald", "{\"MESSAGE\":\"%m\",\"__REALTIME_TIMESTAMP\":\"%u000000\"}\n"),
         ("compact JsonLayout", "{\"timeMillis\":%u000,\"message\":\"%m\"}"),

@@ -27,11 +27,22 @@ const METADATA_LOADED: &str =
 const LOADED_LOGS: &str = "Loaded 900 logs in 5ms";
 
 /// Each fault, with a part of its sentence and the level of the verdict.
-const FAULTS: [(&str, &str, &str); 7] = [
+const FAULTS: [(&str, &str, &str); 10] = [
     (DIED, "thread has died", "warning"),
     (GIVEN_UP, "a-0 as uncleanable", "warning"),
     (FAILED_DISK, "took /data/2 offline", "bad"),
     (EXIT, "exited after a fatal error", "bad"),
+    (
+        "Stopping the server as it failed to initialize topic-based RLMM resources",
+        "exited after a fatal error",
+        "bad",
+    ),
+    (
+        "[TxnMarkerSenderThread-1]: Stopped due to fatal error with exit code 1",
+        "exited after a fatal error",
+        "bad",
+    ),
+    ("[BrokerServer id=1] Transition from STARTED to SHUTTING_DOWN", "Kafka shut down", "warning"),
     (SHUTDOWN, "Kafka shut down", "warning"),
     (RECOVERY, "recovering its logs", "warning"),
     ("java.lang.OutOfMemoryError: Java heap space", "OutOfMemoryError outside the loads", "warning"),

@@ -140,16 +140,18 @@ fn a_bind_mount_of_the_input_is_refused_and_other_mounts_are_accepted() {
 #[track_caller]
 fn uncleanable(dir: &Path, args: &[&str], kind: &str, part: &str) -> Value {
     let root = dir.join("data");
+    // A limit is no problem in the data.
+    let code = if kind == "config" { 3 } else { 1 };
     let before = state(dir);
-    let run = compact(&root, &[args, &["--dry-run"]].concat()).expect(1);
+    let run = compact(&root, &[args, &["--dry-run"]].concat()).expect(code);
     assert_contains(run.text(), "  refused: ");
     assert_contains(run.text(), part);
 
-    let dry = compact(&root, &[args, &["--dry-run", "--format", "json"]].concat()).expect(1).json();
+    let dry = compact(&root, &[args, &["--dry-run", "--format", "json"]].concat()).expect(code).json();
     let out = dir.join("out");
     let run =
         compact(&root, &[args, &["--out", text(&out), "--accept-data-loss", "--format", "json"]].concat())
-            .expect(1);
+            .expect(code);
     assert_contains(&run.stderr, "no copy was made");
     assert!(before == state(dir), "something was changed");
     assert_eq!(figures(&run.json()), figures(&dry));

@@ -99,7 +99,7 @@ fn a_whole_topic_names_each_partition_that_is_limited_at_either_end() {
         run(root.path(), &format!("--topic orders --latest --isolation read-committed {options}"))
     };
 
-    let all = read("--format json").expect(0);
+    let all = read("--format json").expect(3);
     assert_eq!(
         brief(&all.json()["partitions"][1]["coverage"]),
         json!([false, 0, 1, [["open-transaction", 1, 4]]])
@@ -112,8 +112,8 @@ fn a_whole_topic_names_each_partition_that_is_limited_at_either_end() {
         assert_contains(&all.stderr, part);
     }
 
-    // Only `b` has a value that waits for another producer's transaction.
-    for (key, code) in [("a", 0), ("b", 3), ("open", 1), ("unknown", 1)] {
+    // `a` and `b` have values that wait for another producer's transaction.
+    for (key, code) in [("a", 3), ("b", 3), ("open", 1), ("unknown", 1)] {
         run(root.path(), &format!("orders-1 --latest --isolation read-committed --key {key}")).expect(code);
     }
 
@@ -206,7 +206,9 @@ fn offsets_that_a_mirror_missed_put_only_earlier_values_in_doubt() {
     let manifest = json!({ "version": 1, "topics": { "orders": orders } });
     fs::write(root.path().join("redrive-mirror-topics.json"), manifest.to_string()).unwrap();
 
-    let look_up = |key: &str| run(root.path(), &format!("orders-0 --latest --format json --key {key}"));
+    let look_up = |key: &str| {
+        run(root.path(), &format!("orders-0 --latest --isolation read-uncommitted --format json --key {key}"))
+    };
     let early = look_up("early").expect(0);
     assert_eq!(brief(&early.json()["coverage"]), json!([false, 0, 4, [["missed-by-mirror", 1, 3]]]));
     assert_contains(&early.stderr, "a deleted key may remain");
@@ -233,7 +235,7 @@ fn a_topic_that_was_tiered_since_the_last_checkpoint_has_remote_offsets() {
 fn a_bare_copy_of_later_segments_does_not_show_that_earlier_ones_were_deleted() {
     let root = late_start(None, 0);
     fs::remove_file(root.path().join("orders-0/leader-epoch-checkpoint")).unwrap();
-    let read = run(root.path(), "orders-0 --latest --format json").expect(0).json();
+    let read = run(root.path(), "orders-0 --latest --format json").expect(3).json();
     assert_eq!(brief(&read["coverage"]), json!([false, 100, 102, [["unknown-start", null, 100]]]));
     assert!(
         run_command("find-hanging", root.path()).expect(3).text().contains("1 partition not fully checked")

@@ -315,7 +315,7 @@ fn describe_loads_only_the_partition_of_the_id() {
     // Of 50 partitions, "a", "b" and "c" hash to 47, 48 and 49.
     sandbox.log("d", 47, &["a"]);
     sandbox.log("d", 49, &["c"]);
-    sandbox.assert_says("describe d b", 1, "__transaction_state-48, which was not loaded");
+    sandbox.assert_says("describe d b", 3, "__transaction_state-48, which was not loaded");
 
     let mut corrupt = batches(&[(b"b", Some(value(ONGOING))), (b"b", None)]);
     corrupt[0].crc_flip = 1;

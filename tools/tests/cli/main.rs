@@ -18,6 +18,7 @@
 #![deny(unsafe_code)]
 
 mod abort;
+mod answers;
 mod broker_log;
 mod broker_log_coverage;
 mod broker_log_exports;

@@ -66,11 +66,12 @@ fn csv_names_the_group_unless_exactly_one_is_selected() {
     log.producer_id = Some(5);
     log.commit("billing", 1, 8).write(dir.path(), 0);
 
-    let run = offsets(dir.path(), &["--format=csv"]).expect(0);
+    // The open transaction may replace an exported offset.
+    let run = offsets(dir.path(), &["--format=csv"]).expect(3);
     assert_eq!(run.text(), "\"a,\"\"b\",orders,0,9\nbilling,orders,0,7\nbilling,orders,1,7\n");
     assert_contains(&run.stderr, "left out 1 commit of open transactions");
     assert_eq!(
-        offsets(dir.path(), &["--format=csv", "--group=billing"]).expect(0).text(),
+        offsets(dir.path(), &["--format=csv", "--group=billing"]).expect(3).text(),
         "orders,0,7\norders,1,7\n"
     );
     offsets(dir.path(), &["--format=csv", "--pending"]).expect(2);

@@ -43,8 +43,8 @@ fn an_export_of_all_groups_names_the_partitions_that_it_lacks() {
     assert_eq!(node.run("offsets").expect(0).stderr, "");
     let stray = format!("disk2/__consumer_offsets-1.{}-stray", "5a".repeat(16));
     fs::rename(node.path("disk2/__consumer_offsets-1"), node.path(&stray)).unwrap();
-    let run = node.run("offsets --format csv").expect(0);
-    assert_eq!(run.text(), "shipping,orders,0,11\n");
+    let run = node.run("offsets --format csv").expect(3);
+    assert_eq!(run.text(), "shipping,orders,0,1\n");
     assert_contains(&run.stderr, &stray);
     assert_contains(&run.stderr, "are missing: 1;");
     assert_eq!(node.run("offsets --group shipping").expect(0).stderr, "");
@@ -66,19 +66,12 @@ fn groups_that_keep_their_positions_elsewhere_are_named() {
         group_record(SHARE_GROUP_METADATA, "workers"),
         classic_group("sinks", "connect", &[]),
     ]);
-    assert!(node.run("offsets --group workers").expect(0).stderr.contains("1 share group, such as workers"));
+    assert!(node.run("offsets --group workers").expect(3).stderr.contains("1 share group, such as workers"));
     assert!(node.run("offsets --group sinks --format csv").expect(1).stderr.contains("positions elsewhere"));
 }
 
 #[test]
-fn a_name_that_is_a_spreadsheet_formula_is_exported_exactly_with_a_warning() {
-    for group in ["=cmd()", "+1", "-1+1", "@SUM(A1)"] {
-        let node = Node::with_tail(&[commit(group, 0, 5)]);
-        let run = node.run("offsets --format csv").expect(0);
-        assert_contains(run.text(), &format!("\"{group}\",orders,0,5\n"));
-        assert_contains(&run.stderr, &format!("the name {group} as a formula"));
-        assert!(
-            !node.run(&format!("offsets --format csv --group={group}")).expect(0).stderr.contains("formula")
-        );
-    }
+fn a_group_whose_id_is_a_formula_can_be_exported_alone() {
+    let node = Node::with_tail(&[commit("=cmd()", 0, 5)]);
+    assert_eq!(node.run("offsets --format csv --group==cmd()").expect(0).text(), "orders,0,5\n");
 }

@@ -2,18 +2,22 @@
 
 use std::path::Path;
 
+use redrive::Uuid;
 use redrive::offsets_log::{ClassicGroup, ClassicMember, OffsetCommit, OffsetKey, encode_group_key};
 use redrive_tests::logs::{BatchSpec, RecordSpec, SegmentFile, TRANSACTIONAL, write_partition};
 
 use crate::common::COMMIT;
 
 pub(crate) const HOUR_MS: i64 = 3_600_000;
+pub(crate) const ORDERS_ID: Uuid = Uuid([1; 16]);
 
 /// A log whose batches have the time `now_ms`, and whose commits are all for the topic `orders`.
 pub(crate) struct OffsetsLog {
     pub(crate) now_ms: i64,
     /// The producer whose transaction the next commits belong to.
     pub(crate) producer_id: Option<i64>,
+    /// The id of `orders` in the next commits.
+    pub(crate) topic_id: Option<Uuid>,
     /// The log end offset.
     pub(crate) end: i64,
     pub(crate) segments: Vec<Vec<BatchSpec>>,
@@ -28,13 +32,19 @@ pub(crate) fn key(group: &str, partition: i32) -> Vec<u8> {
 
 impl OffsetsLog {
     pub(crate) fn at(now_ms: i64) -> Self {
-        Self { now_ms, producer_id: None, end: 0, segments: vec![Vec::new()] }
+        Self { now_ms, producer_id: None, topic_id: None, end: 0, segments: vec![Vec::new()] }
+    }
+
+    /// Like [`Self::at`], with [`ORDERS_ID`] in its commits, as Kafka 4.4 writes them.
+    pub(crate) fn with_topic_id(now_ms: i64) -> Self {
+        Self { topic_id: Some(ORDERS_ID), ..Self::at(now_ms) }
     }
 
     /// Commits the first `partitions` partitions in one batch.
     pub(crate) fn commit(&mut self, group: &str, partitions: i32, offset: i64) -> &mut Self {
         let mut value = Vec::new();
-        OffsetCommit::new(offset, self.now_ms).encode(&mut value).unwrap();
+        let topic_id = self.topic_id.map(|id| id.0);
+        OffsetCommit { topic_id, ..OffsetCommit::new(offset, self.now_ms) }.encode(&mut value).unwrap();
         self.append((0..partitions).map(|partition| (key(group, partition), Some(value.clone()))))
     }
 

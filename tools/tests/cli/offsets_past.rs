@@ -8,11 +8,16 @@ use redrive_tests::logs::{BatchSpec, Rng};
 use serde_json::{Value, json};
 
 use crate::common::{Run, assert_contains, command, finish};
-use crate::offsets_log::{OffsetsLog, key};
+use crate::offsets_log::{HOUR_MS, ORDERS_ID, OffsetsLog, key};
+use crate::offsets_topic_ids::write_replica;
 
 fn offsets(log: &OffsetsLog, options: &str) -> Run {
     let dir = tempfile::tempdir().unwrap();
     log.write(dir.path(), 0);
+    write_replica(dir.path(), ORDERS_ID);
+    // The cleaner keeps the first segment even if it is empty, and so the log start offset.
+    let first_segment = dir.path().join("__consumer_offsets-0/00000000000000000000.log");
+    fs::File::options().create(true).append(true).open(first_segment).unwrap();
     finish(command().arg("offsets").arg(dir.path()).args(options.split(' ')))
 }
 
@@ -52,7 +57,7 @@ impl Timed for OffsetsLog {
 
 /// Progress, a reset to an earlier offset, a reset to the end, a deletion, and a new start.
 fn incidents() -> OffsetsLog {
-    let mut log = OffsetsLog::at(10_000);
+    let mut log = OffsetsLog::with_topic_id(10_000);
     log.join("billing").commit("billing", 1, 5).commit("other", 1, 99);
     log.then(20_000).commit("billing", 1, 8).leave("billing").roll();
     log.then(30_000).commit("billing", 1, 2);
@@ -93,7 +98,7 @@ fn the_history_has_resets_and_deletions_but_no_progress() {
 
     let run = offsets(&log, "--group=billing --history").expect(0);
     assert!(run.text().ends_with("use --as-of 1970-01-01T00:00:29.999Z\n"), "{}", run.text());
-    assert!(run.stderr.lines().all(|line| line.contains("without a topic id")), "{}", run.stderr);
+    assert!(run.stderr.lines().all(|line| line.contains("the largest step")), "{}", run.stderr);
     assert!(offsets(&log, "--group=absent --history").expect(1).stderr.contains("no offset of group absent"));
 
     for options in ["--history", "--group=a --history --as-of=1", "--group=a --history --format=csv"] {
@@ -103,7 +108,7 @@ fn the_history_has_resets_and_deletions_but_no_progress() {
 
 #[test]
 fn a_forward_reset_is_listed_if_the_group_has_ever_had_members() {
-    let mut log = OffsetsLog::at(1000);
+    let mut log = OffsetsLog::with_topic_id(1000);
     log.join("billing").then(2000).commit("billing", 1, 5).leave("billing").compact(&[1000]);
     log.then(3000).commit("billing", 1, 70);
     log.then(4000).commit("billing", 1, 0);
@@ -117,19 +122,54 @@ fn a_forward_reset_is_listed_if_the_group_has_ever_had_members() {
     assert_eq!(history(&log), expected);
 
     // A group that never had members commits in this way all the time.
-    let mut assigned = OffsetsLog::at(1000);
+    let mut assigned = OffsetsLog::with_topic_id(1000);
     assigned.commit("billing", 1, 5).then(2000).commit("billing", 1, 70);
     assert_eq!(history(&assigned), json!([[1000, "first", null, 5]]));
 }
 
 #[test]
 fn the_suggested_time_is_before_the_whole_of_the_last_incident() {
-    let mut log = OffsetsLog::at(1000);
+    let mut log = OffsetsLog::with_topic_id(1000);
     log.join("billing").commit("billing", 2, 50).then(2000).commit("billing", 2, 40);
     // An hour later, two consumers start again from the beginning, and commit 5 s apart.
     log.then(3_600_000).commit("billing", 1, 1).then(3_605_000).commit("billing", 2, 2);
     let run = offsets(&log, "--group=billing --history").expect(0);
     assert!(run.text().ends_with("use --as-of 1970-01-01T00:59:59.999Z\n"), "{}", run.text());
+}
+
+#[test]
+fn an_offset_that_expired_before_the_others_is_restored_or_named() {
+    for commits_after_expiry in [false, true] {
+        // Partition 1 is quiet, and expires an hour before partition 0.
+        let mut log = OffsetsLog::with_topic_id(1000);
+        log.commit("billing", 2, 40).then(2000).commit("billing", 1, 60);
+        log.then(HOUR_MS).append([(key("billing", 1), None)]);
+        if commits_after_expiry {
+            log.then(HOUR_MS + 1000).commit("billing", 1, 70);
+        }
+        log.then(2 * HOUR_MS).delete("billing", 1);
+
+        let history = offsets(&log, "--group=billing --history").expect(0);
+        let (_, time) = history.text().trim_end().rsplit_once(' ').unwrap();
+        let export = offsets(&log, &format!("--group=billing --format=csv --as-of={time}"));
+        if commits_after_expiry {
+            assert_contains(&export.expect(1).stderr, "group billing in orders-1 (last at 40)");
+        } else {
+            assert_eq!(export.expect(0).text(), "orders,0,60\norders,1,40\n");
+        }
+    }
+}
+
+#[test]
+fn a_members_own_reset_to_the_end_is_shown_as_the_largest_step() {
+    let mut log = OffsetsLog::with_topic_id(1000);
+    log.join("billing").commit("billing", 2, 10).then(2000).commit("billing", 2, 20);
+    // The consumer of partition 0 commits its reset first, and that of partition 1 skips more.
+    log.then(HOUR_MS).commit("billing", 1, 900).then(HOUR_MS + 5000).commit("billing", 2, 910);
+
+    let stderr = offsets(&log, "--group=billing --history").expect(0).stderr;
+    assert_contains(&stderr, "orders-1, from 20 to 910 at 1970-01-01 01:00:05.000 UTC");
+    assert_contains(&stderr, "use --as-of 1970-01-01T00:59:59.999Z");
 }
 
 #[test]
@@ -150,7 +190,7 @@ fn a_document_has_the_time_and_the_doubts() {
 
 #[test]
 fn a_transactional_commit_counts_from_its_marker() {
-    let mut log = OffsetsLog::at(1000);
+    let mut log = OffsetsLog::with_topic_id(1000);
     log.commit("billing", 1, 5);
     log.producer_id = Some(7);
     log.then(2000).commit("billing", 1, 4).then(3000).end_transaction();
@@ -180,7 +220,7 @@ fn a_commit_that_compaction_has_removed_is_reported() {
 
 #[test]
 fn a_new_group_is_not_suspected_in_the_uncompacted_part_of_a_log() {
-    let mut log = OffsetsLog::at(1000);
+    let mut log = OffsetsLog::with_topic_id(1000);
     log.commit("billing", 1, 1);
     log.then(2000).commit("billing", 1, 2);
     log.then(3000).commit("billing", 1, 3);
@@ -192,7 +232,7 @@ fn a_new_group_is_not_suspected_in_the_uncompacted_part_of_a_log() {
 
 #[test]
 fn records_that_a_copy_fetched_before_a_compaction_do_not_hide_it() {
-    let mut log = OffsetsLog::at(1000);
+    let mut log = OffsetsLog::with_topic_id(1000);
     log.commit("a", 1, 1).commit("b", 1, 1);
     log.then(2000).commit("a", 1, 2).commit("b", 1, 2).roll();
     log.then(3000).commit("c", 1, 1);
@@ -204,7 +244,7 @@ fn records_that_a_copy_fetched_before_a_compaction_do_not_hide_it() {
 
 #[test]
 fn a_segment_that_an_unfinished_compaction_has_not_rewritten_does_not_hide_it() {
-    let mut log = OffsetsLog::at(1000);
+    let mut log = OffsetsLog::with_topic_id(1000);
     log.commit("first", 1, 1);
     log.then(2000).commit("billing", 1, 7).roll();
     log.then(3000).commit("other", 1, 1).commit("other", 1, 2).roll();
@@ -216,7 +256,7 @@ fn a_segment_that_an_unfinished_compaction_has_not_rewritten_does_not_hide_it() 
 
 #[test]
 fn a_group_that_left_no_trace_is_not_said_to_have_been_absent() {
-    let mut log = OffsetsLog::at(1000);
+    let mut log = OffsetsLog::with_topic_id(1000);
     log.commit("other", 1, 1);
     log.then(2000).commit("billing", 1, 2);
     log.then(3000).commit("third", 1, 1);
@@ -229,7 +269,7 @@ fn a_group_that_left_no_trace_is_not_said_to_have_been_absent() {
 
 #[test]
 fn a_clock_that_went_back_is_reported() {
-    let mut log = OffsetsLog::at(1000);
+    let mut log = OffsetsLog::with_topic_id(1000);
     log.commit("billing", 1, 1);
     log.then(9000).commit("other", 1, 1);
     log.then(2000).commit("billing", 1, 2);
@@ -298,7 +338,7 @@ impl RandomLog {
     const BATCHES: u64 = 16;
 
     fn new(rng: &mut Rng, names: &[&'static str]) -> Self {
-        let mut log = OffsetsLog::at(0);
+        let mut log = OffsetsLog::with_topic_id(0);
         let mut groups = Vec::new();
         let mut states = vec![BTreeMap::new()];
         let mut segment_starts = vec![0];
@@ -387,7 +427,7 @@ fn an_answer_without_a_warning_is_right_however_far_compaction_has_come() {
 
 #[test]
 fn unix_seconds_and_compact_dates_are_understood_and_impossible_times_are_reported() {
-    let mut log = OffsetsLog::at(1_700_000_000_000);
+    let mut log = OffsetsLog::with_topic_id(1_700_000_000_000);
     log.commit("billing", 1, 5).then(1_700_100_000_000).commit("billing", 1, 8);
     let export = |time: &str| offsets(&log, &format!("--format=csv --as-of={time}"));
     for time in ["1700000001", "20231115"] {

@@ -4,10 +4,9 @@ use std::fs;
 use std::path::Path;
 
 use redrive::Uuid;
-use redrive::offsets_log::OffsetCommit;
 
 use crate::common::{Run, assert_contains, command, finish, write_topic};
-use crate::offsets_log::{OffsetsLog, key};
+use crate::offsets_log::OffsetsLog;
 
 const OLD: Option<Uuid> = Some(Uuid([1; 16]));
 const NEW: Option<Uuid> = Some(Uuid([2; 16]));
@@ -15,13 +14,11 @@ const EARLIER_TOPIC: &str = "belong to an earlier topic, which was deleted and c
 const UNCHECKED: &str = "not checked: whether the offsets in orders";
 
 fn commit(log: &mut OffsetsLog, offset: i64, topic_id: Option<Uuid>) {
-    let mut value = Vec::new();
-    let commit = OffsetCommit { topic_id: topic_id.map(|id| id.0), ..OffsetCommit::new(offset, log.now_ms) };
-    commit.encode(&mut value).unwrap();
-    log.append([(key("billing", 0), Some(value))]).now_ms += 1000;
+    log.topic_id = topic_id;
+    log.commit("billing", 1, offset).now_ms += 1000;
 }
 
-fn write_replica(root: &Path, topic_id: Uuid) {
+pub(crate) fn write_replica(root: &Path, topic_id: Uuid) {
     let path = write_topic(root, "orders-0", &[]).with_file_name("partition.metadata");
     fs::write(path, format!("version: 0\ntopic_id: {topic_id}")).unwrap();
 }
@@ -34,7 +31,13 @@ fn offsets(root: &Path, options: &str) -> Run {
 fn an_earlier_offset_is_suggested_and_exported_silently_only_if_its_topic_is_the_present_one() {
     // The topic ids of the lost commit, of a later commit, and of the replica.
     for (case, lost, later, replica, warning) in [
-        ("a later commit has the same id", OLD, OLD, None, None),
+        (
+            "a later commit, which may have outlived the topic, has the same id",
+            OLD,
+            OLD,
+            None,
+            Some(UNCHECKED),
+        ),
         ("the replica has the same id", OLD, None, OLD, None),
         ("a later commit has another id", OLD, NEW, None, Some(EARLIER_TOPIC)),
         ("the replica has another id", OLD, None, NEW, Some(EARLIER_TOPIC)),
@@ -54,7 +57,8 @@ fn an_earlier_offset_is_suggested_and_exported_silently_only_if_its_topic_is_the
 
         let is_earlier = warning == Some(EARLIER_TOPIC);
         let history = offsets(dir.path(), "--history").expect(0);
-        let export = offsets(dir.path(), "--as-of=1999 --format=csv").expect(is_earlier.into());
+        let status = warning.map_or(0, |_| if is_earlier { 1 } else { 3 });
+        let export = offsets(dir.path(), "--as-of=1999 --format=csv").expect(status);
         assert_eq!(export.text(), if is_earlier { "" } else { "orders,0,300\n" }, "{case}");
         for stderr in [history.stderr, export.stderr] {
             let found = [EARLIER_TOPIC, UNCHECKED].into_iter().find(|text| stderr.contains(text));
@@ -73,6 +77,7 @@ fn an_offset_that_has_outlived_its_topic_is_not_exported() {
     let mut log = OffsetsLog::at(1000);
     commit(&mut log, 300, OLD);
     log.write(dir.path(), 0);
+    assert_contains(&offsets(dir.path(), "--format=csv").expect(3).stderr, UNCHECKED);
     write_replica(dir.path(), NEW.unwrap());
 
     let export = offsets(dir.path(), "--format=csv").expect(1);

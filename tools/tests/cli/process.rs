@@ -261,10 +261,9 @@ fn a_running_brokers_directory_is_reported_as_not_a_consistent_snapshot() {
 }
 
 #[test]
-fn truncation_by_a_running_broker_exits_with_3() {
+fn a_segment_that_shrinks_under_a_read_is_named_and_exits_with_3() {
     let dir = tempfile::tempdir().unwrap();
     let root = corpus::case("data-large-batch").copy_to(dir.path()).unwrap().remove(0);
-    let _lock = hold(&root);
     let args = ["read", "--format", "ndjson", root.to_str().unwrap(), "big-0"];
     let mut child = command().args(args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut output = child.stdout.take().unwrap();
@@ -281,7 +280,9 @@ fn truncation_by_a_running_broker_exits_with_3() {
     let stderr_text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(3), "{stderr_text}");
     assert!(
-        stderr_text.contains("ends early, with exit status 3") && stderr_text.lines().count() == 1,
+        stderr_text.contains("/big-0/0")
+            && stderr_text.contains(".log (SIGBUS)")
+            && stderr_text.lines().count() == 1,
         "{stderr_text}"
     );
 }

@@ -348,8 +348,9 @@ fn a_corrupt_batch_ends_the_output_with_an_error() {
         let run = read(root.path(), &["orders-0", "--format", "ndjson", "--isolation", isolation]).expect(1);
         assert_eq!(offsets(&run), [0, 1]);
         let messages: Vec<_> = run.stderr.lines().collect();
-        assert!(messages.len() == 2 && messages[0].contains(&location), "{messages:?}");
-        assert!(messages[1].starts_with("redrive: log start offset 0, "), "{messages:?}");
+        assert!(messages.len() == 3 && messages[0].contains(&location), "{messages:?}");
+        assert!(messages[1].ends_with("--from 4"), "{messages:?}");
+        assert!(messages[2].starts_with("redrive: log start offset 0, "), "{messages:?}");
     }
 
     let document = read(root.path(), &["orders-0", "--format", "json"]).expect(1).json();
@@ -402,7 +403,7 @@ fn full_text_prints_long_values_whole_and_keeps_binary_ones_exact() {
     batch.records[0].headers = vec![(b"h".to_vec(), Some(b"text".to_vec())); 11];
     batch.records.push(RecordSpec::new(1, vec![0xff], Some(vec![0xfe])));
     write_topic(root.path(), "orders-0", &[batch]);
-    for selection in [&["orders-0"][..], &["--topic=orders", "--latest"]] {
+    for selection in [&["orders-0"][..], &["--topic=orders", "--latest", "--isolation=read-uncommitted"]] {
         let print = |format| read(root.path(), &[selection, &["--full-text", format]].concat()).expect(0);
         let text = print("--format=text");
         assert_contains(text.text(), &format!(r#""k": "{long}\u{{1b}}\"""#));

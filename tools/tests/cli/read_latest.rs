@@ -47,10 +47,14 @@ fn the_latest_records_equal_the_last_that_a_java_consumer_got_for_each_key() {
             let consumed = consumed(&case, name, isolation).unwrap();
             let expected = last_per_key(&consumed);
             let options = format!("{name} --latest --isolation {isolation} --format ndjson");
-            let printed = run(root, &options).expect(0).lines();
+            let printed = run(root, &options);
+            let is_held_back =
+                printed.code == Some(3) && printed.stderr.contains("an open transaction hides");
+            let code = if is_held_back { 3 } else { 0 };
+            let printed = printed.expect(code).lines();
             assert_eq!(difference(&printed, &expected), None, "{} {options}", case.name);
 
-            let summary = &run(root, &format!("{options} --summary")).expect(0).json()["summary"];
+            let summary = &run(root, &format!("{options} --summary")).expect(code).json()["summary"];
             let keyless = consumed.iter().filter(|record| record["key"].is_null()).count();
             let counts = ["liveKeys", "records", "keylessRecords"].map(|field| &summary[field]);
             assert_eq!(counts, [expected.len(), consumed.len(), keyless], "{} {options}", case.name);
@@ -177,9 +181,8 @@ fn the_isolation_level_and_the_log_start_offset_decide_which_records_count() {
          redrive: skipped 1 record without a key\n"
     );
 
-    let uncommitted = lines("--latest");
+    let uncommitted = lines("--latest --isolation read-uncommitted");
     assert_eq!(offsets(&uncommitted), [7, 9]);
-    assert_contains(&uncommitted.stderr, "--isolation read-committed hides them");
     assert_eq!(offsets(&lines(&format!("{COMMITTED} --max-records 1"))), [2]);
     assert!(lines("--latest --max-records 0").stdout.is_empty());
 
@@ -381,11 +384,13 @@ fn aborted_values_stay_hidden_without_the_transaction_indexes() {
         .filter(|path| path.extension() == Some("txnindex".as_ref()))
         .for_each(|path| fs::remove_file(path).unwrap());
     let options = format!("events-0 {COMMITTED} --format ndjson");
-    let printed = run(&root, &options).expect(1);
+    // The log also has records after an open transaction.
+    let printed = run(&root, &options).expect(3);
+    assert_contains(&printed.stderr, ".txnindex is missing");
     let consumed = consumed(&case, "events-0", "read_committed").unwrap();
     assert_eq!(difference(&printed.lines(), &last_per_key(&consumed)), None);
 
-    let summary = run(&root, &format!("{options} --summary")).expect(1).json();
+    let summary = run(&root, &format!("{options} --summary")).expect(3).json();
     assert_eq!(summary["summary"]["records"], consumed.len());
 }
 

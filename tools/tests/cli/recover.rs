@@ -616,7 +616,7 @@ fn a_killed_recovery_can_be_rerun_with_the_same_result() {
 }
 
 /// Copies the top-level files and the given partitions of a store whose journal is ahead of its three logs.
-fn copy_of_journal_fixture(partitions: &[&str]) -> TempDir {
+pub(crate) fn copy_of_journal_fixture(partitions: &[&str]) -> TempDir {
     let dir = tempfile::tempdir().expect("a directory");
     let fixture = corpus::fixtures().join("journal-v1");
     for name in [""].iter().chain(partitions) {

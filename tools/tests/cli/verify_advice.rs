@@ -21,6 +21,8 @@ const ALL_CLEAR: &str = "  a broker will start with all its data\n";
 /// The producer id of the only transactional id in these tests.
 const KNOWN_PRODUCER: i64 = 7;
 const UNKNOWN_PRODUCER: i64 = 8;
+/// Whether a server has shut down cleanly.
+const CLEAN: bool = true;
 const MANIFEST: &str = r#"{"version":1,"clusterId":"one","topicId":"","partitions":[]}"#;
 /// Each topic with the last byte of its id, and the id as text.
 const TOPICS: [(&str, u8, &str); 2] =
@@ -121,13 +123,12 @@ fn a_directory_of_a_store_server_or_mirror_gets_no_all_clear() {
     store.close().unwrap();
     assert_unknown(&dir, "a redrive Store has written to");
 
-    for (file, reason) in [
-        ("redrive-raft-state", "redrive-server has written to"),
-        ("redrive-raft-log", "redrive-server has written to"),
-        ("redrive-mirror.json", "is a mirror"),
+    for (file, content, reason) in [
+        ("redrive-raft-state", raft_state(1, CLEAN), "redrive-server has written to"),
+        ("redrive-mirror.json", MANIFEST.into(), "is a mirror"),
     ] {
         let dir = healthy(1, &[1]);
-        fs::write(dir.path().join(file), MANIFEST).unwrap();
+        fs::write(dir.path().join(file), content).unwrap();
         assert_unknown(&dir, reason);
     }
 }
@@ -172,10 +173,10 @@ fn server_node(state_file: &[u8], producer_id: i64) -> TempDir {
     dir
 }
 
-/// The state file of node 300 in a cluster of this size, without the later fields.
-fn raft_state(nodes: u8) -> Vec<u8> {
+/// The state file of node 300 in a cluster of this size, without the fields before its last.
+pub(crate) fn raft_state(nodes: u8, is_clean: bool) -> Vec<u8> {
     // 300 as a varint, and the number of nodes.
-    let body = [0xac, 0x02, nodes];
+    let body = [0xac, 0x02, nodes, is_clean.into()];
     let header = [body.len() as u32, crc32c::crc32c(&body)].map(u32::to_be_bytes).concat();
     let header_crc = crc32c::crc32c_append(8, &header).to_be_bytes();
     [&b"RDRAFT\0\x02"[..], &header, &header_crc, &body].concat()
@@ -187,11 +188,12 @@ fn find_hanging(dir: &TempDir) -> crate::common::Run {
 
 #[test]
 fn a_transaction_without_an_id_is_undecided_on_one_node_of_a_server_cluster() {
+    let dir = server_node(&raft_state(3, CLEAN), UNKNOWN_PRODUCER);
+    assert_eq!(verify(&[&dir], "json").expect(0).json()["undecidedTransactions"], 1);
+
     // A state file that cannot be read may be that of a cluster.
-    for state_file in [raft_state(3), Vec::new(), vec![0; 64]] {
-        let dir = server_node(&state_file, UNKNOWN_PRODUCER);
-        assert_eq!(verify(&[&dir], "json").expect(0).json()["undecidedTransactions"], 1);
-        let finding = find_hanging(&dir).expect(3).lines().remove(0);
+    for state_file in [raft_state(3, CLEAN), Vec::new(), vec![0; 64]] {
+        let finding = find_hanging(&server_node(&state_file, UNKNOWN_PRODUCER)).expect(3).lines().remove(0);
         assert_eq!(finding["kind"], "undecided-transaction");
         assert!(finding.to_string().contains("may still be catching up"), "{finding}");
     }
@@ -200,18 +202,18 @@ fn a_transaction_without_an_id_is_undecided_on_one_node_of_a_server_cluster() {
 #[test]
 fn an_offline_abort_is_neither_offered_nor_made_without_a_servers_intact_state_file() {
     // The number of nodes changes to 1, and the CRC no longer matches.
-    let mut flipped = raft_state(3);
-    *flipped.last_mut().unwrap() = 1;
+    let mut flipped = raft_state(3, CLEAN);
+    *flipped.iter_mut().nth_back(1).unwrap() = 1;
     let missing = server_node(&[], KNOWN_PRODUCER);
     fs::rename(missing.path().join("redrive-raft-state"), missing.path().join("redrive-raft-log")).unwrap();
     for dir in [server_node(&[], KNOWN_PRODUCER), server_node(&flipped, KNOWN_PRODUCER), missing] {
-        let advice = find_hanging(&dir).expect(1).lines()[0].to_string();
+        let advice = find_hanging(&dir).expect(3).lines()[0].to_string();
         assert!(!advice.contains("redrive abort"), "{advice}");
 
         let root = dir.path().to_str().unwrap();
         let abort = redrive(["abort", root, "orders-0", "--producer-id=7", "--in-place"]).expect(3);
         assert_contains(&abort.stderr, "redrive-raft-state");
-        assert_eq!(find_hanging(&dir).expect(1).lines()[0]["kind"], "hanging-transaction");
+        assert_eq!(find_hanging(&dir).expect(3).lines()[0]["kind"], "undecided-transaction");
     }
 }
 
@@ -230,7 +232,7 @@ fn a_marker_without_an_id_is_only_a_note_on_one_node_of_a_server_cluster() {
     for (nodes, producer_id, severity) in
         [(3, UNKNOWN_PRODUCER, "note"), (1, UNKNOWN_PRODUCER, "error"), (3, KNOWN_PRODUCER, "error")]
     {
-        let dir = server_node(&raft_state(nodes), producer_id);
+        let dir = server_node(&raft_state(nodes, CLEAN), producer_id);
         // This epoch is above that of producer 7's id.
         let marker = BatchSpec::marker(1, producer_id, 9, COMMIT, 0);
         write_topic(dir.path(), "orders-0", &[data(0, producer_id, &["a"]), marker]);
@@ -245,17 +247,17 @@ fn a_marker_without_an_id_is_only_a_note_on_one_node_of_a_server_cluster() {
 #[test]
 fn a_transaction_hangs_on_a_single_server_or_if_the_node_has_its_id() {
     for (nodes, producer_id) in [(1, UNKNOWN_PRODUCER), (3, KNOWN_PRODUCER)] {
-        let dir = server_node(&raft_state(nodes), producer_id);
+        let dir = server_node(&raft_state(nodes, CLEAN), producer_id);
         assert_eq!(find_hanging(&dir).expect(1).lines()[0]["kind"], "hanging-transaction");
     }
-    let dir = server_node(&raft_state(3), KNOWN_PRODUCER);
+    let dir = server_node(&raft_state(3, CLEAN), KNOWN_PRODUCER);
     assert!(verify(&[&dir], "text").expect(1).text().contains("[hanging-transaction]"));
 }
 
 #[test]
 fn an_offline_abort_is_neither_offered_nor_made_on_a_node_of_a_server_cluster() {
     for (nodes, is_allowed) in [(1, true), (3, false)] {
-        let dir = server_node(&raft_state(nodes), KNOWN_PRODUCER);
+        let dir = server_node(&raft_state(nodes, CLEAN), KNOWN_PRODUCER);
         let advice = find_hanging(&dir).expect(1).lines()[0].to_string();
         assert_eq!(advice.contains("redrive abort"), is_allowed, "{advice}");
         let root = dir.path().to_str().unwrap();

@@ -601,6 +601,24 @@ pub enum FindingKind {
     /// The only controller has partitions but no metadata log, so it starts without topics. The CLI checks this.
     #[error("{0}")]
     MissingMetadataLog(String),
+    /// `meta.properties` has a version that a later release of Kafka may have written.
+    #[error(
+        "version {0} is unknown to this release of redrive and to Kafka 4.4, so the file was not checked"
+    )]
+    UnknownVersion(i32),
+    /// A group has committed an offset after the end of this log. The CLI checks this.
+    #[error(
+        "group {group:.100} has committed offset {committed}, after the log end offset {end}, so it will skip the new \
+         records up to there"
+    )]
+    CommitBeyondLog {
+        /// The group id.
+        group: String,
+        /// The committed offset.
+        committed: Offset,
+        /// The log end offset.
+        end: Offset,
+    },
 }
 
 fn or_none(epoch: Option<i32>) -> String {
@@ -715,6 +733,8 @@ impl FindingKind {
             Self::CoordinatorLogStart(_) => "coordinator-log-start",
             Self::CoordinatorRetention(_) => "coordinator-retention",
             Self::MissingMetadataLog(_) => "missing-metadata-log",
+            Self::UnknownVersion(_) => "unknown-version",
+            Self::CommitBeyondLog { .. } => "commit-beyond-log",
         }
     }
 
@@ -755,6 +775,8 @@ impl FindingKind {
             | Self::UncertainEnd { .. }
             | Self::FutureTimestamp { .. }
             | Self::CoordinatorRetention(_)
+            | Self::UnknownVersion(_)
+            | Self::CommitBeyondLog { .. }
             | Self::Changed(_) => Severity::Note,
             _ => Severity::Error,
         }

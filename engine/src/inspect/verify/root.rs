@@ -180,6 +180,12 @@ fn read_checkpoint(
     Some(entries)
 }
 
+/// The version of a `meta.properties` that could not be parsed only because that version is too high.
+fn later_version(fault: &IdentityError) -> Option<i32> {
+    let IdentityError::Invalid { name: "version", text } = fault else { return None };
+    text.parse().ok().filter(|version| *version > 0)
+}
+
 /// Checks `meta.properties` and `bootstrap.checkpoint`.
 fn check_node_files(storage: &dyn Storage, dir: &LogDir, findings: &mut Findings) {
     let has = |name: &str| storage.resolve(&dir.root().join(name)).is_ok();
@@ -188,7 +194,9 @@ fn check_node_files(storage: &dyn Storage, dir: &LogDir, findings: &mut Findings
         let node_id = MetaProperties::parse(&bytes)
             .and_then(|meta| meta.node_id.ok_or(IdentityError::Missing("node.id")));
         if let Err(fault) = node_id {
-            findings.push(Location::file(&path), FindingKind::Identity(fault));
+            let kind =
+                later_version(&fault).map_or(FindingKind::Identity(fault), FindingKind::UnknownVersion);
+            findings.push(Location::file(&path), kind);
         }
     }
     if dir.is_single_partition() {

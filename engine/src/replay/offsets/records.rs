@@ -89,7 +89,7 @@ impl OffsetCandidates {
 /// The error for a record whose `part`, the key or the value, cannot be decoded.
 fn undecodable(offset: Offset, part: &'static str, fault: FormatError) -> ScanError {
     match fault {
-        FormatError::Version(version) => ScanError::Unsupported(format!(
+        FormatError::Version(version) => ScanError::UnknownVersion(format!(
             "the value of the record at offset {offset} has version {version}, which Kafka 4.4 does not define"
         )),
         _ => Reason::GroupRecord { offset, part, fault }.into(),

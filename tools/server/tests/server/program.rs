@@ -61,7 +61,7 @@ fn an_open_transaction_survives_a_restart() {
     let (mut process, [mut address, _]) = start(dir.path());
     Client::new(&[address]).create_topic("orders", 1, 1, &[]).unwrap();
 
-    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+    for (signal, code) in [(Signal::SIGTERM, Some(0)), (Signal::SIGKILL, None), (Signal::SIGBUS, Some(1))] {
         let mut socket = Socket::connect(address);
         let producer = socket.init_producer();
         let offset = socket.produce(&produce(Some(producer), signal.as_str().as_bytes())).unwrap();
@@ -69,14 +69,17 @@ fn an_open_transaction_survives_a_restart() {
         // The signal arrives during a long poll.
         socket.send(&fetch(offset + 1).with_max_wait_ms(30_000));
         send_signal(&process, signal);
-        assert_eq!(process.0.wait().unwrap().success(), signal == Signal::SIGTERM);
+        assert_eq!(process.0.wait().unwrap().code(), code);
         assert_eq!(dir.path().join(".kafka_cleanshutdown").exists(), signal == Signal::SIGTERM);
 
         (process, [address, _]) = start(dir.path());
         assert_eq!(Socket::connect(address).ask(&commit(producer)).outcome(), Ok(()));
     }
 
-    assert_eq!(Client::new(&[address]).read_committed("orders", 0).unwrap(), ["SIGTERM", "SIGKILL"]);
+    assert_eq!(
+        Client::new(&[address]).read_committed("orders", 0).unwrap(),
+        ["SIGTERM", "SIGKILL", "SIGBUS"]
+    );
     stop_and_verify(process, dir.path());
 }
 

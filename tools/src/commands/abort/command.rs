@@ -25,7 +25,7 @@ use super::refusal::{Refusal, Wanted};
 use super::{json, text};
 use crate::commands::find_hanging::{commit_warning, reason, state_of, withhold_verdicts};
 use crate::failure::{Failure, Status};
-use crate::input::load::{Format, exit_on_sigbus};
+use crate::input::load::{Format, warn_about_running_broker};
 use crate::input::partition::PartitionArgs;
 use crate::input::preflight::{Consent, in_memory, preflight};
 use crate::input::values::LimitFlags;
@@ -263,9 +263,8 @@ fn abort(
     let paths: Vec<_> = [root.to_path_buf()].into_iter().chain(args.coordinator.iter().cloned()).collect();
     let dirs = paths.iter().map(|path| LogDir::open(Arc::new(FileSystem), path));
     let dirs = dirs.collect::<Result<Vec<_>, _>>()?;
-    // A `--coordinator` directory may belong to a running broker, which can truncate a file while it is mapped here.
     if dirs.iter().any(LogDir::is_held) {
-        exit_on_sigbus(console)?;
+        warn_about_running_broker(console);
     }
     let replicas = check_only_replica(partition, &dirs)?;
     let name = &partition.topic_partition;

@@ -25,7 +25,8 @@ use super::{json, text};
 use crate::commands::facts::{Directories, Settings};
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::Coordinator;
-use crate::input::load::{Format, exit_on_sigbus};
+use crate::input::journal;
+use crate::input::load::{Format, warn_about_running_broker};
 use crate::input::partition::open_root;
 use crate::input::preflight::{Consent, check_unused};
 use crate::input::values::{LimitFlags, parse_size};
@@ -48,7 +49,7 @@ Exit status:
   1    a partition is damaged or has records without a key; no copy was made
   2    bad usage
   3    the topic may not be compacted, an I/O error, too little --memory, a limit,
-       or the broker is running
+       some records are only in a journal, or the broker is running
   130  interrupted; no copy was made";
 
 /// Options of `redrive compact`.
@@ -129,9 +130,8 @@ pub(crate) fn run_with(
         Some(out) => Some(find_target(out, &dir)?),
         None => None,
     };
-    // A running broker may truncate a file that this process has mapped. Exit with a message if it does.
     if dir.is_held() {
-        exit_on_sigbus(console)?;
+        warn_about_running_broker(console);
     }
     let partitions = args.choose(&dir)?;
     let (threads, dedupe_buffer_bytes) = args.fit_in_memory(&dir, &partitions);
@@ -167,6 +167,7 @@ pub(crate) fn run_with(
 
     let errors = report.partitions.iter().filter_map(|partition| partition.outcome().err());
     let status = errors.map(Status::of_error).fold(Status::Fine, Status::worst);
+    let status = status.or(journal::status_of(&dir, run.partitions.iter().map(|one| &one.topic_partition)));
     let wrap = console.wrap();
     let written = match args.format {
         Format::Text => text::write(&mut *console.out, &report, console.paint_out, wrap),

@@ -159,10 +159,14 @@ pub(crate) fn run_with(
     load.check_interrupt()?;
 
     let Describe { missing, expired, history_errors, .. } = describe;
-    let history_statuses = history_errors.iter().map(|error| Status::of_message(error));
+    let history_statuses = history_errors.iter().map(|(_, status)| *status);
     let mut status = history_statuses.fold(view.status().worst(marker_status), Status::worst);
     if !missing.is_empty() {
-        status = status.worst(Status::FoundWrong);
+        // A script must not take a missing partition for an unknown id.
+        let partitions =
+            TopicPartitions::of_load(&loader.replay.directories()?, view.topic, &args.load.partition);
+        let may_exist = partitions.is_some_and(|partitions| missing.iter().any(|id| partitions.may_hide(id)));
+        status = status.or(if may_exist { Status::Unreadable } else { Status::FoundWrong });
     }
 
     // Print the results before the messages about them.
@@ -177,7 +181,7 @@ pub(crate) fn run_with(
         let why = why_missing(&load.loaded, &id, expiry, partition_count, is_complete);
         console.say(Style::Bad, format!("there is no transactional id {}{why}", cut(&id, ID_CHARS_MAX)));
     }
-    for sentence in history_errors {
+    for (sentence, _) in history_errors {
         console.say(Style::Bad, sentence);
     }
     ended
@@ -249,8 +253,8 @@ struct Describe<'a> {
     missing: Vec<String>,
     /// The ids that are not in the map, and whose tombstone is still in the log.
     expired: Vec<Expiry>,
-    /// Why histories ended early.
-    history_errors: Vec<String>,
+    /// Why histories ended early, each with its exit status.
+    history_errors: Vec<(String, Status)>,
 }
 
 impl<'a> Describe<'a> {
@@ -317,10 +321,10 @@ impl<'a> Describe<'a> {
                 continue;
             }
             let mut rows = Rows::default();
-            let reason = match (log, outcome.error()) {
+            let (reason, status) = match (log, outcome.error()) {
                 // The load has already reported these errors.
                 (None, Some(_)) | (_, Some(Error::DuplicatePartition { .. })) => continue,
-                (None, None) => "its segments can no longer be listed".to_owned(),
+                (None, None) => ("its segments can no longer be listed".to_owned(), Status::Unreadable),
                 (Some(log), _) => {
                     let history = IdHistory::new(&*log.storage, &log.snapshot).until(outcome);
                     let history = history.limits(self.limits.clone()).cancel(self.load.cancel.clone());
@@ -335,14 +339,14 @@ impl<'a> Describe<'a> {
                         Err(HistoryEnd::Engine(Error::Cancelled)) => {
                             return Err(io::ErrorKind::Interrupted.into());
                         }
-                        Err(end) => end.to_string(),
+                        Err(HistoryEnd::Engine(error)) => (error.to_string(), Status::of_error(&error)),
                     }
                 }
             };
 
-            let sentence = format!("the history in {name} ends early: {reason}");
-            if !self.history_errors.contains(&sentence) {
-                self.history_errors.push(sentence);
+            let error = (format!("the history in {name} ends early: {reason}"), status);
+            if !self.history_errors.contains(&error) {
+                self.history_errors.push(error);
             }
         }
         Ok(records)
@@ -387,7 +391,7 @@ impl<'a> Describe<'a> {
                 }
             }
             out.write_all(b"],\"historyEndsEarly\":")?;
-            write_json(out, &self.history_errors)?;
+            write_json(out, &Vec::from_iter(self.history_errors.iter().map(|(sentence, _)| sentence)))?;
         }
 
         out.write_all(b",\"missing\":")?;

@@ -120,7 +120,7 @@ impl DumpArgs {
 
     /// Returns the files in order. As with Java's String.split, trailing empty names are dropped unless the whole list
     /// is empty.
-    pub(super) fn paths<'a>(&'a self, flags: &'a DumpFlags) -> impl Iterator<Item = &'a Path> {
+    pub(crate) fn paths<'a>(&'a self, flags: &'a DumpFlags) -> impl Iterator<Item = &'a Path> {
         let last_named = self.names().enumerate().filter(|(_, name)| !name.is_empty()).last();
         let count = match last_named {
             Some((last, _)) => last + 1,

@@ -146,12 +146,12 @@ impl Directories {
         settings
     }
 
-    fn has_metadata_of(&self, topic: &str) -> bool {
+    pub(crate) fn has_metadata_of(&self, topic: &str) -> bool {
         self.metadata.iter().any(|(_, metadata)| metadata.has_topic(topic))
     }
 
     /// Whether the cluster metadata shows that every replica of a partition is on a broker whose directory was given.
-    fn has_every_replica(&self, dir: &LogDir, partition: &PartitionDir) -> bool {
+    pub(crate) fn has_every_replica(&self, dir: &LogDir, partition: &PartitionDir) -> bool {
         let Some(id) = Assignments::topic_id(dir, partition) else { return false };
         let number = partition.topic_partition.partition;
         let is_given = |broker: &i32| self.dirs.iter().any(|dir| node_id(dir) == Some(*broker));

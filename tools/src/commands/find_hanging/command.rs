@@ -22,14 +22,14 @@ use crate::commands::facts::Deadline;
 use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
 use crate::input::coordinator::Coordinator;
-use crate::input::coverage::Evidence;
-use crate::input::load::{Format, exit_on_sigbus};
+use crate::input::coverage::{Evidence, missing_partitions};
+use crate::input::journal::has_unapplied_records;
+use crate::input::load::{Format, warn_about_running_broker};
 use crate::input::manifest::{Manifest, read_user_topic_manifests};
-use crate::input::paths::has_unapplied_journal;
 use crate::input::values::LimitFlags;
 use crate::output::console::{Console, Style};
 use crate::output::json::ErrorJson;
-use crate::output::text::now_ms;
+use crate::output::text::{counted, now_ms};
 use crate::parallel::threads_or_cores;
 use crate::process::memory;
 use crate::process::signals::end_on_interrupt;
@@ -92,7 +92,7 @@ fn check_directories(
         return Err(Failure::Input(format!("nothing was checked: {cause}")));
     }
     if inspector.is_live() {
-        exit_on_sigbus(console)?;
+        warn_about_running_broker(console);
     }
 
     let select = |name: &TopicPartition| args.selects(name);
@@ -130,6 +130,8 @@ fn check_directories(
         console.say(Style::Warning, format!("{}: {}", notice.path.display(), notice.kind));
     }
 
+    let missing = report_missing(args, dirs, console);
+
     let finding = |open| to_finding(open, dirs, now_ms, args.max_transaction_timeout);
     Ok(HangingReport {
         cluster_id: None,
@@ -144,8 +146,25 @@ fn check_directories(
             .map(|(name, error)| Refused::new(name, ErrorJson::from(&error)))
             .collect(),
         coverage,
+        missing,
         hides_topics: false,
     })
+}
+
+/// Reports the selected partitions that are on other brokers or disks, and returns their number. With `--partition`,
+/// the user has chosen among those that are here.
+fn report_missing(args: &FindHangingArgs, dirs: &[LogDir], console: &mut Console) -> usize {
+    let is_wanted = |topic: &str| args.partition.is_empty() && args.selects(&TopicPartition::new(topic, 0));
+    let missing = missing_partitions(dirs, is_wanted);
+    if let Some(first) = missing.first() {
+        let sentence = format!(
+            "the input lacks {}, such as {first}; add the directories of the other brokers, or select partitions with \
+             --topic and --partition",
+            counted(missing.len() as u64, "partition")
+        );
+        console.say(Style::Bad, sentence);
+    }
+    missing.len()
 }
 
 /// Whether `dir` is a mirror of topics that were named with `redrive mirror --topic`.
@@ -225,10 +244,10 @@ pub(crate) fn nothing_checked(what: &str, topic: Option<&str>, numbers: &[i32]) 
     ))
 }
 
-/// Changes each verdict of hanging to undecided, if a crashed store's journal has not been applied. That journal may
-/// complete the transactions.
+/// Changes each verdict of hanging to undecided, if a crash has left records unapplied. They may complete the
+/// transactions.
 pub(crate) fn withhold_verdicts(open: &mut [Diagnosis], dirs: &[LogDir]) {
-    if has_unapplied_journal(dirs) {
+    if has_unapplied_records(dirs) {
         for hanging in open.iter_mut().filter(|one| one.verdict == Verdict::Hanging) {
             hanging.verdict = Verdict::Undecided(UndecidedReason::IncompleteLog);
         }

@@ -42,6 +42,8 @@ pub(super) struct HangingReport {
     pub(super) coverage: Vec<Coverage>,
     /// ACLs may have hidden topics.
     pub(super) hides_topics: bool,
+    /// The number of selected partitions that the directories are known to lack.
+    pub(super) missing: usize,
     /// Sorted by partition and first offset.
     pub(super) findings: Vec<TransactionFinding>,
 }
@@ -187,7 +189,9 @@ impl HangingReport {
 
     /// Number of partitions that could not be checked in full.
     pub(super) fn incomplete(&self) -> usize {
-        self.refused.len() + self.coverage.iter().filter(|coverage| !coverage.is_complete()).count()
+        self.refused.len()
+            + self.missing
+            + self.coverage.iter().filter(|coverage| !coverage.is_complete()).count()
     }
 
     /// The exit status. A damaged log is a problem in the data, whereas a limit or a leader that does not answer only
@@ -226,7 +230,7 @@ pub(crate) fn reason(open: &Diagnosis) -> String {
                     .to_owned()
             }
             UndecidedReason::IncompleteLog => {
-                "its marker may be in a corrupt or missing part of the log, or its outcome in a crashed store's journal".to_owned()
+                "its marker may be in a corrupt or missing part of the log, or its outcome in a crashed store's journal or server's Raft log".to_owned()
             }
             UndecidedReason::NoTransactionLog => {
                 "the inputs have no readable partition of __transaction_state".to_owned()

@@ -18,7 +18,8 @@ use crate::commands::markers::{Markers, MarkersArgs};
 use crate::commands::mirror::Scope;
 use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
-use crate::input::coverage::TopicPartitions;
+use crate::input::coordinator::Coordinator;
+use crate::input::coverage::{Reason, TopicPartitions};
 use crate::input::load::{Format, LoadArgs, QueryFlags};
 use crate::output::console::{Console, Style};
 use crate::output::text::{count, counted};
@@ -79,8 +80,12 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
     let load = loader.run(counts_live_bytes, console)?;
     let mut view = load.report(console);
     let dirs = load.replay.directories()?;
+    let mut status = view.status();
+    if view.coverage().iter().any(|coverage| coverage.has(Reason::DeletedState)) {
+        status = status.or(check_lost_start(mirror.as_ref(), console)?);
+    }
     if let Some(partitions) = TopicPartitions::of_load(&dirs, view.topic, &args.load.partition) {
-        partitions.warn(&dirs, view.topic, "ids", console);
+        status = status.or(partitions.report_load(&dirs, view.topic, "ids", console));
         view.missing_partitions = Some(partitions.missing);
     }
 
@@ -97,7 +102,7 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
         )?,
         false => Markers::default(),
     };
-    let status = view.status().worst(markers.report_unreadable(console));
+    let status = status.worst(markers.report_unreadable(console));
 
     let pool = load.pool()?;
     let write_rows = |out: &mut dyn Write| {
@@ -137,4 +142,19 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
     }
     selection.hints.into_inner().iter().for_each(|hint| console.say(Style::Warning, hint));
     Ok(status)
+}
+
+/// The status for a log whose start retention has deleted. Only the coordinators can show that no id is missing.
+fn check_lost_start(mirror: Option<&TemporaryMirror>, console: &mut Console) -> Result<Status, Failure> {
+    if let Some(mirror) = mirror {
+        let lost = mirror.lost_start(Coordinator::Transaction, &[], console)?;
+        if !lost.is_some_and(|lost| lost.is_at_risk()) {
+            return Ok(Status::Fine);
+        }
+    }
+    console.say(
+        Style::Bad,
+        "ids may be missing, because the log has lost its start; run `redrive profile --bootstrap-server`",
+    );
+    Ok(Status::FoundWrong)
 }

@@ -11,7 +11,7 @@ use redrive::replay::TransactionEntry;
 use redrive::transaction_log::TransactionState;
 
 use crate::failure::{Failure, Status};
-use crate::input::load::{Load, exit_on_sigbus};
+use crate::input::load::{Load, warn_about_running_broker};
 use crate::output::console::{Console, Style};
 use crate::output::markers::{Marker, PartitionMarkers, count_by_partition};
 use crate::progress::Bar;
@@ -67,9 +67,8 @@ impl Markers {
         }
 
         let inspector = Inspector::new(load.replay.directories()?).cancel(load.cancel.clone());
-        // A running broker can truncate a file while it is mapped here.
         if inspector.is_live() {
-            exit_on_sigbus(console)?;
+            warn_about_running_broker(console);
         }
         let bar = Bar::new("markers", console.shows_progress);
         let found = inspector
@@ -121,13 +120,18 @@ impl Markers {
     /// Like [`Self::tell_unreadable`], and returns the exit status.
     pub(crate) fn report_unreadable(&self, console: &mut Console) -> Status {
         let unreadable = self.all().filter_map(|marker| match &marker.found {
-            MarkerState::Unreadable(reason) => Some((&marker.partition, reason)),
+            MarkerState::Unreadable { reason, is_data_error, .. } => {
+                Some((&marker.partition, reason, *is_data_error))
+            }
             _ => None,
         });
         let unreadable: BTreeSet<_> = unreadable.cold_collect();
-        for (partition, reason) in &unreadable {
+        for (partition, reason, _) in &unreadable {
             console.say(Style::Bad, format!("cannot check the markers in {partition}: {reason}"));
         }
-        unreadable.iter().map(|(_, reason)| Status::of_message(reason)).fold(Status::Fine, Status::worst)
+        unreadable
+            .iter()
+            .map(|(.., is_data_error)| Status::of_cause(*is_data_error))
+            .fold(Status::Fine, Status::worst)
     }
 }

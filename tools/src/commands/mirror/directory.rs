@@ -51,7 +51,7 @@ const NAMED_MAX: usize = 5;
 
 pub(super) struct MirrorDirectory {
     manager: LogManager,
-    manifests: Manifests,
+    pub(super) manifests: Manifests,
     /// Whether the records that an update removes are backed up. They are not in a temporary mirror.
     pub(super) keeps_removed: bool,
     /// The copy of each partition. The partitions of one topic are in ascending order.
@@ -281,6 +281,7 @@ fn extend_manifests(path: &Path, manifests: &mut Manifests, topology: &Topology)
             cluster_id: topology.cluster_id.clone(),
             topic_id: id.to_string(),
             partitions: Vec::new(),
+            cluster_topic_ids: Default::default(),
         });
         for (leader, partition) in leaders.iter().zip(0..).skip(manifest.partitions.len()) {
             manifest.partitions.push(PartitionState { partition, leader: leader.id, ..Default::default() });

@@ -20,6 +20,7 @@ use super::fetcher::{FETCH_BYTES_MAX, Fetcher, test_read};
 use super::gaps::Compaction;
 use super::replica::PartitionCopy;
 use super::space::TemporarySpace;
+use super::topic_ids::TopicIdRecorder;
 use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Configs, Leader, NamedTopic, Topology};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
@@ -162,6 +163,7 @@ impl<'a> Mirror<'a> {
         let mut last_save = Instant::now();
         let mut is_following = false;
         let mut was_stalled = false;
+        let mut topic_ids = TopicIdRecorder::default();
         // A mirror can do without the settings. `warn_about_retention` tells the user what that means.
         if let Err(error) = self.fetcher.client.retry_and_warn(console, || self.read_compaction()) {
             tracing::info!(%error, "cannot read the topics' settings");
@@ -180,6 +182,11 @@ impl<'a> Mirror<'a> {
             let done = copies.iter().filter(|copy| copy.has_caught_up || !copy.is_wanted).count();
             let is_done = done == copies.len();
             self.fetcher.bar.partitions(done, copies.len());
+            // The reader of a temporary mirror asks the cluster itself.
+            let is_temporary = !self.directory.keeps_removed;
+            if is_done && !is_temporary {
+                topic_ids.refresh(client, &mut self.directory.manifests);
+            }
             if is_done && !self.flags.follow {
                 return Ok(());
             }

@@ -14,11 +14,14 @@
 //!   copied a gap from a leader whose segments end elsewhere. If the leader's compaction pass had read the second of
 //!   those records, it would have removed the first.
 
+use std::collections::BTreeMap;
+
 use redrive::Error;
 use redrive::batch::{BatchFrame, Record};
 use redrive::log_dir::LogDir;
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetKey};
 use redrive::replay::LoadedOffsets;
+use redrive::transaction_log::decode_utf8;
 use redrive::types::Offset;
 
 use super::positions::{Pass, Passed, Positions, Update, read_partitions};
@@ -41,6 +44,19 @@ pub(super) struct Past {
     pub(super) doubts: Vec<String>,
     /// The leader epoch of each partition's last record up to the time, or `None` if it has no such record.
     pub(super) epochs: Vec<(i32, Option<i32>)>,
+    /// The selected offsets that had been deleted by that time, and not committed again.
+    pub(super) deleted: Vec<DeletedOffset>,
+}
+
+/// A key whose last record before the time is a tombstone.
+#[derive(Clone)]
+pub(super) struct DeletedOffset {
+    pub(super) group: String,
+    /// The key, as a message names it.
+    pub(super) key: String,
+    /// Its last committed offset, unless compaction has removed that commit.
+    pub(super) last: Option<i64>,
+    pub(super) deleted_ms: i64,
 }
 
 /// The pass over one partition. Its *cut* is the first record after the time, at which the second load stops.
@@ -66,6 +82,8 @@ struct Search<'a> {
     has_selected_key: bool,
     /// The selected changes after the cut that are dated before it.
     backdated: u64,
+    /// By group, topic and partition.
+    deleted: BTreeMap<(Vec<u8>, Vec<u8>, i32), DeletedOffset>,
 }
 
 /// A selected key whose commit at the time may have been in a gap.
@@ -112,6 +130,7 @@ pub(super) fn load(
     }
 
     let epochs = searches.iter().map(|search| (search.partition, search.pass.epoch)).collect();
+    let deleted = searches.iter().flat_map(|search| search.pass.deleted.values().cloned()).collect();
     let ends: Vec<_> = searches
         .into_iter()
         .map(|search| (search.partition, search.pass.cut.unwrap_or(search.end)))
@@ -119,7 +138,7 @@ pub(super) fn load(
     drop(current);
     let mut loader = loader.clone();
     loader.replay = loader.replay.until(ends);
-    Ok(Past { loaded: loader.run_offsets(console)?, doubts, epochs })
+    Ok(Past { loaded: loader.run_offsets(console)?, doubts, epochs, deleted })
 }
 
 /// For partitions whose start retention has deleted, reports whether an election since the time may have lost offsets.
@@ -254,6 +273,7 @@ impl<'a> Search<'a> {
             suspects: Vec::new(),
             has_selected_key: false,
             backdated: 0,
+            deleted: BTreeMap::new(),
         }
     }
 
@@ -306,7 +326,21 @@ impl Pass for Search<'_> {
                 return;
             }
             self.has_selected_key = true;
-            let Some(cut) = self.cut else { return };
+            let Some(cut) = self.cut else {
+                let id = || (key.group.to_vec(), key.topic.to_vec(), key.partition);
+                if after.offset.is_none() {
+                    // A second tombstone changes nothing.
+                    self.deleted.entry(id()).or_insert_with(|| DeletedOffset {
+                        group: decode_utf8(key.group).into_owned(),
+                        key: describe_key(&key),
+                        last: before.and_then(|before| before.offset),
+                        deleted_ms: batch.max_timestamp(),
+                    });
+                } else if before.is_some_and(|before| before.offset.is_none()) {
+                    self.deleted.remove(&id());
+                }
+                return;
+            };
             if !is_after_time {
                 self.backdated += 1;
             }

@@ -1,28 +1,28 @@
 //! Runs `redrive offsets`: loads `__consumer_offsets`, selects groups and offsets, and prints them with any warnings.
 //!
-//! A live cluster is first copied into a temporary *mirror*, which is a local log directory. A *problem* is a message
-//! that is printed after the output and makes the exit status nonzero. A warning leaves the status as it is.
+//! A live cluster is first copied into a temporary *mirror*, which is a local log directory. Two kinds of message
+//! follow the output. A *problem* gives exit status 1, and a *caveat*, which is something that could not be checked or
+//! shown, gives 3 unless there is a problem too.
 
 use std::collections::BTreeSet;
 use std::num::NonZero;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use redrive::internals::ColdCollect;
-use redrive::io::FileSystem;
 use redrive::log_dir::LogDir;
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, GroupType, partition_for};
 use redrive::replay::{Checkpoints, CommittedOffset, Group, LoadedOffsets};
 use redrive::types::TopicPartition;
 
-use super::as_of::{self, parse_past_time};
+use super::as_of::{self, Past, parse_past_time};
 use super::ranges::Ranges;
 use super::rows::{self, AsOf, Format, PrintedCommits, Selected, Source};
 use super::selection::{NAME_CHARS_MAX, Selection};
-use super::{history, missing, topic_ids};
+use super::topic_ids::TopicCheck;
+use super::{export, history, missing};
 use crate::cluster::ClusterFlags;
-use crate::commands::facts::{Directories, LostStart};
+use crate::commands::facts::LostStart;
 use crate::commands::mirror::{self, Scope};
 use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
@@ -128,7 +128,7 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
     let scope = Scope { coordinators: &[Coordinator::Group], groups: &args.groups, ..Scope::default() };
     let mirror = TemporaryMirror::of(&args.cluster, scope, console)?;
     let lost_start = match &mirror {
-        Some(mirror) => compare_with_memory(args, mirror, console)?,
+        Some(mirror) => mirror.lost_start(Coordinator::Group, &args.groups, console)?,
         None => None,
     };
     let loader = open(args, mirror.as_ref(), &directories, console)?;
@@ -139,6 +139,7 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
     if args.history {
         warn_about_load(&LoadView::from(&loaded), console);
         let (status, suggested_ms) = history::print(&loader, &loaded, &selection, args.format, console)?;
+        let status = status.worst(status_of_named(args, &loader, &select_groups(&loaded, &named)?)?);
         let Some(time_ms) = suggested_ms else { return Ok(status) };
 
         // The suggested time must not lead to the offsets of an earlier topic without a warning.
@@ -147,10 +148,11 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
             select_groups(&as_of::load(&loader, loaded, time_ms, &selection, console)?.loaded, &named)?;
         args.apply_filters(&mut groups);
         let dirs = loader.replay.directories()?;
-        let earlier = topic_ids::find_earlier(&groups, &present, mirror.as_ref(), &dirs, console);
-        if let Some(text) = topic_ids::describe(&earlier) {
+        let check = TopicCheck::new(&groups, Some(&present), mirror.as_ref(), &dirs);
+        if let Some(text) = check.problem() {
             console.say(Style::Warning, format!("before the last reset or deletion, {text}"));
         }
+        check.caveat().into_iter().for_each(|text| console.say(Style::Warning, text));
         return Ok(status);
     }
     let Some(time_ms) = args.as_of else {
@@ -163,38 +165,22 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
     if let (Some(lost), Some(mirror)) = (&lost_start, &mirror) {
         past.doubts.extend(as_of::election_doubt(&past, lost, &mirror.client, console)?);
     }
-    print(args, &loader, &past.loaded, mirror, lost_start.as_ref(), Some((&past.doubts, &present)), console)
-}
-
-/// If retention has deleted the start of the log, asks the coordinators whether they hold offsets that it lacks.
-fn compare_with_memory(
-    args: &OffsetsArgs,
-    mirror: &TemporaryMirror,
-    console: &mut Console,
-) -> Result<Option<LostStart>, Failure> {
-    let of = Coordinator::Group;
-    let dir = LogDir::open(Arc::new(FileSystem), &mirror.path)?;
-    // A partition that was not fetched is empty, and starts at 0.
-    let Some(mut lost) = LostStart::find(of, &Directories::new(vec![dir]).facts(of, of.topic())) else {
-        return Ok(None);
-    };
-    lost.compare(&mirror.client, &mirror.path, &args.groups, console)?;
-    Ok(Some(lost))
+    print(args, &loader, &past.loaded, mirror, lost_start.as_ref(), Some((&past, &present)), console)
 }
 
 /// Prints the selected groups or offsets, with the warnings and problems about them. With `--as-of`, `past` has the
-/// reasons why the result may be wrong, and the groups as they are now.
+/// result of that search, and the groups as they are now.
 fn print(
     args: &OffsetsArgs,
     loader: &Loader<'_>,
     loaded: &LoadedOffsets,
     mirror: Option<TemporaryMirror>,
     lost_start: Option<&LostStart>,
-    past: Option<(&[String], &[Selected])>,
+    past: Option<(&Past, &[Selected])>,
     console: &mut Console,
 ) -> Result<Status, Failure> {
-    let (doubts, present) = past.unzip();
-    let mut doubts = doubts.unwrap_or_default().to_vec();
+    let (past, present) = past.unzip();
+    let mut doubts = past.map(|past| past.doubts.clone()).unwrap_or_default();
     let dirs = loader.replay.directories()?;
     let mut view = LoadView::from(loaded);
     // A lost log start is harmless if the comparison with the coordinators has shown that no offset is at risk.
@@ -211,18 +197,20 @@ fn print(
 
     let named: BTreeSet<_> = args.groups.iter().cold_collect();
     let mut groups = select_groups(loaded, &named)?;
+    let mut caveats = Vec::new();
+    let mut partitions_status = Status::Fine;
     if named.is_empty()
         && let Some(partitions) = TopicPartitions::of_load(&dirs, view.topic, &args.load.partition)
     {
-        partitions.warn(&dirs, view.topic, "groups", console);
-        if let Some(hint) = missing::hint(&partitions, &groups) {
-            console.say(Style::Warning, hint);
-        }
+        partitions_status = partitions.report_load(&dirs, view.topic, "groups", console);
+        caveats.extend(missing::hint(&partitions, &groups));
         view.missing_partitions = Some(partitions.missing);
     }
-    if !args.list_groups {
-        warn_about_share_groups(&groups, console);
+    if let Some(text) = describe_share_groups(&groups).filter(|_| !args.list_groups) {
+        // A share group has no committed offsets, so only a question about that group is left unanswered.
+        if named.is_empty() { console.say(Style::Warning, text) } else { caveats.push(text) }
     }
+    let named_status = status_of_named(args, loader, &groups)?;
 
     let is_complete = view.coverage().iter().all(Coverage::is_complete) && doubts.is_empty();
     let mut problems = group_problems(args, &groups, &named);
@@ -244,18 +232,19 @@ fn print(
     }
     if args.format == Format::Csv {
         let is_named = !named.is_empty();
-        problems.extend(prepare_reset(&mut groups, is_named, is_complete, console));
-        warn_about_formulas(&groups, has_group_column, console);
+        problems.extend(past.and_then(|past| export::missing_rows(&groups, &past.deleted)));
+        problems.extend(export::remove_unusable(&mut groups, has_group_column, is_named, console));
+        caveats.extend((!is_complete).then(|| export::MAY_BE_INCOMPLETE.to_owned()));
     }
 
     // Only these offsets are likely to be restored.
     if args.format == Format::Csv || (args.as_of.is_some() && !args.list_groups && !args.pending) {
-        let earlier =
-            topic_ids::find_earlier(&groups, present.unwrap_or(&groups), mirror.as_ref(), &dirs, console);
-        problems.extend(topic_ids::describe(&earlier));
-        doubts.extend(topic_ids::describe(&earlier));
-        for Selected { group, .. } in groups.iter_mut().filter(|_| args.format == Format::Csv) {
-            group.offsets.retain(|offset| !earlier.contains(&topic_ids::topic_of(offset)));
+        let check = TopicCheck::new(&groups, present, mirror.as_ref(), &dirs);
+        problems.extend(check.problem());
+        caveats.extend(check.caveat());
+        doubts.extend(check.problem().into_iter().chain(check.caveat()));
+        if args.format == Format::Csv {
+            check.remove_earlier(&mut groups);
         }
     }
 
@@ -274,15 +263,30 @@ fn print(
     };
 
     let status = if problems.is_empty() { Status::Fine } else { Status::FoundWrong };
-    let mut status = console.finish(written, status.worst(view.status()))?;
+    let mut status = console.finish(written, status.worst(view.status()).worst(named_status))?;
     if let Some(ranges) = &ranges {
         status = status.worst(ranges.report(committed(&groups), console));
     }
-    problems.iter().for_each(|problem| console.say(Style::Bad, problem));
-    if !args.pending && !args.list_groups {
-        warn_about_pending(&groups, console);
+    if let Some(text) = describe_pending(&groups).filter(|_| !args.pending && !args.list_groups) {
+        // The transaction may already be committed elsewhere, and a reset to the exported offset would then repeat it.
+        let is_current_export = args.format == Format::Csv && args.as_of.is_none();
+        if is_current_export { caveats.push(text) } else { console.say(Style::Warning, text) }
     }
-    Ok(status)
+    problems.iter().chain(&caveats).for_each(|message| console.say(Style::Bad, message));
+    let caveat_status = if caveats.is_empty() { Status::Fine } else { Status::Unreadable };
+    Ok(status.or(partitions_status).or(caveat_status))
+}
+
+/// The status for the groups of `--group` that are not among `found`, if a missing partition may hold one of them.
+fn status_of_named(args: &OffsetsArgs, loader: &Loader<'_>, found: &[Selected]) -> Result<Status, Failure> {
+    let absent = Vec::from_iter(args.groups.iter().filter(|id| found.iter().all(|one| one.group.id != **id)));
+    if absent.is_empty() {
+        return Ok(Status::Fine);
+    }
+    let partitions =
+        TopicPartitions::of_load(&loader.replay.directories()?, &args.load.topic, &args.load.partition);
+    let may_exist = partitions.is_some_and(|partitions| absent.iter().any(|id| partitions.may_hide(id)));
+    Ok(if may_exist { Status::Unreadable } else { Status::Fine })
 }
 
 /// Returns the named groups, or all if none is named, sorted by id.
@@ -370,44 +374,24 @@ fn remove_unprintable(groups: &mut Vec<Selected>) -> Vec<String> {
     problems
 }
 
-/// Warns that the output omits the commits of open transactions, if there are any.
-fn warn_about_pending(groups: &[Selected], console: &mut Console) {
+/// Says that the output omits the commits of open transactions, if there are any.
+fn describe_pending(groups: &[Selected]) -> Option<String> {
     let pending: usize = groups.iter().map(|selected| selected.group.pending.len()).sum();
-    if pending > 0 {
-        let commits = counted(pending as u64, "commit");
-        console
-            .say(Style::Warning, format!("left out {commits} of open transactions; --pending prints them"));
-    }
+    let commits = counted(pending as u64, "commit");
+    (pending > 0).then(|| format!("left out {commits} of open transactions; --pending prints them"))
 }
 
-fn warn_about_share_groups(groups: &[Selected], console: &mut Console) {
-    let mut share_groups = groups
-        .iter()
-        .map(|selected| &selected.group)
-        .filter(|group| group.group_type == Some(GroupType::Share));
-    if let Some(first) = share_groups.next() {
-        let count = counted(share_groups.count() as u64 + 1, "share group");
-        let text = format!(
-            "left out the positions of {count}, such as {}, which are in __share_group_state; run \
-             kafka-share-groups.sh --describe",
-            cut(&first.id, NAME_CHARS_MAX)
-        );
-        console.say(Style::Warning, text);
-    }
-}
-
-/// Warns if a spreadsheet would run a name in the CSV as a formula. The names cannot be escaped, because Kafka's tool
-/// needs them exactly, and quotes do not stop a spreadsheet.
-fn warn_about_formulas(groups: &[Selected], has_group_column: bool, console: &mut Console) {
-    let mut names = committed(groups)
-        .flat_map(|(group, offset)| has_group_column.then_some(group).into_iter().chain([&*offset.topic]));
-    if let Some(name) = names.find(|name| name.trim_start().starts_with(['=', '+', '-', '@'])) {
-        let name = cut(name, NAME_CHARS_MAX);
-        let text = format!(
-            "a spreadsheet would run the name {name} as a formula; import the file as text, or use ndjson"
-        );
-        console.say(Style::Warning, text);
-    }
+/// Says that the output omits the positions of share groups, if there are any.
+fn describe_share_groups(groups: &[Selected]) -> Option<String> {
+    let groups = groups.iter().map(|selected| &selected.group);
+    let mut share_groups = groups.filter(|group| group.group_type == Some(GroupType::Share));
+    let first = share_groups.next()?;
+    let count = counted(share_groups.count() as u64 + 1, "share group");
+    Some(format!(
+        "left out the positions of {count}, such as {}, which are in __share_group_state; run \
+         kafka-share-groups.sh --describe",
+        cut(&first.id, NAME_CHARS_MAX)
+    ))
 }
 
 /// Describes the named groups that are absent, and a group that is in two partitions. `groups` is sorted.
@@ -437,47 +421,6 @@ fn group_problems(args: &OffsetsArgs, groups: &[Selected], named: &BTreeSet<&Str
     absent.chain(repeated).collect()
 }
 
-/// Prepares the CSV for `kafka-consumer-groups.sh --reset-offsets`, by removing the offsets for which that tool would
-/// reject the whole file. If the user has named the groups, returns a problem for each one that has no offsets.
-fn prepare_reset(
-    groups: &mut [Selected],
-    is_named: bool,
-    is_complete: bool,
-    console: &mut Console,
-) -> Vec<String> {
-    let is_invalid =
-        |offset: &mut CommittedOffset| offset.commit.offset < 0 || offset.topic.contains(is_hostile);
-    let mut removed = 0_usize;
-    for selected in groups.iter_mut() {
-        removed += selected.group.offsets.extract_if(.., is_invalid).count();
-    }
-    if removed > 0 {
-        let offsets = counted(removed as u64, "offset");
-        console.say(
-            Style::Warning,
-            format!("left out {offsets} with a negative value, which means none, or an invalid topic"),
-        );
-    }
-
-    if !is_complete {
-        let risk = "rows may be missing or wrong, and a partition without a row starts at auto.offset.reset; check the file";
-        console.say(Style::Warning, risk);
-    }
-
-    if !is_named {
-        return Vec::new();
-    }
-    let empty = groups.iter().filter(|it| it.group.offsets.is_empty());
-    empty
-        .map(|it| {
-            format!(
-                "group {} has no offset to export; its application may keep its positions elsewhere",
-                cut(&it.group.id, NAME_CHARS_MAX)
-            )
-        })
-        .collect()
-}
-
 impl OffsetsArgs {
     /// Applies `--idle` and `--topic`. Describes the topics that match nothing.
     fn apply_filters(&self, groups: &mut Vec<Selected>) -> Vec<String> {
@@ -496,7 +439,7 @@ impl OffsetsArgs {
             groups.retain_mut(|Selected { group, .. }| {
                 group.offsets.retain(&mut keeps);
                 group.pending.retain(|pending| keeps(&pending.offset));
-                // In CSV, an emptied group stays, so that `prepare_reset` can report it.
+                // In CSV, an emptied group stays, so that `export::remove_unusable` can report it.
                 !group.offsets.is_empty() || !group.pending.is_empty() || self.format == Format::Csv
             });
         }

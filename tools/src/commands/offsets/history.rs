@@ -2,7 +2,10 @@
 //! with which consumers advance are left out.
 //!
 //! The table ends with a time for `--as-of`, just before the last incident; changes less than 5 minutes apart count as
-//! one incident.
+//! one incident, and so do deletions without a commit between them.
+//!
+//! A consumer that follows `auto.offset.reset` to the log end commits as usual, so the log cannot tell that reset from
+//! progress. The command names the largest *step* instead, which is the distance between two commits.
 
 use std::io::{self, Write};
 
@@ -16,7 +19,7 @@ use serde::{Serialize, Serializer};
 
 use super::positions::{Pass, Passed, Positions, Update, read_partitions};
 use super::rows::{self, Format, Source};
-use super::selection::{NAME_CHARS_MAX, Selection};
+use super::selection::{NAME_CHARS_MAX, Selection, describe_key};
 use crate::failure::{Failure, Status};
 use crate::input::load::Loader;
 use crate::input::view::LoadView;
@@ -57,7 +60,22 @@ struct Change {
     offset: Option<i64>,
     log_partition: i32,
     log_offset: i64,
+    /// The time of the last selected commit before this change.
+    #[serde(skip)]
+    last_commit_ms: Option<i64>,
 }
+
+/// An advance of one offset that is not listed as a change.
+struct Step {
+    /// The key, as a message names it.
+    key: String,
+    from: i64,
+    to: i64,
+    timestamp_ms: i64,
+}
+
+/// The largest step of each group, topic and partition.
+type LargestSteps = HashMap<(Vec<u8>, Vec<u8>, i32), Step>;
 
 /// The pass over one partition, which collects its changes.
 struct History<'a> {
@@ -66,6 +84,8 @@ struct History<'a> {
     /// By group id.
     groups: HashMap<Vec<u8>, Membership>,
     changes: Vec<Change>,
+    last_commit_ms: Option<i64>,
+    largest_steps: LargestSteps,
     /// The time of the first record after the last range of offsets that compaction has removed.
     compacted_until_ms: Option<i64>,
 }
@@ -111,10 +131,13 @@ pub(super) fn print(
         positions: Positions::default(),
         groups: HashMap::new(),
         changes: Vec::new(),
+        last_commit_ms: None,
+        largest_steps: HashMap::new(),
         compacted_until_ms: None,
     };
 
     let mut changes = Vec::new();
+    let mut steps = Vec::new();
     let mut problems = Vec::new();
     let mut compacted_until_ms = None;
     for Passed { partition, pass, end, error, .. } in read_partitions(loader, &view, new_pass)? {
@@ -126,6 +149,7 @@ pub(super) fn print(
         if !pass.changes.is_empty() {
             compacted_until_ms = compacted_until_ms.max(pass.compacted_until_ms);
         }
+        steps.extend(pass.largest_steps.into_values());
         changes.extend(pass.changes.into_iter().map(|change| Change { log_partition: partition, ..change }));
     }
     for id in selection.groups.iter().filter(|id| changes.iter().all(|change| change.group != **id)) {
@@ -155,7 +179,35 @@ pub(super) fn print(
         );
         console.say(Style::Warning, text);
     }
-    Ok((status, before_last_loss(&changes)))
+    let suggested_ms = before_last_loss(&changes);
+    if let Some(text) = describe_largest_step(&steps, suggested_ms.is_none()) {
+        console.say(Style::Warning, text);
+    }
+    Ok((status, suggested_ms))
+}
+
+/// Says that a consumer's own reset is not listed, and where it would most likely be. The output has at most one time
+/// for `--as-of`, so this gives one only if `suggests_time`.
+fn describe_largest_step(steps: &[Step], suggests_time: bool) -> Option<String> {
+    let largest = steps.iter().max_by_key(|step| (step.size(), step.timestamp_ms, &step.key))?;
+    let Step { key, from, to, timestamp_ms } = largest;
+    let text = format!(
+        "a consumer that went on at the log end, by auto.offset.reset, is not listed, because that looks like progress; \
+         the largest step is that of {key}, from {from} to {to} at {} UTC",
+        utc(*timestamp_ms)
+    );
+    if !suggests_time {
+        return Some(text);
+    }
+
+    // The consumers of the other partitions may have committed their resets a little earlier.
+    let incident = timestamp_ms.saturating_sub(EVENT_PAUSE_MS)..=*timestamp_ms;
+    let first_ms = steps.iter().map(|step| step.timestamp_ms).filter(|ms| incident.contains(ms)).min()?;
+    Some(format!("{text}; if that skipped records, use {}", as_of_option(first_ms.saturating_sub(1))))
+}
+
+fn as_of_option(time_ms: i64) -> String {
+    format!("--as-of {}Z", utc(time_ms).replace(' ', "T"))
 }
 
 fn write_table(out: &mut dyn Write, changes: &[Change]) -> io::Result<()> {
@@ -176,17 +228,20 @@ fn write_table(out: &mut dyn Write, changes: &[Change]) -> io::Result<()> {
     rows::table(out, names, numeric_columns, || changes.iter().map(cells))?;
     writeln!(out, "\n{}", counted(changes.len() as u64, "change"))?;
     let Some(before_ms) = before_last_loss(changes) else { return Ok(()) };
-    let before = utc(before_ms).replace(' ', "T");
-    writeln!(out, "for the offsets before the last reset or deletion, use --as-of {before}Z")
+    writeln!(out, "for the offsets before the last reset or deletion, use {}", as_of_option(before_ms))
 }
 
 /// The time just before the last reset or deletion began.
 fn before_last_loss(changes: &[Change]) -> Option<i64> {
-    let losses = changes.iter().filter(|change| change.change != ChangeKind::First);
-    let mut times: Vec<_> = losses.map(|change| change.timestamp_ms).collect();
-    times.cold_sort();
-    let mut events = times.chunk_by(|earlier, later| later.saturating_sub(*earlier) < EVENT_PAUSE_MS);
-    events.next_back().map(|event| event[0].saturating_sub(1))
+    let mut losses = Vec::from_iter(changes.iter().filter(|change| change.change != ChangeKind::First));
+    losses.cold_sort_by_key(|change| change.timestamp_ms);
+    let mut incidents = losses.chunk_by(|earlier, later| {
+        let is_close = later.timestamp_ms.saturating_sub(earlier.timestamp_ms) < EVENT_PAUSE_MS;
+        // Offsets can expire one by one. If nothing was committed in between, a time before the first expiry has them all.
+        let has_commit_between = later.last_commit_ms >= Some(earlier.timestamp_ms);
+        is_close || (earlier.change == ChangeKind::Deleted && !has_commit_between)
+    });
+    incidents.next_back().map(|incident| incident[0].timestamp_ms.saturating_sub(1))
 }
 
 impl Pass for History<'_> {
@@ -206,8 +261,12 @@ impl Pass for History<'_> {
 
         let is_tracked = |key: &OffsetKey<'_>| self.selection.has(key);
         self.positions.apply(batch, record, is_tracked, |update| {
+            let last_commit_ms = self.last_commit_ms;
+            if update.after.offset.is_some() {
+                self.last_commit_ms = Some(timestamp_ms);
+            }
             let Some(change) = self.groups.entry_ref(update.key.group).or_default().classify(&update) else {
-                return;
+                return note_step(&mut self.largest_steps, &update, timestamp_ms);
             };
             self.changes.push(Change {
                 timestamp_ms,
@@ -220,8 +279,27 @@ impl Pass for History<'_> {
                 // `print` fills in the partition.
                 log_partition: 0,
                 log_offset: update.after.log_offset.0,
+                last_commit_ms,
             });
         });
+    }
+}
+
+/// Keeps an update if it is the largest step of its key so far.
+fn note_step(largest_steps: &mut LargestSteps, update: &Update<'_>, timestamp_ms: i64) {
+    let (Some(from), Some(to)) = (update.before.and_then(|before| before.offset), update.after.offset) else {
+        return;
+    };
+    let OffsetKey { group, topic, partition } = update.key;
+    let id = (group.to_vec(), topic.to_vec(), partition);
+    if to.abs_diff(from) > largest_steps.get(&id).map_or(0, Step::size) {
+        largest_steps.insert(id, Step { key: describe_key(&update.key), from, to, timestamp_ms });
+    }
+}
+
+impl Step {
+    fn size(&self) -> u64 {
+        self.to.abs_diff(self.from)
     }
 }
 

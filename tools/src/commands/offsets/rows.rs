@@ -11,7 +11,7 @@ use unicode_width::UnicodeWidthStr;
 use super::ranges::{RangeJson, Ranges};
 use crate::input::view::LoadView;
 use crate::output::json::{write_json, write_line};
-use crate::output::text::{counted, cut, utc};
+use crate::output::text::{counted, cut, is_formula, utc};
 
 const CELL_CHARS_MAX: usize = 80;
 
@@ -247,6 +247,7 @@ pub(super) fn csv(out: &mut dyn Write, groups: &[Selected], has_group_column: bo
 }
 
 fn csv_field(text: &str) -> Cow<'_, str> {
+    assert!(!is_formula(text), "the export has left out such rows");
     let needs_no_quotes =
         !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     match needs_no_quotes {

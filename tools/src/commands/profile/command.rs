@@ -502,9 +502,11 @@ fn print(
     };
     let has_problem =
         profile.sections.iter().any(|section| section.verdict.is_bad() && !section.is_inconclusive);
+    let mut reports = profile.sections.iter().filter_map(|section| section.report.as_ref());
     let status = match profile.verdict.is_bad() {
         true if has_problem => Status::FoundWrong,
         true => Status::Unreadable,
+        false if reports.any(|report| report.has_unapplied_records()) => Status::Unreadable,
         false => Status::Fine,
     };
     let status = console.finish(written, status)?;

@@ -9,6 +9,7 @@ use redrive::types::Offset;
 use crate::failure::{Failure, Status};
 use crate::input::coverage::Coverage;
 use crate::input::partition::{OpenPartition, segment_path};
+use crate::input::resume::offset_after_damage;
 use crate::output::console::{Console, Style};
 use crate::output::json::{ErrorJson, write_json};
 use crate::output::shell::CommandLine;
@@ -52,6 +53,15 @@ pub(super) fn suggest_dump(failure: Option<&Failure>, console: &mut Console) {
     if let Some(Failure::Engine(Error::Unsupported { path, .. })) = failure {
         let dump = CommandLine::new("dump").path(path).arg("--print-data-log");
         console.say(Style::Dim, format!("to inspect the segment, run: {dump}"));
+    }
+}
+
+/// Names the offset from which the records after a corrupt batch can be read.
+pub(super) fn suggest_next_offset(failure: Option<&Failure>, console: &mut Console) {
+    if let Some(Failure::Damaged(Error::Corrupt(at))) = failure
+        && let Some(next) = offset_after_damage(&at.path, at.position)
+    {
+        console.say(Style::Dim, format!("to skip the damage, read again with --from {next}"));
     }
 }
 

@@ -12,7 +12,7 @@ use redrive::producer_state::{CommittedRecords, ConsumeOptions, ConsumedRecord, 
 use redrive::segment::SegmentFileName;
 use redrive::types::Offset;
 
-use super::checks::{check_transaction_indexes, end_object, suggest_dump};
+use super::checks::{check_transaction_indexes, end_object, suggest_dump, suggest_next_offset};
 use super::latest::{self, LatestFlags, Request};
 use super::old_formats;
 use super::record::{Payload, RecordJson, write_text};
@@ -33,8 +33,9 @@ pub struct ReadArgs {
     #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
     pub partition: PartitionArgs,
 
-    /// Isolation level, as in kafka-console-consumer.sh
+    /// Isolation level [default: read-committed with --latest, otherwise read-uncommitted]
     #[arg(long, value_enum, value_name = "LEVEL", visible_alias = "isolation-level", default_value_t)]
+    #[arg(default_value_if("latest", "true", "read-committed"), hide_default_value = true)]
     pub isolation: IsolationArg,
 
     /// Start at the first record at or after this offset
@@ -206,6 +207,7 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
     }
     console.finish(written, status)?;
     suggest_dump(failure.as_ref(), console);
+    suggest_next_offset(failure.as_ref(), console);
     console.say(Style::Dim, partition.offsets());
     Ok(status)
 }

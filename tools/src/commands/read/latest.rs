@@ -36,7 +36,7 @@ use super::checks::{end_object, suggest_dump};
 use super::record::{Payload, RecordJson, write_text};
 use super::shared_keys::SharedKeys;
 use super::summary::{Summary, Totals};
-use super::table::{has_uncommitted, is_held_back, load};
+use super::table::{is_held_back, load};
 use crate::commands::facts::Directories;
 use crate::failure::{Failure, Status};
 use crate::input::coverage::{Coverage, Reason, TopicPartitions};
@@ -58,8 +58,8 @@ const CACHE_DIVISOR: u64 = 8;
 pub(super) struct LatestFlags {
     /// Show only the newest record of each key, without deleted keys
     ///
-    /// Records are in offset order. Those without a key are skipped. In a mirror, and nowhere else, it keeps a checkpoint
-    /// so that the next read scans only new records.
+    /// Records are in offset order. Those without a key are skipped, and by default those of aborted and open
+    /// transactions. In a mirror, and nowhere else, it keeps a checkpoint so that the next read scans only new records.
     #[arg(long, conflicts_with_all = ["from", "offset", "show_control"])]
     latest: bool,
 
@@ -179,7 +179,6 @@ pub(super) fn run(
         has_key: false,
         may_hide_key: false,
         shared_keys: None,
-        has_uncommitted: false,
         keyless_records: 0,
         sum: Summary::default(),
         rows: Vec::new(),
@@ -228,8 +227,6 @@ struct LatestPrinter<'a> {
     may_hide_key: bool,
     /// `None` for a summary or a single partition.
     shared_keys: Option<SharedKeys>,
-    /// Whether the tables may include records of aborted or open transactions, as with `read_uncommitted`.
-    has_uncommitted: bool,
     keyless_records: u64,
     sum: Summary,
     /// The summary of each partition, for text.
@@ -328,7 +325,11 @@ impl LatestPrinter<'_> {
             loaded => loaded,
         };
         self.raise(status);
-        self.has_uncommitted |= self.request.isolation == Isolation::ReadUncommitted && has_uncommitted(log);
+        // An open transaction's own records do not count yet. Any other record that it holds back makes the answer old.
+        let key = if let View::Key(key) = self.flags.view() { Some(key) } else { None };
+        if coverage.has(Reason::OpenTransaction) && is_held_back(log, key).unwrap_or(true) {
+            self.raise(Status::Unreadable);
+        }
         self.keyless_records += table.as_ref().map_or(0, |table| table.counts().keyless_records);
 
         if self.prints_objects() {
@@ -373,17 +374,13 @@ impl LatestPrinter<'_> {
             self.shared_keys.iter_mut().for_each(|keys| keys.add(log.topic_partition().partition, record));
         }
         self.may_hide_key |= coverage.hidden().any(|reason| match reason {
-            Reason::OpenTransaction => is_held_back(log, key).unwrap_or(true),
+            // The caller has checked the records that are held back.
+            Reason::OpenTransaction => false,
             // The mirror lacks only what the cleaner removed before the copy. That is never a live record, but it may
             // be the marker that commits one.
             Reason::MissedByMirror => self.request.isolation == Isolation::ReadCommitted,
             _ => true,
         });
-        // A crashed store's journal can hold acknowledged records that the log lacks. One of them may have replaced the
-        // record that was found.
-        if coverage.has(Reason::Journal) {
-            self.raise(Status::Unreadable);
-        }
         let live = latest.filter(|record| !record.is_tombstone());
         self.has_key |= live.is_some();
         Ok(live)
@@ -501,11 +498,6 @@ impl LatestPrinter<'_> {
     /// Prints the closing warnings. For the lookup of a key, it also sets the exit status.
     fn conclude(&mut self, console: &mut Console) {
         self.shared_keys.iter().for_each(|keys| keys.report(console));
-        if self.has_uncommitted {
-            let sentence =
-                "records of aborted or open transactions count; --isolation read-committed hides them";
-            console.say(Style::Warning, sentence);
-        }
         match self.flags.view() {
             View::Records if self.keyless_records > 0 => {
                 let sentence = format!("skipped {} without a key", counted(self.keyless_records, "record"));

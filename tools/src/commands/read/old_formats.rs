@@ -8,6 +8,7 @@ use std::path::Path;
 use redrive::Error;
 use redrive::batch::legacy::{LegacyError, LegacyMessage};
 use redrive::batch::{BatchBuilder, Decompressor, Limits, NewRecord};
+use redrive::internals::unsupported;
 use redrive::log::{LogView, ReadUpTo};
 use redrive::producer_state::Isolation;
 use redrive::segment::SegmentFileKind;
@@ -50,7 +51,7 @@ pub(super) fn convert_from(
                 let path = segment_path(directory, base_offset, SegmentFileKind::Log);
                 let offset = message.offset();
                 return Err(match fault.is_unsupported() {
-                    true => Error::Unsupported { path, offset, position, reason: fault.to_string() },
+                    true => unsupported(path, offset, position, fault.to_string()),
                     false => Error::NotRead {
                         path,
                         reason: format!(

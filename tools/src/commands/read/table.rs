@@ -119,25 +119,14 @@ fn update_checkpoint(table: &TableSnapshot, checkpoint: &TableCheckpoint, consol
     }
 }
 
-/// Whether the log has records that only `read_uncommitted` shows.
-pub(super) fn has_uncommitted(log: &Log) -> bool {
-    let view = log.view();
-    let offsets = view.offsets();
-    let has_aborted = view.segments().iter().any(|segment| {
-        let aborted = segment.aborted_transactions_from(offsets.log_start_offset);
-        aborted.is_ok_and(|mut aborted| aborted.next().is_some())
-    });
-    has_aborted || offsets.last_stable_offset < offsets.high_watermark
-}
-
-/// Whether `read_committed` hides a record of the key only because of another, earlier transaction. Such a record is at
-/// or above the last stable offset, but is not itself part of an open transaction.
-pub(super) fn is_held_back(log: &Log, key: &[u8]) -> Result<bool, Error> {
+/// Whether `read_committed` hides a record of `key`, or of any key, only because of another, earlier transaction. Such
+/// a record is at or above the last stable offset, but is not itself part of an open transaction.
+pub(super) fn is_held_back(log: &Log, key: Option<&[u8]>) -> Result<bool, Error> {
     let first_open_offsets: HashMap<_, _> =
         log.ongoing_transactions().iter().map(|one| (one.producer_id, one.first_offset)).collect();
     let mut records = log.records(log.offsets().last_stable_offset, Isolation::ReadUncommitted);
     while let Some(record) = records.next()? {
-        if record.key != Some(key) {
+        if record.key.is_none() || (key.is_some() && record.key != key) {
             continue;
         }
         let first_open = first_open_offsets.get(&record.batch.producer_id());

@@ -149,7 +149,7 @@ impl SummaryText<'_> {
                 }
                 write_detail(out, sanitize(&corruption.broker.to_string()))
             }
-            Error::Unsupported { path, offset, position, reason } => {
+            Error::Unsupported { path, offset, position, reason, .. } => {
                 writeln!(out, "  {head}  {}", sanitize(reason))?;
                 self.write_location(out, path, offset.0, *position)
             }

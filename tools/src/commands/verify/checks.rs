@@ -18,15 +18,15 @@ use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use serde::Serialize;
 
 use super::configuration::Configuration;
-use super::ownership::unwritable_files;
+use super::ownership::inaccessible_files;
 use super::space::read_only_mount;
 use crate::commands::facts::{Directories, METADATA_TOPIC, node_id};
 use crate::input::coverage::Evidence;
 use crate::input::inactive::inactive_replicas;
 use crate::input::load::shown_path;
 
-pub(super) const UNAPPLIED_JOURNAL: &str =
-    "a crashed store's logs do not match its journal; run redrive recover first";
+pub(super) const UNAPPLIED_JOURNAL: &str = "a crashed store's logs do not match its journal, or a crashed server's \
+                                            may lack records; run redrive recover, or start the server";
 
 const SHARE_STATE_TOPIC: &str = "__share_group_state";
 
@@ -138,12 +138,17 @@ impl Scope<'_> {
     }
 
     fn identity(&self) -> Option<String> {
+        if let Some(file) =
+            self.files.findings.iter().find(|finding| matches!(finding.kind, Kind::UnknownVersion(_)))
+        {
+            return Some(format!("{} has an unknown version", shown_path(&file.path)));
+        }
         let dir = self.inputs.dirs.iter().find(|dir| dir.meta_properties().is_none())?;
         Some(format!("{} has no meta.properties, which a broker needs", shown_path(dir.root())))
     }
 
     fn ownership(&self, broker: Option<i32>) -> Option<String> {
-        unwritable_files(&Vec::from_iter(self.dirs_of(broker)))
+        inaccessible_files(&Vec::from_iter(self.dirs_of(broker)))
     }
 
     /// Returns a reason if some logs were not checked in full, or if there are signs that a log or its end is missing.

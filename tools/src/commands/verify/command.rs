@@ -16,12 +16,13 @@ use super::configuration::Configuration;
 use super::report::Report;
 use super::space::Space;
 use super::startup::Prediction;
-use super::{json, retention, text};
+use super::{commits, json, retention, text};
 use crate::commands::facts::Directories;
 use crate::commands::find_hanging::nothing_checked;
 use crate::failure::{Failure, Status};
+use crate::input::journal::has_unapplied_records;
 use crate::input::load::{Format, RUNNING_BROKER};
-use crate::input::paths::{canonical, has_unapplied_journal};
+use crate::input::paths::canonical;
 use crate::input::values::LimitFlags;
 use crate::output::console::{Console, Style};
 use crate::output::text::now_ms;
@@ -119,6 +120,7 @@ fn check(
 
     let inspector = Inspector::open(Arc::new(FileSystem), &args.directories)?;
     let dirs = inspector.directories().to_vec();
+    let may_lack_records = has_unapplied_records(&dirs);
     let is_filtered = args.topic.is_some() || !args.partition.is_empty();
     // `transactions` is the cross-check of the transaction log against the data, or the reason why it was skipped.
     let (mut files, transactions) = if is_filtered {
@@ -132,9 +134,10 @@ fn check(
         };
         let bar = Arc::clone(&bar);
         let inspector = inspector.progress(move |done, total| bar.partitions(done, total));
-        let inspector = inspector.threads(threads).limits(flags.limits()).cancel(cancel).now(now_ms());
+        let inspector =
+            inspector.threads(threads).limits(flags.limits()).cancel(cancel.clone()).now(now_ms());
         let (files, transactions) = inspector.verify(args.transaction_partitions, progress)?;
-        if transactions.is_some() && has_unapplied_journal(&dirs) {
+        if transactions.is_some() && may_lack_records {
             (files, Err(UNAPPLIED_JOURNAL))
         } else {
             (files, transactions.ok_or(skip_reason))
@@ -165,6 +168,7 @@ fn check(
     escalate_uncertain_ends(&mut files, &inputs);
     retention::prune_future_timestamps(&mut files, &inputs);
     retention::check_coordinators(&mut files, &inputs);
+    commits::check(&mut files, &inputs, threads, flags.limits(), &cancel)?;
 
     let has_cross_check = transactions.is_ok();
     let checks =
@@ -177,6 +181,7 @@ fn check(
         prediction,
         files,
         transactions,
+        may_lack_records,
         has_partition_count: args.transaction_partitions.is_some(),
     })
 }

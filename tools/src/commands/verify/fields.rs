@@ -105,6 +105,10 @@ pub(super) fn fields(kind: &Kind) -> Value {
         Kind::MisplacedGroup { group, expected, partition_count } => {
             json!({ "group": group, "expectedPartition": expected, "partitionCount": partition_count })
         }
+        Kind::CommitBeyondLog { group, committed, end } => {
+            json!({ "group": group, "found": committed.0, "logEndOffset": end.0 })
+        }
+        Kind::UnknownVersion(version) => json!({ "version": version }),
         Kind::MissingMetadataSnapshot { log_start } => json!({ "logStartOffset": log_start.0 }),
         Kind::DuplicateSegment { original } => json!({ "other": path_text(original.as_os_str()) }),
         Kind::UncertainEnd { end, closed_at } => json!({ "logEndOffset": end.0, "found": closed_at.0 }),

@@ -68,6 +68,8 @@ impl Urgency {
             | Kind::NotChecked(_)
             | Kind::Changed(_)
             | Kind::PreviewRecords
+            | Kind::UnknownVersion(_)
+            | Kind::CommitBeyondLog { .. }
             | Kind::FutureTimestamp { .. }
             | Kind::CoordinatorRetention(_)
             | Kind::DuplicateSegment { .. }

@@ -14,11 +14,14 @@ use redrive::internals::{ColdCollect, ColdSort};
 use redrive::log_dir::LogDir;
 use redrive::log_dir::files::layout::{LEADER_EPOCHS, META_PROPERTIES};
 use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use redrive::types::Offset;
 
 use super::startup::{is_log_damaged, is_metadata, partition_dir};
-use super::{retention, running_broker};
+use super::{commits, retention, running_broker};
 use crate::commands::facts::{Directories, METADATA_TOPIC};
 use crate::commands::find_hanging::{Step, advice};
+use crate::input::coordinator::Coordinator;
+use crate::input::resume::offset_after_damage;
 use crate::output::console::shell_word;
 use crate::output::shell::CommandLine;
 
@@ -34,7 +37,7 @@ pub(super) fn hanging_remedy(open: &Diagnosis, inputs: &Directories) -> Vec<Step
 
 /// The steps that repair what a finding is about. They are empty if there is nothing to do.
 pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Directories) -> Vec<Step> {
-    if let Some(steps) = retention::remedy(finding, inputs) {
+    if let Some(steps) = retention::remedy(finding, inputs).or_else(|| commits::remedy(finding)) {
         return steps;
     }
     // Most notes need no remedy, and neither does an error that a broker repairs at startup. A latent note does need
@@ -92,7 +95,8 @@ fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
         {
             vec![Step::with_command(
                 "if the broker exited with a CorruptRecordException for this file, start it again: that exit counts as a \
-                 crash, so it now truncates these bytes; or truncate them first",
+                 crash, so it now truncates these bytes; or truncate them first, which needs --accept-data-loss only if \
+                 more than a torn tail would be removed",
                 format!("redrive recover {} --in-place", quoted(dir.root())),
             )]
         }
@@ -115,7 +119,8 @@ fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
             vec![Step::new("restore the partition, or take one of the other steps that the error names")]
         }
         (Kind::Journal(_), _) => vec![Step::with_command(
-            "copy the directory, then restore its logs and small files from the journal; this refuses if records are lost",
+            "copy the directory, then restore its logs and small files from the journal; if records are lost, this \
+             needs --accept-data-loss",
             format!("redrive recover {} --in-place", quoted(dir.root())),
         )],
         (Kind::Manifest(_), _) => vec![Step::new(
@@ -467,7 +472,10 @@ impl Remedy<'_> {
         }
 
         if has_no_intact_replica {
-            return vec![
+            let name = &report.topic_partition;
+            let dump = CommandLine::new("dump").arg("--print-data-log").option("--format", "ndjson");
+            let file = quoted(Path::new(&format!("{name}.ndjson")));
+            let mut steps = vec![
                 self.offline(
                     "replace the partition with the partition directory BACKUP, since no intact replica is known; the \
                      next startup serves the backup's records, and newer ones stay in the directory that is moved away",
@@ -477,10 +485,19 @@ impl Remedy<'_> {
                     ),
                 ),
                 Step::with_command(
-                    "without a backup, delete nothing; save the records that are still readable",
-                    format!("{} {partition}/*.log", CommandLine::new("dump").arg("--print-data-log")),
+                    "without a backup, delete nothing; save the records that are still readable, with their bytes in base64",
+                    format!("{dump} {partition}/*.log > {file}"),
                 ),
             ];
+            let has_consumers = is_broker && Coordinator::of_topic(&name.topic).is_none();
+            if has_consumers && report.findings.iter().any(is_bad_batch) {
+                steps.push(Step::with_command(
+                    "if the broker runs and a GROUP is stuck at a bad batch, stop that group, and move it to the next \
+                     readable offset, which is named above",
+                    commits::reset_command("\"${GROUP:?}\"", name, "\"${NEXT_OFFSET:?}\""),
+                ));
+            }
+            return steps;
         }
         vec![
             Step::with_command(
@@ -518,6 +535,18 @@ impl Remedy<'_> {
         let root = self.dir.root();
         format!("mv {source} \"$(mktemp -d -p {})\"", quoted(root.parent().unwrap_or(root)))
     }
+}
+
+/// Whether a finding is about a batch at which a consumer stops.
+fn is_bad_batch(finding: &Finding) -> bool {
+    let is_in_segment = finding.path.extension().is_some_and(|suffix| suffix == "log");
+    is_in_segment
+        && matches!(finding.kind, Kind::Crc(_) | Kind::Frame(_) | Kind::Records(_) | Kind::Record(_))
+}
+
+/// If a finding is about a bad batch, the offset at which a consumer can continue.
+pub(super) fn next_offset(finding: &Finding) -> Option<Offset> {
+    offset_after_damage(&finding.path, finding.position.filter(|_| is_bad_batch(finding))?)
 }
 
 /// Whether a finding is about bytes after the last batch of a closed segment. That is so if the next segment starts at

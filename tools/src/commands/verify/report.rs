@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::checks::Check;
 use super::fields::fields;
 use super::order::Urgency;
-use super::remedy::{hanging_remedy, remedy};
+use super::remedy::{hanging_remedy, next_offset, remedy};
 use super::startup::{Prediction, Startup};
 use crate::commands::facts::Directories;
 use crate::commands::find_hanging::{Step, reason, shown_id, state_of};
@@ -31,6 +31,8 @@ pub(super) struct Report {
     pub(super) files: VerifyReport,
     /// The cross-check, or why it was skipped.
     pub(super) transactions: Result<CrossCheck, &'static str>,
+    /// Whether a crash may have left records [unapplied](crate::input::journal).
+    pub(super) may_lack_records: bool,
     /// Whether the partition count of `__transaction_state` was given.
     pub(super) has_partition_count: bool,
 }
@@ -71,11 +73,18 @@ impl Report {
         self.files.notes() + self.transactions.as_ref().map_or(0, |check| check.count(Severity::Note))
     }
 
-    /// Whether a limit or a missing codec kept some records from being checked, or some may be lost.
+    /// Whether a limit or a missing codec kept some records from being checked, some may be lost or unapplied, or a
+    /// file has an unknown version.
     pub(super) fn has_unchecked_records(&self) -> bool {
-        self.files.all_findings().any(|finding| {
-            matches!(finding.kind, FindingKind::NotChecked(_) | FindingKind::UncertainEnd { .. })
-        })
+        self.may_lack_records
+            || self.files.all_findings().any(|finding| {
+                matches!(
+                    finding.kind,
+                    FindingKind::NotChecked(_)
+                        | FindingKind::UnknownVersion(_)
+                        | FindingKind::UncertainEnd { .. }
+                )
+            })
     }
 
     /// The rows of `findings`, followed by those of the cross-check.
@@ -98,8 +107,12 @@ impl Report {
     pub(super) fn file_row<'a>(&self, finding: &'a Finding) -> Row<'a> {
         let &Finding { severity, ref path, offset, position, is_repaired_at_start, ref kind, .. } = finding;
         let topic_partition = finding.topic_partition.as_ref();
-        let message = kind.to_string();
-        let fields = fields(kind);
+        let mut message = kind.to_string();
+        let mut fields = fields(kind);
+        if let Some(next) = next_offset(finding) {
+            message += &format!("; the next readable offset is {next}");
+            fields["nextOffset"] = json!(next.0);
+        }
         Row {
             kind: kind.name(),
             severity,

@@ -58,6 +58,8 @@ impl Startup {
             | Kind::GroupLoad(_)
             | Kind::CoordinatorLogStart(_)
             | Kind::MissingMetadataLog(_) => Self::LosesData,
+            // This concerns a consumer, and the broker has all its data.
+            Kind::CommitBeyondLog { .. } => Self::Ok,
             _ => Self::NeedsRepair,
         }
     }
@@ -122,6 +124,9 @@ impl Prediction {
             }
             Startup::NeedsRepair => {
                 "a broker will start, but may answer wrongly until the errors are repaired"
+            }
+            _ if files.all_findings().any(|finding| matches!(finding.kind, Kind::CommitBeyondLog { .. })) => {
+                "a broker will start, but a group will skip new records unless you move its offset back"
             }
             _ if dirs.iter().all(LogDir::is_clean_shutdown) => "a broker will start with all its data",
             // A power failure can lose unflushed records without a trace.

@@ -37,7 +37,7 @@ pub(crate) enum Reason {
     UnknownStart,
     /// The input is only some segments of the partition.
     NotGiven,
-    /// They are only in the journal of a store that crashed.
+    /// They are [unapplied](crate::input::journal): only in a crashed store's journal, or a crashed server's Raft log.
     Journal,
     /// They are in the log, but before its first local segment.
     Remote,
@@ -62,7 +62,7 @@ impl Reason {
     fn status(self) -> Status {
         match self {
             Self::Lost | Self::Unreadable => Status::FoundWrong,
-            Self::Remote => Status::Unreadable,
+            Self::Remote | Self::Journal | Self::UnknownStart => Status::Unreadable,
             _ => Status::Fine,
         }
     }

@@ -12,20 +12,19 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::inspect::{Assignments, CheckedReplica, Origin};
-use redrive::internals::is_data_error_message;
 use redrive::internals::{read_small, truncations};
 use redrive::io::FileSystem;
 use redrive::log_dir::files::layout::{CHECKPOINT_BYTES_MAX, LEADER_EPOCHS, LOG_STARTS};
 use redrive::log_dir::files::{LeaderEpochCheckpoint, OffsetCheckpoint};
-use redrive::log_dir::{JournalStatus, LogCopy, LogDir, PartitionDir};
+use redrive::log_dir::{LogCopy, LogDir, PartitionDir};
 use redrive::replay::PartitionStats;
 use redrive::types::{Offset, TopicPartition};
 
 use super::account::{Coverage, Reason};
 use crate::failure::Status;
 use crate::input::coordinator::Coordinator;
+use crate::input::journal::Unapplied;
 use crate::input::manifest::{Manifests, MissedCause, read_manifests};
-use crate::input::paths::journal_status;
 use crate::output::text::numbered;
 
 /// Builds every [`Coverage`]. It caches the files that the partitions of one log directory share.
@@ -47,8 +46,7 @@ struct Directory {
     is_clean_shutdown: bool,
     /// The checkpoint of log start offsets, or `None` if it is missing or unreadable.
     log_starts: Option<HashMap<TopicPartition, Offset>>,
-    /// Whether the logs have all that a redrive store's journal has. `None` if the directory cannot be opened.
-    journal: Option<JournalStatus>,
+    unapplied: Option<Unapplied>,
     /// Empty unless the directory is a mirror.
     manifests: Manifests,
 }
@@ -89,7 +87,7 @@ impl Evidence {
             coverage.ignore_before(offsets.log_start_offset);
         }
         if let Some(message) = damage {
-            coverage.add_as(Status::of_message(message), Reason::Unreadable, None..None, message);
+            coverage.add(Reason::Unreadable, None..None, message);
         }
         coverage
     }
@@ -116,7 +114,7 @@ impl Evidence {
         let skipped = &stats.skipped;
         if skipped.any() {
             let is_nothing_skipped = skipped.batches + skipped.records + skipped.bytes == 0;
-            let has_damage = skipped.places.iter().any(|place| is_data_error_message(&place.reason));
+            let has_damage = skipped.places.iter().any(|place| place.is_data_error);
             let message = match skipped.places.first() {
                 // A range was noted although nothing was skipped, so its records are missing. Its own reason says so.
                 Some(place) if is_nothing_skipped => place.reason.clone(),
@@ -129,7 +127,7 @@ impl Evidence {
                 ),
             };
             let first = skipped.places.iter().map(|place| place.offset).min();
-            coverage.add_as(Status::of_message(&message), Reason::Unreadable, first..None, message);
+            coverage.add_as(Status::of_cause(has_damage), Reason::Unreadable, first..None, message);
         }
         if stats.unknown_records > 0 {
             let message = format!(
@@ -229,7 +227,7 @@ impl Directory {
             log_starts: log_starts.map(|checkpoint| checkpoint.entries.into_iter().collect()),
             // An unreadable manifest would already have made the command refuse its input.
             manifests: read_manifests(root).unwrap_or_default(),
-            journal: Some(journal_status(&dir)),
+            unapplied: Unapplied::of(&dir),
             dir: Some(dir),
         }
     }
@@ -280,19 +278,21 @@ impl Directory {
         coverage.add_as(status, Reason::MissedByMirror, offsets, format!("{name}: {missed}"));
     }
 
-    /// For a store that crashed, adds a gap for the records that may be only in its journal.
+    /// After a crash, adds a gap for the records that may be only in a store's journal or a server's Raft log.
     fn add_journal_gap(&self, coverage: &mut Coverage, name: &TopicPartition, seen_end: Offset) {
-        match &self.journal {
-            Some(JournalStatus::Unapplied(partitions)) if partitions.contains(name) => {
-                coverage.add(
-                    Reason::Journal,
-                    Some(seen_end)..None,
-                    "the last records are only in the store's journal",
-                );
+        let Some(unapplied) = self.unapplied.as_ref().filter(|unapplied| unapplied.affects(name)) else {
+            return;
+        };
+        let (start, message) = match unapplied {
+            Unapplied::Journal(_) => {
+                (Some(seen_end), "the last records are only in the store's journal".to_owned())
             }
-            Some(JournalStatus::Inconsistent(error)) => coverage.add(Reason::Journal, None..None, error),
-            _ => {}
-        }
+            Unapplied::RaftLog => {
+                (Some(seen_end), "the last records may be only in the server's Raft log".to_owned())
+            }
+            Unapplied::Unknown(error) => (None, error.to_string()),
+        };
+        coverage.add(Reason::Journal, start..None, message);
     }
 
     /// As [`Evidence::log_start`], but `None` if no file shows it.

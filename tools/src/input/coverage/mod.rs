@@ -10,4 +10,4 @@ mod topic;
 
 pub(crate) use account::{Coverage, Reason};
 pub(crate) use evidence::Evidence;
-pub(crate) use topic::TopicPartitions;
+pub(crate) use topic::{TopicPartitions, missing_partitions};

@@ -1,10 +1,14 @@
 //! The partitions that the inputs have of a topic, and those that they lack.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZero;
 
 use redrive::inspect::{Assignments, Origin};
+use redrive::internals::topic_ids_in;
 use redrive::log_dir::LogDir;
 use redrive::log_dir::files::Uuid;
+use redrive::transaction_log::partition_for;
+use redrive::types::TopicPartition;
 
 use crate::failure::{Failure, Status};
 use crate::input::inactive::warn_about_absent_partitions;
@@ -75,17 +79,34 @@ impl TopicPartitions {
         if is_whole { Self::find(dirs, topic).ok() } else { None }
     }
 
-    /// Says which partitions of a coordinator's topic are missing. That is no error: a broker has only its share of
-    /// them. `contents` names what the partitions hold, such as "ids".
-    pub(crate) fn warn(&self, dirs: &[LogDir], topic: &str, contents: &str, console: &mut Console) {
-        if !self.missing.is_empty() {
-            let sentence = format!(
-                "the {contents} in these partitions of {topic} are missing: {}; add the directories of the other brokers",
-                ranges(&self.missing)
-            );
-            console.say(Style::Warning, sentence);
-        }
+    /// Says which partitions of a coordinator's topic are missing, and returns the exit status of an answer about the
+    /// whole topic. `contents` names what the partitions hold, such as "ids".
+    pub(crate) fn report_load(
+        &self,
+        dirs: &[LogDir],
+        topic: &str,
+        contents: &str,
+        console: &mut Console,
+    ) -> Status {
         warn_about_absent_partitions(dirs, topic, &self.present, console);
+        if self.missing.is_empty() {
+            return Status::Fine;
+        }
+        let sentence = format!(
+            "the {contents} in these partitions of {topic} are missing: {}; add the directories of the other brokers, \
+             or select partitions with --partition",
+            ranges(&self.missing)
+        );
+        console.say(Style::Bad, sentence);
+        Status::Unreadable
+    }
+
+    /// Whether a missing partition may be the one that holds this transactional id or group.
+    pub(crate) fn may_hide(&self, id: &str) -> bool {
+        match self.count.and_then(NonZero::new) {
+            Some(count) => self.missing.contains(&partition_for(id.as_bytes(), count)),
+            None => !self.missing.is_empty(),
+        }
     }
 
     /// Says which partitions are missing, or that the partition count is unknown. Returns the resulting exit status.
@@ -109,6 +130,31 @@ impl TopicPartitions {
         }
         Status::Fine
     }
+}
+
+/// The partitions of the wanted topics that the inputs are known to lack, from the cluster metadata or from a gap in the
+/// numbering. There are none if the user has chosen single partitions by path.
+pub(crate) fn missing_partitions(dirs: &[LogDir], is_wanted: impl Fn(&str) -> bool) -> Vec<TopicPartition> {
+    if dirs.iter().any(LogDir::is_single_partition) {
+        return Vec::new();
+    }
+    let present =
+        BTreeSet::from_iter(dirs.iter().flat_map(LogDir::partitions).map(|one| &one.topic_partition));
+    // The partitions are sorted, so each topic keeps its highest number.
+    let mut last = BTreeMap::from_iter(present.iter().map(|name| (name.topic.clone(), name.partition)));
+
+    let metadata = Vec::from_iter(dirs.iter().filter_map(|dir| Assignments::read(dir).ok()?));
+    for (topic, ids) in topic_ids_in(dirs) {
+        let counts = ids.iter().flat_map(|id| metadata.iter().filter_map(|node| node.partition_count(*id)));
+        let Some(count) = counts.max() else { continue };
+        let number = last.entry(topic).or_default();
+        *number = i32::try_from(count.get() - 1).unwrap_or(i32::MAX).max(*number);
+    }
+
+    let topics = last.iter().filter(|(topic, _)| is_wanted(topic));
+    let all =
+        topics.flat_map(|(topic, last)| (0..=*last).map(move |number| TopicPartition::new(topic, number)));
+    all.filter(|name| !present.contains(name)).take(MISSING_MAX).collect()
 }
 
 /// The topic's partition count, as far as one directory shows it.

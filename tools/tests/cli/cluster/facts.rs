@@ -294,7 +294,10 @@ fn earlier_offsets_of_a_repaired_log_are_complete_unless_it_was_loaded_since() {
     append_commit(&mut mock.state().offsets_log[0], "shipping", 2, 1_700_000_002_000);
 
     let export = "offsets @ --group shipping --as-of 1700000001000 --format csv";
-    assert_eq!(session.run(export).expect(0).text(), "orders,0,30\n");
+    // The commits have no topic id, and nothing else is in doubt.
+    let run = session.run(export).expect(3);
+    assert_eq!(run.text(), "orders,0,30\n");
+    assert!(!run.stderr.contains("rows may be missing"), "{}", run.stderr);
 
     mock.state().offsets_log[0].elect(1);
     let run = session.run(export).expect(1);

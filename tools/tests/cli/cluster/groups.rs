@@ -4,15 +4,16 @@ use std::fs;
 
 use kafka_protocol::messages::ApiKey::{Fetch, OffsetFetch};
 use nix::sys::signal::Signal;
+use redrive::Uuid;
 use serde_json::{Value, json};
 
-use super::mock::{Mock, Partition};
+use super::mock::{Mock, Partition, Topic};
 use super::protocol::{
     COMPLETE_COMMIT, COORDINATOR_LOAD_IN_PROGRESS, GROUP_AUTHORIZATION_FAILED, NO_ERROR, NO_LEADER,
     NOT_COORDINATOR, TOPIC_AUTHORIZATION_FAILED,
 };
 use super::session::Session;
-use crate::offsets_log::OffsetsLog;
+use crate::offsets_log::{ORDERS_ID, OffsetsLog};
 use crate::profile_kafka::column;
 
 /// Two groups have each committed the offsets 0 to 19 in transactions, so with the markers each log ends at 40.
@@ -20,7 +21,7 @@ use crate::profile_kafka::column;
 fn start() -> (Mock, Session) {
     let (mock, session) = Mock::start();
     for (group, leader) in [("b", 0), ("a", 1)] {
-        let mut log = OffsetsLog::at(0);
+        let mut log = OffsetsLog::with_topic_id(0);
         for offset in 0..20 {
             log.producer_id = Some(7);
             log.commit(group, 1, offset).end_transaction();
@@ -32,7 +33,14 @@ fn start() -> (Mock, Session) {
             ..Partition::default()
         });
     }
+    create_orders(&mock, ORDERS_ID);
     (mock, session)
+}
+
+/// Creates the topic `orders`, or creates it again.
+fn create_orders(mock: &Mock, id: Uuid) {
+    let topic = Topic { id: uuid::Uuid::from_bytes(id.0), partitions: vec![Partition::default()] };
+    mock.state().topics.insert("orders".to_owned(), topic);
 }
 
 const GATE: &str = "probe @ --interval 10ms --stable-for 50ms --wait-for serving";
@@ -244,6 +252,22 @@ fn a_mirror_has_earlier_offsets_but_none_from_after_its_last_update() {
 }
 
 #[test]
+fn a_mirror_shows_that_an_offset_has_outlived_its_topic() {
+    let (mock, session) = start();
+    let export = "offsets saved --group a --format csv";
+    session.run("mirror @ --coordinator group --out saved").expect(0);
+    session.run(export).expect(0);
+
+    create_orders(&mock, Uuid([2; 16]));
+    session.run("mirror @ --out saved").expect(0);
+    session.says(export, 1, "belong to an earlier topic");
+
+    mock.state().topics.clear();
+    session.run("mirror @ --out saved").expect(0);
+    session.says(export, 3, "not checked");
+}
+
+#[test]
 fn a_mirror_cannot_show_that_the_cleaner_has_not_read_a_deletion() {
     let (mock, session) = start();
     let mut log = OffsetsLog::at(1000);
@@ -269,6 +293,7 @@ fn a_bound_with_room_for_one_thread_still_copies_from_every_leader() {
 fn a_live_offset_is_checked_against_the_range_of_its_leader() {
     let (mock, session) = start();
     let line = "offsets @ --group a --check-range";
+    mock.state().topics.clear();
     session.says(line, 3, "orders-0: the cluster has no such partition");
     for (start, end, code, message) in [
         (19, 19, 0, ""),

@@ -287,6 +287,8 @@ fn the_log_start_offset_is_followed() {
     let (mock, session) = mirrored();
     mock.state().transaction_log[0].start = 5;
     session.run(MIRROR).expect(0);
+    // The ids before that start are missing, so `list` fails.
+    let ids = |session: &Session| session.run("list copy --format ndjson").expect(1).lines().len();
     assert_eq!(ids(&session), 35);
 
     // The log now starts after the end of the copy, and keeps two of the new ids.

@@ -131,7 +131,7 @@ fn a_second_read_of_a_mirror_scans_only_the_tail() {
         assert_eq!(scanned(isolation), bytes_from(3));
     }
     assert_eq!(latest(&session), "c=1 a=2");
-    assert_eq!(read(&session, "orders-0 --latest"), "a=2 c=aborted");
+    assert_eq!(read(&session, "orders-0 --latest --isolation read-uncommitted"), "a=2 c=aborted");
     assert!(!session.run("verify copy").expect(0).text().contains("checkpoint-uncommitted"));
 
     // A damaged checkpoint is only a lost cache.

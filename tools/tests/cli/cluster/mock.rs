@@ -452,7 +452,11 @@ impl State {
             found.with_leader_id(partition.leader.into()).with_leader_epoch(partition.epoch)
         };
 
-        let topics = request.topics.iter().flatten().flat_map(|topic| &topic.name).map(|name| {
+        let names: Vec<_> = match &request.topics {
+            Some(topics) => topics.iter().flat_map(|topic| topic.name.clone()).collect(),
+            None => self.topics.keys().map(|name| TopicName(name.clone().into())).collect(),
+        };
+        let topics = names.iter().map(|name| {
             MetadataResponseTopic::default()
                 .with_name(Some(name.clone()))
                 .with_topic_id(self.topics.get(name.as_str()).map(|topic| topic.id).unwrap_or_default())

@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::{Value, json};
 
 use super::mutations::directory;
-use super::node::{METADATA_LOG, Node};
+use super::node::{METADATA_LOG, Node, new_errors};
 use super::records::{commit, truncated_commit};
 
 const CLEAN_SHUTDOWN: [&str; 2] = ["disk1/.kafka_cleanshutdown", "disk2/.kafka_cleanshutdown"];
@@ -47,8 +47,9 @@ fn a_zero_tail_is_the_first_cause_before_and_after_the_startup_that_fails_on_it(
         for other in ["__consumer_offsets-0", "__consumer_offsets-1", "__transaction_state-0"] {
             append_zeros(&node, &format!("{}/00000000000000000000.index", directory(other)));
         }
-        let text = node.run("verify").expect(0).text().to_owned();
-        let line = text.lines().next().unwrap();
+        assert_eq!(new_errors(&node.verify()), 0);
+        let text = node.run("verify").text().to_owned();
+        let line = text.lines().find(|line| line.starts_with("note")).unwrap();
         assert!(line.contains(&log) && line.ends_with("[torn-tail]"), "{text}");
         assert!(text.contains("1 more note [preallocated]"), "{text}");
 
@@ -120,11 +121,11 @@ fn a_segment_copied_to_an_offset_inside_its_first_batch_is_a_note_without_an_all
     let bytes = node.read(&original);
     node.write(&copy, &bytes);
     let report = node.verify();
-    assert_eq!(json!([report["startup"], report["errors"]]), json!(["needs-repair", 0]), "{report}");
+    assert_eq!(json!([report["startup"], new_errors(&report)]), json!(["needs-repair", 0]), "{report}");
 
     // A copy that lacks a batch of the original is an error.
     node.write(&copy, &bytes[..bytes.len() - LAST_BATCH_BYTES]);
-    assert!(findings_of(&node, "duplicate-segment").is_empty() && node.verify()["errors"] != 0);
+    assert!(findings_of(&node, "duplicate-segment").is_empty() && new_errors(&node.verify()) != 0);
 
     // A broker appends to the copy, and the remedy keeps those batches.
     node.write(&original, &bytes[..bytes.len() - LAST_BATCH_BYTES]);
@@ -141,11 +142,11 @@ fn a_wrong_older_snapshot_is_an_error_only_if_startup_can_read_it() {
     let snapshot = |offset: i64| format!("{partition}/{offset:020}.snapshot");
     node.write(&snapshot(10), node.read(&snapshot(22)));
     let report = node.verify();
-    assert_eq!(json!([report["startup"], report["errors"]]), json!(["needs-repair", 0]), "{report}");
+    assert_eq!(json!([report["startup"], new_errors(&report)]), json!(["needs-repair", 0]), "{report}");
 
     // Without the latest snapshot, startup reads the wrong one.
     fs::remove_file(node.path(&snapshot(22))).unwrap();
-    assert_ne!(node.verify()["errors"], 0);
+    assert_ne!(new_errors(&node.verify()), 0);
 }
 
 #[test]
@@ -160,7 +161,7 @@ fn an_end_in_a_compaction_gap_is_uncertain_unless_the_replica_is_the_only_one() 
     // Without the metadata, nothing shows that this is the only replica.
     fs::remove_dir_all(node.path(METADATA_LOG)).unwrap();
     let report = node.run("verify --format json").expect(3).json();
-    assert_eq!(json!([report["startup"], report["errors"]]), json!(["unknown", 0]));
+    assert_eq!(json!([report["startup"], new_errors(&report)]), json!(["unknown", 0]));
     assert_eq!(findings_of(&node, "uncertain-end").len(), 1);
 }
 

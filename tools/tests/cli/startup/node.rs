@@ -19,7 +19,7 @@ use crate::common::{Run, finish, redrive};
 pub(crate) const METADATA_LOG: &str = "disk1/__cluster_metadata-0";
 /// The metadata log starts where this ends.
 pub(crate) const SNAPSHOT: &str = "disk1/__cluster_metadata-0/00000000000000000100-0000000001.checkpoint";
-/// With two partitions, these groups belong in 0 and 1. Each has committed this offset for `orders-0`.
+/// With two partitions, these groups belong in 0 and 1. In the real node, each has committed this offset for `orders-0`.
 pub(crate) const GROUPS: [(&str, i64); 2] = [("shipping", 11), ("billing", 30)];
 
 const OFFSETS: &str = "__consumer_offsets";
@@ -72,7 +72,7 @@ impl Node {
 
     /// Like [`Self::healthy`], with further records in `__consumer_offsets-1`.
     pub(crate) fn with_tail(tail: &[Record]) -> Self {
-        let [first, second] = GROUPS.map(|(group, offset)| commit(group, 0, offset));
+        let [first, second] = [commit("shipping", 0, 1), commit("billing", 0, 3)];
         Self::with_group_logs(&[segment(0, &[first]), segment(0, &[&[second], tail].concat())])
     }
 
@@ -202,6 +202,16 @@ impl Node {
         let election = r#"{"clusterId":"","leaderId":1,"leaderEpoch":1,"votedId":-1,"appliedOffset":0,"currentVoters":[{"voterId":1}],"data_version":0}"#;
         self.write(&format!("{METADATA_LOG}/quorum-state"), election);
     }
+}
+
+/// The number of errors in a report on the real node, without the one that it always has: `billing` has committed an
+/// offset after the end of `orders-0`.
+pub(super) fn new_errors(report: &Value) -> u64 {
+    let findings =
+        report["partitions"].as_array().into_iter().flatten().flat_map(|one| one["findings"].as_array());
+    let is_known =
+        |finding: &&Value| finding["severity"] == "error" && finding["kind"] == "commit-beyond-log";
+    report["errors"].as_u64().unwrap_or(u64::MAX) - findings.flatten().filter(is_known).count() as u64
 }
 
 fn copy_tree(from: &Path, to: &Path) {

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use super::answers::Answers;
 use super::mutations::Mutation;
-use super::node::{Node, segment};
+use super::node::{Node, new_errors, segment};
 use super::records::{draw_sequence, encode_word};
 use super::workload::PARTITIONS;
 use super::{broker, mutations, transactions};
@@ -168,7 +168,7 @@ fn assert_mutations_predicted(step: usize) {
         let predicted = report["startup"].as_str().unwrap();
         let answer = answers.get(&mutation.name);
         let is_right = match answer {
-            "serves" => report["errors"] == 0,
+            "serves" => new_errors(&report) == 0,
             "differs" => predicted != "ok",
             _ => ["fails", "unknown"].contains(&predicted),
         };

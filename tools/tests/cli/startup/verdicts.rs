@@ -45,6 +45,7 @@ fn a_file_that_its_owner_cannot_write_withholds_the_prediction_but_is_no_error()
         ("disk2", 0o555, "unknown"),
         (segment, 0o200, "unknown"),
         (SNAPSHOT, 0o444, "ok"),
+        ("disk1/meta.properties", 0o444, "ok"),
     ] {
         let node = Node::healthy();
         fs::set_permissions(node.path(path), Permissions::from_mode(mode)).unwrap();
@@ -60,10 +61,18 @@ fn a_file_that_its_owner_cannot_write_withholds_the_prediction_but_is_no_error()
 #[ignore = "needs root; run by .ci/run external"]
 fn a_file_of_another_owner_withholds_the_prediction_unless_the_group_can_write_it() {
     let segment = "disk2/orders-1/00000000000000000000.log";
-    for (path, mode, startup) in
-        [(segment, 0o644, "unknown"), ("disk2", 0o755, "unknown"), ("disk2", 0o775, "ok")]
-    {
+    let deleted = format!("disk2/old-0.{}-delete/00000000000000000000.log", "5a".repeat(16));
+    for (path, mode, startup) in [
+        (segment, 0o644, "unknown"),
+        ("disk2", 0o755, "unknown"),
+        ("disk2", 0o775, "ok"),
+        (SNAPSHOT, 0o400, "unknown"),
+        (SNAPSHOT, 0o444, "ok"),
+        ("disk1/meta.properties", 0o644, "ok"),
+        (&deleted, 0o644, "unknown"),
+    ] {
         let node = Node::healthy();
+        node.write(&deleted, []);
         chown(node.path(path), Some(1001), None).unwrap();
         fs::set_permissions(node.path(path), Permissions::from_mode(mode)).unwrap();
         assert_eq!(node.verify()["startup"], startup, "{path} with mode {mode:o}");
@@ -73,13 +82,69 @@ fn a_file_of_another_owner_withholds_the_prediction_unless_the_group_can_write_i
 #[test]
 #[ignore = "needs root; run by .ci/run external"]
 fn a_disk_that_wholly_belongs_to_another_owner_withholds_the_prediction() {
-    for (disks, startup) in
-        [(&["disk1"][..], "unknown"), (&["disk2"], "unknown"), (&["disk1", "disk2"], "ok")]
-    {
+    for (disks, parent_mode, startup) in [
+        (&["disk1"][..], 0o711, "unknown"),
+        (&["disk2"], 0o711, "unknown"),
+        (&["disk1", "disk2"], 0o711, "ok"),
+        (&["disk1", "disk2"], 0o700, "unknown"),
+    ] {
         let node = Node::healthy();
+        fs::set_permissions(node.root(), Permissions::from_mode(parent_mode)).unwrap();
         let paths = disks.iter().map(|disk| node.path(disk));
         assert!(Command::new("chown").args(["-R", "1001:1001"]).args(paths).status().unwrap().success());
         assert_eq!(node.verify()["startup"], startup, "{disks:?}");
+    }
+}
+
+#[test]
+fn an_unknown_version_of_meta_properties_is_not_predicted_to_fail() {
+    let node = Node::healthy();
+    node.replace("disk2/meta.properties", "version=1", "version=2");
+    let report = node.run("verify --format json").expect(3).json();
+    assert_eq!(json!([report["startup"], report["errors"]]), json!(["unknown", 0]));
+}
+
+#[test]
+fn a_commit_after_the_log_end_is_an_error_whose_remedy_moves_the_group_back() {
+    // The partition ends at offset 10.
+    Node::with_tail(&[commit("billing", 1, 10)]).run("verify").expect(0);
+    let node = Node::with_tail(&[commit("billing", 1, 11)]);
+
+    let [error] = &errors(&node)[..] else { panic!("{:?}", errors(&node)) };
+    assert_eq!(error["kind"], "commit-beyond-log");
+    let command = error["remedy"][0]["command"].as_str().unwrap();
+    assert!(
+        command.contains("--group=billing --topic=orders:1 --reset-offsets --to-offset 10 "),
+        "{command}"
+    );
+
+    // Without the metadata, another broker may have the records.
+    fs::remove_dir_all(node.path(METADATA_LOG)).unwrap();
+    assert!(node.run("verify").expect(0).text().contains("[commit-beyond-log]"));
+}
+
+#[test]
+fn a_bad_batch_names_the_first_offset_that_a_broker_can_serve_after_it() {
+    let path = "disk2/orders-1/00000000000000000000.log";
+    // The partition has ten batches of one record, and an index entry for offset 5.
+    for (case, batches, byte, next) in [
+        ("a record", &[1][..], 65, 2),
+        ("the records of two batches", &[1, 2], 65, 3),
+        ("a record of the last batch", &[9], 65, 10),
+        ("the last offset delta, which misleads a lookup", &[1], 25, 5),
+        ("the length", &[1], 8, 5),
+    ] {
+        let node = Node::healthy();
+        let mut log = node.read(path);
+        let batch_bytes = log.len() / 10;
+        batches.iter().for_each(|batch| log[batch * batch_bytes + byte] ^= 1);
+        node.write(path, log);
+
+        let errors = errors(&node);
+        let error = errors.iter().find(|error| error["offset"] == batches[0]).expect(case);
+        assert_eq!(error["nextOffset"], next, "{case}: {error}");
+        let remedy = error["remedy"].to_string();
+        assert!(remedy.contains("--format ndjson") && remedy.contains("--to-offset"), "{case}: {remedy}");
     }
 }
 
@@ -143,7 +208,7 @@ fn a_group_log_that_cannot_load_is_located_and_can_be_exported() {
         assert!(error["message"].as_str().unwrap().contains(reason), "{error}");
 
         node.shell(error["remedy"][0]["command"].as_str().unwrap());
-        assert_eq!(node.read("offsets.csv"), b"billing,orders,0,30\n");
+        assert_eq!(node.read("offsets.csv"), b"billing,orders,0,3\n");
     }
 }
 
@@ -170,7 +235,7 @@ fn records_of_preview_releases_are_read_but_get_no_all_clear() {
     for record in [preview_share_group(), (group_record(CONSUMER_ASSIGNMENT, "billing").0, Some(assignment))]
     {
         let node = Node::with_tail(&[record]);
-        assert_eq!(node.run("offsets --group billing --format csv").expect(0).text(), "orders,0,30\n");
+        assert_eq!(node.run("offsets --group billing --format csv").expect(0).text(), "orders,0,3\n");
         assert!(node.run("verify").expect(0).text().contains("[preview-records]"));
         assert_eq!(node.verify()["startup"], "unknown");
     }
@@ -262,7 +327,7 @@ fn producer_snapshots_of_kafka_2_3_cause_no_findings() {
 #[test]
 fn records_below_the_log_start_offset_are_not_loaded() {
     let node = Node::healthy();
-    let records = [(b"?".to_vec(), None), commit("billing", 0, 30)];
+    let records = [(b"?".to_vec(), None), commit("billing", 0, 3)];
     node.write("disk2/__consumer_offsets-1/00000000000000000000.log", segment(0, &records));
     assert_eq!(errors(&node).len(), 1);
 

@@ -361,7 +361,7 @@ impl RecordReader {
         }
         let (number, position) = self.addresses.locate(address);
         let path = self.listing.segments[number].path.clone();
-        Error::Unsupported { path, offset, position, reason: fault.to_string() }
+        Error::unsupported(path, offset, position, fault.to_string())
     }
 }
 

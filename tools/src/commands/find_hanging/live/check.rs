@@ -118,6 +118,7 @@ pub(in crate::commands::find_hanging) fn check(
         open: transactions,
         refused: refused.collect(),
         coverage: Vec::new(),
+        missing: 0,
         hides_topics,
         findings,
     })

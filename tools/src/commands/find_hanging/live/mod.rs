@@ -14,4 +14,4 @@ mod partitions;
 mod ranges;
 
 pub(super) use check::check;
-pub(crate) use ranges::{log_ranges, topic_ids};
+pub(crate) use ranges::log_ranges;

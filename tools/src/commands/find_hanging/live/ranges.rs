@@ -1,12 +1,10 @@
-//! Asks a live cluster which offsets its partitions hold, and which ids its topics have. `redrive offsets` compares
-//! committed offsets with these.
+//! Asks a live cluster which offsets its partitions hold. `redrive offsets` compares committed offsets with these.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use kafka_protocol::ResponseError::TopicAuthorizationFailed;
 use redrive::internals::ColdCollect;
-use redrive::log_dir::files::Uuid;
 use redrive::types::TopicPartition;
 
 use super::leaders::{Leaders, leaders};
@@ -41,13 +39,4 @@ pub(crate) fn log_ranges(
         });
     }
     Ok(ranges)
-}
-
-/// Returns the id of each topic that the cluster describes, which is none if it does not answer.
-pub(crate) fn topic_ids(client: &Client, names: BTreeSet<&str>) -> BTreeMap<String, Uuid> {
-    let mut cluster = Leaders { client, bootstrap: Bootstrap::new(client, &[]) };
-    let topics = cluster.metadata(Some(names)).map(|metadata| metadata.topics).unwrap_or_default();
-    let described = topics.into_iter().filter(|topic| topic.error_code == 0 && !topic.topic_id.is_nil());
-    let ids = described.filter_map(|it| Some((it.name?.to_string(), Uuid(it.topic_id.into_bytes()))));
-    ids.cold_collect()
 }

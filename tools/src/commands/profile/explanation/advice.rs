@@ -535,7 +535,7 @@ impl Advisor<'_> {
                 format!("{idle} --list-groups > abandoned.txt"),
             ),
             Step::with_command(
-                "Save their offsets, for kafka-consumer-groups.sh --reset-offsets --from-file.",
+                "Save their offsets, for kafka-consumer-groups.sh --reset-offsets --from-file. Go on only if that succeeds.",
                 format!("{idle} --format csv > abandoned.csv"),
             ),
             Step::with_command(

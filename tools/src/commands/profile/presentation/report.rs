@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use redrive::internals::is_data_error_message;
 use serde::Serialize;
 
 use super::content::LogContent;
@@ -98,7 +97,7 @@ impl Report {
         let errors: Vec<_> = refusals.chain(scans.iter().filter_map(|scan| scan.error.clone())).collect();
 
         let has_damage = loaded.coverage().iter().any(|coverage| coverage.status() == Status::FoundWrong)
-            || scans.iter().flat_map(|scan| &scan.error).any(|error| is_data_error_message(error));
+            || scans.iter().any(|scan| scan.is_damaged);
 
         let load_failure =
             scans.iter().find_map(|scan| Some((scan.partition, scan.commits.load_failure.clone()?)));
@@ -155,6 +154,11 @@ impl Report {
     pub(crate) fn has_fault(&self) -> bool {
         let is_damaged = !self.is_complete && !self.is_only_unread;
         self.load_failure.is_some() || is_damaged
+    }
+
+    /// Whether a crash has left records outside the logs, so that the counts may be too low.
+    pub(crate) fn has_unapplied_records(&self) -> bool {
+        self.coverage.iter().any(|coverage| coverage.has(Reason::Journal))
     }
 
     /// The noun for the things that `ids` counts.

@@ -30,4 +30,6 @@ pub(crate) struct Scan {
     pub(crate) stalled: Option<Duration>,
     /// The error that left the statistics incomplete.
     pub(crate) error: Option<String>,
+    /// Whether the cause of that error is in the data.
+    pub(crate) is_damaged: bool,
 }

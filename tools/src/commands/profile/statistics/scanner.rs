@@ -44,6 +44,13 @@ pub(crate) struct Scanner<'a> {
 
 type ReadResult = Result<(), Box<dyn std::error::Error>>;
 
+/// Notes the error that has ended the scan of the partition `name`, if there is one.
+fn record_error(scan: &mut Scan, name: &TopicPartition, read: ReadResult) {
+    let Err(error) = read else { return };
+    scan.error = Some(format!("{name}: {error}"));
+    scan.is_damaged = error.downcast_ref().is_some_and(redrive::Error::is_data_error);
+}
+
 /// A partition that was loaded into a map of type `M`.
 struct ScanJob<'a, M> {
     name: &'a TopicPartition,
@@ -137,7 +144,7 @@ impl Scanner<'_> {
         let read =
             if is_read { Ok(()) } else { self.read_in_two_passes(&mut scan, load, job, counter_bytes) };
 
-        scan.error = read.err().map(|error| format!("{name}: {error}"));
+        record_error(&mut scan, name, read);
         scan.decode = started.elapsed();
         let counted = scan.latest.work + scan.history.cleanable + scan.history.active;
         scan.work = Work {
@@ -201,7 +208,7 @@ impl Scanner<'_> {
         let read = self.read_history(&mut scan, job, |scan, log| {
             Ok(commit_pass::read(scan, map, log, &self.context, is_validated)?)
         });
-        scan.error = read.err().map(|error| format!("{name}: {error}"));
+        record_error(&mut scan, name, read);
         scan.live_bytes = match &scan.error {
             Some(error) => Some(Err(error.clone())),
             None => Some(Ok(scan.latest.work.bytes)),

@@ -164,7 +164,7 @@ impl Live {
         let line =
             format!("read {input} --topic {topic} --latest --summary --isolation {isolation} --format json");
         let run = self.session.run(&line);
-        if run.code == Some(0) { run.json() } else { Value::Null }
+        if is_read(&run) { run.json() } else { Value::Null }
     }
 
     fn count(&self, topic: &str, isolation: &str, field: &str) -> Option<u64> {
@@ -191,7 +191,8 @@ impl Live {
             for input in [DIRECTORY, "copy"] {
                 let line =
                     format!("read {input} --topic {topic} --latest --isolation {isolation} --format ndjson");
-                let run = self.session.run(&line).expect(0);
+                let run = self.session.run(&line);
+                assert!(is_read(&run), "{line}: {}", run.stderr);
                 let entry = |record: &Value| {
                     (
                         (record["partition"].as_i64().unwrap(), record["offset"].as_i64().unwrap()),
@@ -360,4 +361,9 @@ fn a_mirror_stays_right_through_expired_tombstones_deleted_records_and_topic_cha
     create();
     assert!(running.finish().expect(3).stderr.contains("was deleted and created again"));
     assert_eq!(live.summary("copy", MIXED, COMMITTED)["summary"]["liveKeys"], grown.table(COMMITTED).len());
+}
+
+/// Whether a command has read all that a consumer gets. An open transaction may hold back the rest.
+fn is_read(run: &crate::common::Run) -> bool {
+    run.code == Some(0) || (run.code == Some(3) && run.stderr.contains("an open transaction hides"))
 }

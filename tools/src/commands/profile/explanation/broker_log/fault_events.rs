@@ -13,7 +13,9 @@ pub(super) const LOCK_REFUSED: &str = "Failed to acquire lock on file .lock";
 pub(super) const BROKER_NOT_STARTED: &str = "Fatal error during broker startup";
 pub(super) const NODE_NOT_STARTED: &str = "Exiting Kafka due to fatal exception";
 pub(super) const NODE_FAULT: &str = "Encountered fatal fault";
-pub(super) const FATAL_ERRORS: [&str; 6] = [
+pub(super) const FATAL_ERRORS: [&str; 8] = [
+    "Stopping the server as it failed to initialize",
+    "Stopped due to fatal error",
     "Shutdown broker because",
     "Halting broker because",
     "Shutting down because couldn't communicate offline log dir",
@@ -28,6 +30,8 @@ const STARTUP_STEPS: [&str; 5] = [
     "Recovering unflushed segment",
     "Completed load of Log(",
 ];
+/// A shutdown that hangs or is killed logs only the first.
+const SHUTDOWN_STEPS: [&str; 2] = ["] Transition from STARTED to SHUTTING_DOWN", "] shut down completed"];
 const NAME_CHARS_MAX: usize = 300;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,7 +85,7 @@ impl FaultEvent {
             Began(Fault::FatalExit, owned(error))
         } else if is_out_of_memory {
             began(Fault::OutOfMemory)
-        } else if text.contains("] shut down completed") {
+        } else if has_any(&SHUTDOWN_STEPS) {
             began(Fault::Shutdown)
         } else if text.contains("Loading logs from log dirs") {
             LogsLoading

@@ -106,7 +106,9 @@ impl Faults {
                 "Kafka exited after a fatal error ({places}). That may have been a second process, which found the directory \
                  locked, or a node that has restarted. Check that the broker runs, and pass one file per broker or controller."
             ),
-            Fault::Shutdown => format!("Kafka shut down ({places}), and has not loaded its logs since."),
+            Fault::Shutdown => {
+                format!("Kafka shut down, or began to ({places}), and has not loaded its logs since.")
+            }
             Fault::OutOfMemory => format!(
                 "The broker log has an OutOfMemoryError outside the loads that it shows ({places}); unless that broker \
                  has restarted since, restart it with more memory."

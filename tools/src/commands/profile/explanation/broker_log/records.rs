@@ -9,6 +9,7 @@
 //! | `{"@timestamp": [TIME], "message": [LINE]}` | the `fields` of Elasticsearch |
 //! | `{"instant": {"epochSecond": TIME}, "message": LINE}` | Log4j's JsonLayout |
 //! | `{"timestampSeconds": TIME, "message": LINE}` | Log4j's GcpLayout |
+//! | `{"timestamp": {"seconds": TIME, "nanos": 0}, "message": LINE}` | Google Cloud's structured logging |
 //! | `[TIME, LINE]` in an array | Loki, and the SQL of Elasticsearch |
 //! | `[{"field": "@timestamp", "value": TIME}, {"field": "@message", "value": LINE}]` | CloudWatch Logs Insights |
 //!
@@ -64,7 +65,7 @@ struct OpenRecord {
     /// The best time so far, with its rank. The rank is the index of the field's name in [`TIME_KEYS`]; lower is
     /// better.
     time: Option<(usize, Time)>,
-    /// Log4j's `nanoOfSecond` or `timestampNanos`.
+    /// The fraction of a second, if it has a field of its own.
     nanos: Option<u32>,
     /// In an object like `{"field": "@timestamp", "value": …}`, the index of that name in [`TIME_KEYS`].
     named_rank: Option<usize>,
@@ -170,6 +171,7 @@ impl<'a> Records<'a> {
         self.pages.add_value(outer_key, &record.key, value);
         match record.key.as_str() {
             "nanoOfSecond" | "timestampNanos" => record.nanos = value.parse().ok(),
+            "nanos" if time_rank(outer_key).is_some() => record.nanos = value.parse().ok(),
             "field" => record.named_rank = time_rank(value),
             _ => {}
         }
@@ -178,6 +180,7 @@ impl<'a> Records<'a> {
         let is_row = outer.last().is_some_and(|parent| parent.container == Container::Array);
         let rank = match record.container {
             Container::Object if record.key == "value" => record.named_rank,
+            Container::Object if record.key == "seconds" => time_rank(outer_key),
             Container::Object => {
                 time_rank(&record.key).or_else(|| Time::of_date(value).map(|_| OTHER_DATE_RANK))
             }
