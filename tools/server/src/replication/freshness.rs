@@ -8,7 +8,6 @@
 //! Clients also keep asking the node that they are connected to, whatever it answers. A node whose round does not end
 //! is therefore *cut off*: it closes their connections, as a dead broker would.
 
-use std::io::ErrorKind;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -25,7 +24,7 @@ use super::error::Result;
 use super::leader::{RETRY_BACKOFF, until};
 use super::state_machine::{Raft, StateMachine};
 use super::transport::{PeerClient, Peers, Request};
-use super::types::{Command, NodeId, Reply};
+use super::types::NodeId;
 
 /// An election with a split vote ends within this many election timeouts.
 const ELECTION_TIMEOUTS: u32 = 3;
@@ -149,17 +148,7 @@ impl Freshness {
 
     /// Returns another node's [`read_index`](Self::read_index), unless it is unreachable or does not lead.
     async fn ask(&self, client: &mut PeerClient) -> Option<u64> {
-        match client.call(Request::ReadIndex { spare_bytes: self.disk.spare_bytes() }).await {
-            Ok(end) => end,
-            // Version 0.2.0 does not know this request, and closes the connection. Send it a command that changes
-            // nothing instead. That command's entry follows every earlier change, so its index serves as well.
-            Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
-                let nothing = Request::Forward(Command::DeleteRecords(Vec::new()));
-                let (_, index): (Reply, u64) = client.call(nothing).await.ok()?;
-                Some(index + 1)
-            }
-            Err(_) => None,
-        }
+        client.call(Request::ReadIndex { spare_bytes: self.disk.spare_bytes() }).await.ok()?
     }
 
     /// Waits until this node is certain to be the only leader, and returns the index after the latest change.

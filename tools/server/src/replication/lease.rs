@@ -22,14 +22,13 @@ impl ElectionTimeouts {
         Self { own, voters, others: Mutex::default() }
     }
 
-    /// Records the timeout in a peer's hello, its first message on a connection. An older release sends no timeout, and
-    /// is assumed to have this node's.
-    pub(super) fn set(&self, node: NodeId, timeout: Option<Duration>) {
+    /// Records the timeout in a peer's hello, its first message on a connection.
+    pub(super) fn set(&self, node: NodeId, theirs: Duration) {
         let mut others = self.others.lock();
-        let Some(theirs) = timeout.filter(|theirs| *theirs != self.own && self.voters.contains(&node)) else {
+        if theirs == self.own || !self.voters.contains(&node) {
             others.remove(&node);
             return;
-        };
+        }
         let previous = others.insert(node, theirs);
         if previous != Some(theirs) {
             tracing::warn!(node, ?theirs, ours = ?self.own, "a peer has another --election-timeout-ms; give all nodes the same");
@@ -51,14 +50,13 @@ mod tests {
         let ms = Duration::from_millis;
         let timeouts = ElectionTimeouts::new(ms(4000), [1, 2, 3].into());
         let hellos = [
-            ("an older release says nothing", 2, None, 2000),
-            ("a longer timeout changes nothing", 2, Some(8000), 2000),
-            ("a shorter one counts", 3, Some(1000), 500),
-            ("that of a node without a vote does not", 4, Some(100), 500),
-            ("the node has restarted with the common timeout", 3, Some(4000), 2000),
+            ("a longer timeout changes nothing", 2, 8000, 2000),
+            ("a shorter one counts", 3, 1000, 500),
+            ("that of a node without a vote does not", 4, 100, 500),
+            ("the node has restarted with the common timeout", 3, 4000, 2000),
         ];
         for (condition, node, timeout_ms, lease_ms) in hellos {
-            timeouts.set(node, timeout_ms.map(ms));
+            timeouts.set(node, ms(timeout_ms));
             assert_eq!(timeouts.lease(), ms(lease_ms), "{condition}");
         }
     }

@@ -49,7 +49,7 @@ pub(super) enum Request {
     /// An append without entries, whose success says only that the follower knows of no later term.
     Heartbeat(AppendEntriesRequest<Types>),
     /// Answered with the index after the latest change, or with `None` unless the node leads. It also reports the disk
-    /// space that the caller has for new records. Version 0.2.0 does not know it.
+    /// space that the caller has for new records.
     ReadIndex {
         spare_bytes: u64,
     },
@@ -71,13 +71,14 @@ impl Channel {
     pub(super) async fn open(stream: TcpStream, peers: &Peers) -> io::Result<(Self, Hello)> {
         stream.set_nodelay(true)?;
         let mut channel = Self(BufReader::new(stream));
-        // The election timeout follows the hello in the same frame. Releases up to 0.4.0 ignore it, and send none.
+        // The election timeout follows the hello in the same frame.
         channel.send(&(peers.hello(), peers.election_timeout)).await?;
         let frame = channel.receive_frame(MAX_HELLO_BYTES).await?;
         let (hello, rest): (Hello, _) = postcard::take_from_bytes(&frame).map_err(io::Error::other)?;
         if hello.magic == *MAGIC {
             if peers.is_same_cluster(&hello) {
-                peers.election_timeouts.set(hello.node_id, postcard::from_bytes(rest).ok());
+                let election_timeout = postcard::from_bytes(rest).map_err(io::Error::other)?;
+                peers.election_timeouts.set(hello.node_id, election_timeout);
             }
             return Ok((channel, hello));
         }
