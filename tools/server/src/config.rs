@@ -20,7 +20,7 @@ Examples:
 #[derive(Clone, Debug, clap::Parser)]
 #[command(name = "redrive-server", version, about, long_about = None, after_help = EXAMPLES)]
 pub struct Config {
-    /// The log directory, which is created if it is missing
+    /// The log directory, which is created with mode 0700 if it is missing
     #[arg(long, value_name = "DIR")]
     pub(crate) log_dir: PathBuf,
     /// The address for Kafka clients. Port 0 picks a free port

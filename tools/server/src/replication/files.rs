@@ -11,6 +11,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use crc32c::{crc32c, crc32c_append};
@@ -26,6 +27,10 @@ pub(super) const STATE: &str = "redrive-raft-state";
 pub(super) const COMMIT: &str = "redrive-raft-commit";
 /// A complete snapshot that is being installed.
 pub(super) const SNAPSHOT: &str = "redrive-raft-snapshot";
+/// An empty file that exists until the node has [joined](super::join) its cluster.
+pub(super) const JOINING: &str = "redrive-raft-joining";
+/// The prefix of the files that keep the batches which `--accept-data-loss` has removed.
+pub(super) const REMOVED: &str = "redrive-removed-";
 /// The prefix of snapshots that are still being received.
 pub(super) const DOWNLOAD: &str = "redrive-raft-download-";
 
@@ -180,7 +185,12 @@ fn temporary(path: &Path) -> PathBuf {
 }
 
 fn write_temporary<T>(path: &Path, write: impl FnOnce(&File) -> io::Result<T>) -> io::Result<T> {
-    let file = File::create(temporary(path))?;
+    // The Raft log has the records of all partitions, any of which may be private. Any other file gets no more
+    // permissions than the one that it replaces.
+    let mode = if path.ends_with(LOG) { 0o600 } else { fs::metadata(path).map_or(0o666, |old| old.mode()) };
+    // A file that a crash has left would keep its own mode.
+    let _ = fs::remove_file(temporary(path));
+    let file = File::options().write(true).create_new(true).mode(mode).open(temporary(path))?;
     let written = write(&file).and_then(|written| file.sync_data().map(|()| written));
     if written.is_err() {
         // The disk may be full.

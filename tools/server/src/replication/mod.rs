@@ -6,7 +6,8 @@
 //!
 //! Start with `types`, the replicated commands and state, and `node`, which starts the tasks. `leader` proposes
 //! entries, `replica` applies them, and `state_machine` and `raft_log` store them. `transport` and `service` are the
-//! two ends of the peer protocol.
+//! two ends of the peer protocol. `preflight` and `seed` check the directory at startup, and `join` makes a new or
+//! replaced node a voter.
 //!
 //! # Metadata
 //!
@@ -28,6 +29,7 @@
 //! | the leader loses its majority | it acknowledges nothing; after the election timeout it fails pending requests and truncates their batches |
 //! | a follower is silent for two to four timeouts | it is left out of Metadata responses until it returns |
 //! | a node restarts after a crash | it truncates its partitions to its last snapshot, and replays the entries that it knew to be committed, even without a leader |
+//! | a node has lost its directory | it follows no leader until every other node has answered it, and does not vote until it has caught up |
 //!
 //! # Snapshots and files
 //!
@@ -44,12 +46,14 @@ mod disk_space;
 mod error;
 mod files;
 mod freshness;
+mod join;
 mod latency;
 mod leader;
 mod lease;
 mod messages;
 mod node;
 mod options;
+mod preflight;
 mod producer_ids;
 mod raft_log;
 mod replica;

@@ -5,7 +5,9 @@
 //! reused.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, Permissions};
 use std::hash::{BuildHasher, RandomState};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -33,8 +35,9 @@ use super::options::Options;
 use super::raft_log::RaftLog;
 use super::service::Service;
 use super::state_machine::{Raft, StateMachine, Status};
-use super::transport::{Peers, Request};
+use super::transport::{Peers, Request, Standing};
 use super::types::{Command, PRODUCER_ID_BLOCK, Reply, SlotId, TopicSpec};
+use super::{files, join, preflight};
 
 /// The most commands that are forwarded to the leader at once. Each takes a connection.
 const FORWARDS_MAX: usize = 4;
@@ -102,7 +105,7 @@ impl Node {
             .on_append(move |_| notify.notify_one())
             .producer_ids(Arc::new(producer_ids));
 
-        let store = block_in_place(|| store.open(log_dir))?;
+        let store = block_in_place(|| open_store(log_dir, options, store))?;
         let disk = block_in_place(|| {
             DiskSpace::open(store.clone(), log_dir, voters.len(), options.election_timeout())
         })?;
@@ -122,6 +125,9 @@ impl Node {
                 terms: Arc::default(),
             };
             node.spawn(service.run(listener));
+        }
+        if !peers.is_voter() {
+            node.spawn(join::run(raft.clone(), peers.clone(), log_dir.join(files::JOINING)));
         }
         node.spawn(freshness.clone().run());
         node.spawn(disk.clone().run());
@@ -151,8 +157,11 @@ impl Node {
         log: RaftLog,
         disk: Arc<DiskSpace>,
     ) -> Result<Self> {
+        let marker = machine.dir.join(files::JOINING);
+        let is_joining = marker.try_exists().map_err(Error::file(&marker))?;
         let peers = Arc::new(Peers {
             node_id: options.node_id,
+            standing: Mutex::new(if is_joining { Standing::Asking } else { Standing::Voter }),
             seed: machine.seed.clone(),
             addresses: options.peers.iter().copied().collect(),
             election_timeout: options.election_timeout(),
@@ -456,6 +465,17 @@ impl Node {
             failure.send_modify(|first| _ = first.get_or_insert(reason));
         });
     }
+}
+
+fn open_store(log_dir: &Path, options: &Options, store: StoreOptions) -> Result<Store> {
+    preflight::check(log_dir, options, &store)?;
+    let is_new = !log_dir.exists();
+    let store = store.open(log_dir)?;
+    if is_new {
+        // The node may be about to receive a copy of its peers' private directories.
+        fs::set_permissions(log_dir, Permissions::from_mode(0o700)).map_err(Error::file(log_dir))?;
+    }
+    Ok(store)
 }
 
 /// The memory address of a partition's log. It tells the partition from that of a recreated topic with the same name.

@@ -29,6 +29,12 @@ pub(crate) struct Options {
     /// The target size of a Raft entry. An entry holds at least one batch
     #[arg(long, value_name = "BYTES", default_value_t = 4 << 20, value_parser = value_parser!(u32).range(1..=16 << 20))]
     pub(super) raft_entry_bytes: u32,
+    /// Take over the log directory of a stopped Kafka broker, which cannot use it again. Only the first start needs this
+    #[arg(long, help_heading = "Consent")]
+    pub(super) adopt: bool,
+    /// Remove the records that another program has written since this node crashed, and save them in redrive-removed-* files
+    #[arg(long, help_heading = "Consent")]
+    pub(super) accept_data_loss: bool,
 }
 
 impl Options {
@@ -61,11 +67,12 @@ impl Options {
             election_timeout_min: timeout / 4,
             election_timeout_max: timeout / 2,
             heartbeat_interval: timeout / 8,
+            // A joining node is kept from campaigning by failing its pre-votes.
             enable_pre_vote: Some(true),
             quorum_loss_probe_interval: Some(timeout),
             // With this on, a restarted leader would campaign without a pre-vote, and could depose its successor.
             enable_leader_restore: Some(false),
-            // Lets a node rejoin after its disk was replaced.
+            // Lets a node rejoin after its disk was replaced. `join` makes that safe.
             allow_log_reversion: Some(true),
             // The leader's sync and the followers' run in parallel.
             broadcast_submitted_on_append: Some(true),

@@ -107,6 +107,16 @@ impl RaftLog {
         self.contents.lock().vote.map_or(0, |vote| vote.leader_id.term)
     }
 
+    /// The id of the last entry, which may have been purged.
+    pub(super) fn last_id(&self) -> Option<LogId> {
+        self.contents.lock().last_id()
+    }
+
+    /// Waits until the vote and all entries so far are durable.
+    pub(super) async fn sync(&self) -> io::Result<()> {
+        self.write(Vec::new()).await
+    }
+
     pub(super) fn bytes(&self) -> u64 {
         self.contents.lock().bytes
     }
@@ -145,9 +155,9 @@ impl RaftLog {
             .map_err(|_| io::Error::other("the Raft log is closed"))
     }
 
-    async fn write(&self, record: Record) -> io::Result<()> {
+    async fn write(&self, records: Vec<Record>) -> io::Result<()> {
         let (done, result) = Types::oneshot();
-        self.submit(vec![record], IOFlushed::signal(done))?;
+        self.submit(records, IOFlushed::signal(done))?;
         result.await.map_err(io::Error::other)?
     }
 }
@@ -182,8 +192,7 @@ impl RaftLogStorage<Types> for RaftLog {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let contents = self.contents.lock();
-        let last = contents.entries.last_key_value().map(|(_, entry)| entry.log_id);
-        Ok(LogState { last_purged_log_id: contents.purged, last_log_id: last.or(contents.purged) })
+        Ok(LogState { last_purged_log_id: contents.purged, last_log_id: contents.last_id() })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -205,7 +214,7 @@ impl RaftLogStorage<Types> for RaftLog {
             }
         }
         let started = Instant::now();
-        self.write(Record::Vote(*vote)).await?;
+        self.write(vec![Record::Vote(*vote)]).await?;
         // The election needs the other nodes' syncs too, and those probably take as long as this one did.
         self.contents.lock().voting_until = Some(Instant::now() + started.elapsed() * 2);
         Ok(())
@@ -238,7 +247,7 @@ impl RaftLogStorage<Types> for RaftLog {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        self.write(Record::TruncateAfter(last)).await
+        self.write(vec![Record::TruncateAfter(last)]).await
     }
 
     async fn purge(&mut self, last: LogId) -> io::Result<()> {
@@ -281,6 +290,10 @@ impl RaftLogContents {
                 self.bytes = self.entries.values().map(size).sum();
             }
         }
+    }
+
+    fn last_id(&self) -> Option<LogId> {
+        self.entries.last_key_value().map(|(_, entry)| entry.log_id).or(self.purged)
     }
 
     /// The last entry in this log that is known to be committed.

@@ -1,15 +1,18 @@
-//! Checks at startup that a directory still belongs to its cluster, or *adopts* it as the start of a new cluster.
+//! Checks at startup that a directory still belongs to its cluster, or makes it the start of a new cluster.
 //!
 //! The *seed* describes that start: the voters, a hash of the directory's contents, and its highest epoch. Only nodes
 //! with equal seeds talk to each other.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::hash::Hasher;
 use std::path::Path;
 
 use redrive::Store;
+use redrive::error::MissingRecords;
 use redrive::log::Log;
 use redrive::producer_state::Isolation;
+use redrive::store::Partition;
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, Value};
 use twox_hash::XxHash64;
 
@@ -19,45 +22,42 @@ use super::raft_log::RaftLog;
 use super::types::{NodeId, Saved, Seed, Slot, State, StateV1, TopicSpec};
 use super::{batches, files};
 
-/// Producer ids at or above this are ignored when a directory is adopted. A client can write any id to a data
+/// Producer ids at or above this are ignored when a seed is created. A client can write any id to a data
 /// partition, and starting above a huge invented id would leave no ids to allocate.
 const PRODUCER_ID_MAX: i64 = 1 << 62;
 
-/// Reads the node's state file, and checks it against the directory and the flags. A directory without that file is
-/// adopted as a seed.
-pub(super) fn load(store: &Store, dir: &Path, node_id: NodeId, voters: BTreeSet<NodeId>) -> Result<Saved> {
-    if dir.join("meta.properties").exists() {
-        tracing::warn!(
-            ?dir,
-            "this directory comes from Kafka, and the move is one-way: Kafka's controller does not learn the topics, \
-             leader epochs and producer ids that this server adds; keep a copy to go back to"
-        );
-    }
-
-    let saved = files::read(&dir.join(files::STATE), |reader| {
+/// Reads the node's state file, if there is one.
+pub(super) fn read(dir: &Path) -> Result<Option<Saved>> {
+    files::read(&dir.join(files::STATE), |reader| {
         if !reader.is_v1 {
             return reader.require();
         }
         let Saved::<StateV1> { node_id, seed, state, is_clean } = reader.require()?;
         Ok(Saved { node_id, seed, state: State::from(state), is_clean })
-    })?;
-    let Some(saved) = saved else {
+    })
+}
+
+/// Checks the node's state file against the directory and the flags. A directory without that file becomes a seed.
+pub(super) fn load(store: &Store, dir: &Path, node_id: NodeId, voters: BTreeSet<NodeId>) -> Result<Saved> {
+    let Some(saved) = read(dir)? else {
         if dir.join(files::LOG).exists() && !RaftLog::open(dir)?.is_empty() {
             return Err(refusal(dir, &format!("has a Raft log but no {}; restore that file", files::STATE)));
         }
         let next_producer_id = 0;
-        return adopt(store, dir, node_id, voters, next_producer_id);
+        return create(store, dir, node_id, voters, next_producer_id);
     };
 
     let is_same_node = saved.node_id == node_id && saved.seed.voters == voters;
     // After a crash, the partitions need not end at the saved offsets, so only a clean shutdown allows this check.
-    let is_usable = is_same_node && (!saved.is_clean || is_unchanged(store, &saved.state));
+    // Lost records are no change to accept. They are refused when the partition is checked against the saved state.
+    let is_changed = saved.is_clean && !is_unchanged(store, &saved.state) && lost_end(store)?.is_none();
+    let is_usable = is_same_node && !is_changed;
     if is_usable {
         Ok(saved)
     } else if saved.is_clean && saved.seed.voters.len() == 1 {
-        // This was a single node, so no replica can disagree with a change. The directory is adopted again, whether
+        // This was a single node, so no replica can disagree with a change. The directory becomes a new seed, whether
         // another program has modified it or the node's id or voters have changed.
-        adopt(store, dir, node_id, voters, saved.state.next_producer_id)
+        create(store, dir, node_id, voters, saved.state.next_producer_id)
     } else if is_same_node {
         Err(refusal(dir, "was modified while the node was stopped; undo the change"))
     } else {
@@ -84,8 +84,20 @@ pub(super) fn is_unchanged(store: &Store, state: &State) -> bool {
     broker.partitions().len() == state.slots.len() && state.slots.values().all(has_end)
 }
 
-/// Adopts the directory as it is. New epochs and producer ids will start above all that its logs have.
-fn adopt(
+/// Returns a loss of flushed records at the end of a partition. A replicated store opens without them, because it expects
+/// to fetch them again.
+pub(super) fn lost_end(store: &Store) -> Result<Option<MissingRecords>> {
+    let partitions = store.broker().partitions();
+    // A loss in the middle of a log is only a gap, which a healthy log can have too.
+    let is_at_end = |loss: &MissingRecords| {
+        let mut logs = partitions.iter().map(Partition::log);
+        logs.any(|log| log.directory() == loss.directory && log.log_end_offset() < loss.offsets.end)
+    };
+    Ok(store.suspected_losses()?.into_iter().find(|loss| !loss.may_be_unflushed && is_at_end(loss)))
+}
+
+/// Creates a seed from the directory as it is. New epochs and producer ids will start above all that its logs have.
+fn create(
     store: &Store,
     dir: &Path,
     node_id: NodeId,
@@ -133,6 +145,11 @@ fn adopt(
     hash.write(&postcard::to_stdvec(&state).map_err(Error::stopped)?);
     store.sync()?;
     ProducerIdFloor::open(dir)?.skip_gap()?;
+    if voters.len() > 1 {
+        // `RaftLog::create` syncs the directory, so the marker is durable before the state file is.
+        let marker = dir.join(files::JOINING);
+        File::create(&marker).map_err(Error::file(&marker))?;
+    }
     RaftLog::create(dir)?;
     Ok(Saved {
         node_id,

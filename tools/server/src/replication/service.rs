@@ -18,7 +18,7 @@ use super::freshness::Freshness;
 use super::messages::{AppendRange, AppendResponse, VoteRequest};
 use super::snapshot::{Download, Piece, Snapshot, SnapshotData};
 use super::state_machine::{Raft, StateMachine};
-use super::transport::{Channel, MAX_FRAME_BYTES, Peers, Request};
+use super::transport::{Channel, MAX_FRAME_BYTES, Peers, Request, Standing};
 use super::types::{Command, NodeId, State, Types, Vote};
 
 const MAX_CONNECTIONS: usize = 256;
@@ -68,12 +68,14 @@ impl Service {
         let channel = &mut channel;
         let raft = &self.raft;
         loop {
-            match timeout(IDLE_TIMEOUT, channel.receive(MAX_FRAME_BYTES)).await?? {
+            let request = timeout(IDLE_TIMEOUT, channel.receive(MAX_FRAME_BYTES)).await??;
+            if !self.may_answer(&request) {
+                return Err(io::Error::other("this node is still joining"));
+            }
+            match request {
                 Request::Append(request) => respond(channel, self.append(request).await).await,
                 Request::Heartbeat(request) => respond(channel, self.heartbeat(request).await).await,
-                Request::PreVote(request) => {
-                    respond(channel, raft.pre_vote(request.into_raft(self.own_vote())).await).await
-                }
+                Request::PreVote(request) => respond(channel, self.pre_vote(request).await).await,
                 Request::Vote(request) => respond(channel, self.vote(request).await).await,
                 Request::TransferLeader(request) => {
                     respond(channel, raft.handle_transfer_leader(request).await).await
@@ -91,6 +93,15 @@ impl Service {
                     respond(channel, written.map(|written| (written.data, written.log_id.index))).await
                 }
             }?;
+        }
+    }
+
+    fn may_answer(&self, request: &Request) -> bool {
+        match *self.peers.standing.lock() {
+            Standing::Asking => matches!(request, Request::PreVote(_)),
+            // A transfer of the leadership would make this node campaign without a pre-vote.
+            Standing::CatchingUp => !matches!(request, Request::Vote(_) | Request::TransferLeader(_)),
+            Standing::Voter => true,
         }
     }
 
@@ -136,6 +147,13 @@ impl Service {
         let terms = self.terms.lock();
         let known = terms.leader.max(self.peers.log.term());
         terms.candidates.iter().copied().fold(known, u64::max)
+    }
+
+    async fn pre_vote(&self, request: VoteRequest) -> io::Result<VoteResponse<Types>> {
+        let mut response =
+            self.raft.pre_vote(request.into_raft(self.own_vote())).await.map_err(io::Error::other)?;
+        response.vote_granted &= self.peers.is_voter();
+        Ok(response)
     }
 
     async fn vote(&self, request: VoteRequest) -> io::Result<VoteResponse<Types>> {

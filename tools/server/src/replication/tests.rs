@@ -455,6 +455,9 @@ impl SlowFollower {
         let args = ["", "--log-dir=unused", "--node-id=0", "--election-timeout-ms=1600", &peers];
         let config: crate::Config = clap::Parser::parse_from(args);
         let dir = TempDir::with_prefix("slow-disk").unwrap();
+        // The peers never answer, so the node must have joined already.
+        open(dir.path()).unwrap();
+        fs::remove_file(dir.path().join(files::JOINING)).unwrap();
         let advertised = ("localhost".to_owned(), 1);
         let node = super::Node::start(&config.replication, dir.path(), Store::options(), advertised, false);
         Self { node: node.await.unwrap(), address, _peers: listeners, _dir: dir }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use futures_util::future::try_join_all;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
@@ -17,6 +18,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteResponse,
 };
 use openraft::{EmptyNode, RaftNetworkFactory, RaftNetworkV2};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -30,7 +32,7 @@ use super::messages::{AppendRange, AppendResponse, VoteRequest};
 use super::raft_log::RaftLog;
 use super::snapshot::{self, Snapshot, SnapshotData};
 use super::state_machine::Status;
-use super::types::{ClusterId, Command, NodeId, Seed, SlotId, State, Types, Vote};
+use super::types::{ClusterId, Command, NodeId, Seed, SlotId, State, Types, Vote, has_had_leader};
 
 /// Fits the largest entry plus one batch as large as a client's request.
 pub(super) const MAX_FRAME_BYTES: u32 = 128 << 20;
@@ -120,8 +122,19 @@ impl Channel {
     }
 }
 
+/// How far this node has [joined](super::join) its cluster.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Standing {
+    /// It does not know the cluster's term yet, and answers only pre-votes, which it refuses.
+    Asking,
+    /// It follows a leader, but neither votes nor campaigns.
+    CatchingUp,
+    Voter,
+}
+
 pub(super) struct Peers {
     pub node_id: NodeId,
+    pub standing: Mutex<Standing>,
     pub seed: Seed,
     pub addresses: BTreeMap<NodeId, SocketAddr>,
     /// This node's election timeout.
@@ -143,6 +156,15 @@ pub(super) struct Peers {
 impl Peers {
     pub(super) fn client(self: &Arc<Self>, target: NodeId) -> PeerClient {
         PeerClient { peers: self.clone(), target, channel: None, is_heartbeat: false }
+    }
+
+    /// The ids of the other nodes.
+    pub(super) fn others(&self) -> impl Iterator<Item = NodeId> {
+        self.seed.voters.iter().copied().filter(|node| *node != self.node_id)
+    }
+
+    pub(super) fn is_voter(&self) -> bool {
+        *self.standing.lock() == Standing::Voter
     }
 
     /// Whether a peer has this node's seed and cluster id. If either node has no cluster id yet, equal seeds suffice.
@@ -204,6 +226,11 @@ pub(super) struct PeerClient {
 
 type RpcResult<T> = Result<T, RPCError<Types>>;
 
+/// The error for a request that this node withholds.
+fn not_sent(reason: &str) -> Unreachable<Types> {
+    Unreachable::new(&io::Error::other(reason))
+}
+
 impl PeerClient {
     pub(super) async fn call<T: DeserializeOwned>(&mut self, request: Request) -> io::Result<T> {
         // Raft sends no other heartbeat until this one ends, so a dead connection must be replaced soon.
@@ -228,6 +255,25 @@ impl PeerClient {
 
     async fn rpc<T: DeserializeOwned>(&mut self, request: Request) -> RpcResult<T> {
         self.call(request).await.map_err(|error| Unreachable::new(&error).into())
+    }
+
+    pub(super) async fn ask_for_pre_vote(
+        &mut self,
+        request: raft::VoteRequest<Types>,
+    ) -> io::Result<VoteResponse<Types>> {
+        self.call(Request::PreVote(VoteRequest::from_raft(request))).await
+    }
+
+    /// Asks every other node for its pre-vote, and returns a refusal if there is one.
+    async fn ask_all_for_pre_votes(
+        &self,
+        request: &raft::VoteRequest<Types>,
+    ) -> io::Result<VoteResponse<Types>> {
+        let mut clients: Vec<_> = self.peers.others().map(|node| self.peers.client(node)).collect();
+        let responses =
+            try_join_all(clients.iter_mut().map(|client| client.ask_for_pre_vote(request.clone())));
+        let worst = responses.await?.into_iter().min_by_key(|response| response.vote_granted);
+        Ok(worst.expect("this client's target is another node"))
     }
 
     async fn send_snapshot(&mut self, vote: Vote, state: Box<State>) -> io::Result<SnapshotResponse<Types>> {
@@ -263,7 +309,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         let first = self.peers.first_sent_index.load(Relaxed);
         if request.entries.first().is_some_and(|entry| entry.log_id.index < first) {
             // After an error, Raft purges the entries and sends a snapshot.
-            return Err(Unreachable::new(&io::Error::other("the follower is too far behind")).into());
+            return Err(not_sent("the follower is too far behind").into());
         }
         let range = AppendRange::of(&request);
         let request = if self.is_heartbeat { Request::Heartbeat(request) } else { Request::Append(request) };
@@ -276,12 +322,21 @@ impl RaftNetworkV2<Types> for PeerClient {
         request: raft::VoteRequest<Types>,
         _: RPCOption,
     ) -> RpcResult<VoteResponse<Types>> {
+        if !self.peers.is_voter() {
+            return Err(not_sent("this node is still joining").into());
+        }
         // Start no new election while one is in progress. On slow disks an election outlasts Raft's timer, and each new
         // election would cancel the previous one.
         if self.peers.log.is_voting() {
-            return Err(Unreachable::new(&io::Error::other("an election is in progress")).into());
+            return Err(not_sent("an election is in progress").into());
         }
-        self.rpc(Request::PreVote(VoteRequest::from_raft(request))).await
+        // The first election waits until all nodes have joined, because a joining node counts as a lost disk.
+        let response = if has_had_leader(request.last_log_id) {
+            self.ask_for_pre_vote(request).await
+        } else {
+            self.ask_all_for_pre_votes(&request).await
+        };
+        response.map_err(|error| Unreachable::new(&error).into())
     }
 
     async fn vote(
@@ -289,6 +344,10 @@ impl RaftNetworkV2<Types> for PeerClient {
         request: raft::VoteRequest<Types>,
         _: RPCOption,
     ) -> RpcResult<VoteResponse<Types>> {
+        // Raft starts one election without a pre-vote, when it is initialized.
+        if !self.peers.is_voter() {
+            return Err(not_sent("this node is still joining").into());
+        }
         self.rpc(Request::Vote(VoteRequest::from_raft(request))).await
     }
 
@@ -308,7 +367,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let SnapshotData::Local(state) = snapshot.snapshot else {
-            return Err(Unreachable::new(&io::Error::other("the snapshot is not installed")).into());
+            return Err(not_sent("the snapshot is not installed").into());
         };
         tokio::select! {
             closed = cancel => Err(closed.into()),

@@ -27,6 +27,11 @@ pub(super) type Entry = EntryOf<Types>;
 pub(super) type LogId = LogIdOf<Types>;
 pub(super) type Vote = VoteOf<Types>;
 
+/// Whether a log with this last entry has any entry from a leader. Each node writes entry 0, the voters, by itself.
+pub(super) fn has_had_leader(last_entry: Option<LogId>) -> bool {
+    last_entry.is_some_and(|id| id.index > 0)
+}
+
 /// Identifies a partition for its lifetime. Numbers are never reused, so a late command cannot reach a recreated topic.
 pub(super) type SlotId = usize;
 

@@ -24,6 +24,7 @@ mod differential;
 mod error_codes;
 
 // The executable, alone or in a cluster.
+mod directories;
 mod disk_faults;
 mod failover;
 mod program;

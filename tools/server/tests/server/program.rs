@@ -19,7 +19,7 @@ use crate::programs::SERVER;
 use crate::requests::*;
 use crate::versions::{CREATE_TOPICS_WITHOUT_IDS, METADATA_OLDEST};
 
-fn command(dir: &Path) -> Command {
+pub(crate) fn command(dir: &Path) -> Command {
     let mut command = Command::new(SERVER);
     command.args(["--log-level=error", "--log-dir"]).arg(dir);
     command
@@ -145,7 +145,7 @@ fn a_follower_accepts_what_the_leader_wrote_under_extreme_settings() {
 }
 
 #[test]
-fn an_invented_producer_id_does_not_exhaust_the_ids_of_an_adopted_directory() {
+fn an_invented_producer_id_does_not_exhaust_the_ids_of_a_new_seed() {
     let dir = tempfile::tempdir().unwrap();
     let (process, [address, _]) = start(dir.path());
     Client::new(&[address]).create_topic("orders", 1, 1, &[]).unwrap();
@@ -154,7 +154,7 @@ fn an_invented_producer_id_does_not_exhaust_the_ids_of_an_adopted_directory() {
     }
     stop_and_verify(process, dir.path());
 
-    // After a change by another program, the server has to adopt the directory.
+    // After a change by another program, the server has to create a new seed.
     let store = redrive::Store::open(dir.path()).unwrap();
     store.topic("added-offline", redrive::TopicConfig::partitions(1)).unwrap();
     store.close().unwrap();
@@ -163,7 +163,7 @@ fn an_invented_producer_id_does_not_exhaust_the_ids_of_an_adopted_directory() {
     Client::new(&[address]).find_coordinator("billing").unwrap();
     let producer_id = Socket::connect(address).init_producer().id.0;
 
-    // An adoption skips 2^32 ids, which earlier writers may hold. The next id must still be far from `i64::MAX`.
+    // A new seed skips 2^32 ids, which earlier writers may hold. The next id must still be far from `i64::MAX`.
     assert!((1 << 32..1 << 53).contains(&producer_id), "{producer_id}");
 }
 
@@ -234,21 +234,6 @@ fn a_property_of_an_earlier_run_is_described() {
     let request = describe_config(BROKER_RESOURCE, "0", "redrive.max.open.files");
     let described = Socket::connect(address).ask(&request);
     assert_eq!(described.results[0].configs[0].value.as_deref(), Some("77"));
-}
-
-#[test]
-fn adopting_a_brokers_directory_is_reported_as_one_way() {
-    let dir = tempfile::tempdir().unwrap();
-    let properties = "version=1\nnode.id=1\ncluster.id=AAECAwQFBgcICQoLDA0ODw\n";
-    fs::write(dir.path().join("meta.properties"), properties).unwrap();
-
-    let mut logging = Command::new(SERVER);
-    logging.arg("--log-dir").arg(dir.path()).stderr(Stdio::piped());
-    let (mut process, _) = start_command(logging);
-    let stderr = process.0.stderr.take().unwrap();
-    drop(process);
-
-    assert!(read_to_string(stderr).unwrap().contains("the move is one-way"));
 }
 
 #[test]

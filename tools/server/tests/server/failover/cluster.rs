@@ -30,6 +30,8 @@ pub(super) const LOGS: [&str; 5] =
 pub(super) const SEGMENT: &str = "00000000000000000000.log";
 /// The size of a batch that holds a transaction marker.
 pub(super) const MARKER_BYTES: usize = 78;
+/// With these flags, a node without a leader refuses clients after three election timeouts.
+pub(super) const SHORT_HOLD: &[&str] = &["--set=redrive.hold.max.ms=1000"];
 const ELECTION_TIMEOUT_MS: u32 = 500;
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
 
@@ -134,10 +136,16 @@ impl Cluster {
         }
     }
 
+    /// Kills a node, and deletes its directory.
+    pub(super) fn lose_disk(&mut self, node: usize) {
+        self.kill(node);
+        fs::remove_dir_all(self.dir(node)).unwrap();
+    }
+
     /// Shuts a node down cleanly.
     pub(super) fn stop(&mut self, node: usize) {
         // A node that listens has installed its signal handler.
-        until("a node listens", || TcpStream::connect(self.addresses[node]).is_ok());
+        self.until_listening(node);
         self.signal(node, Signal::SIGTERM);
         assert!(self.wait(node).success());
     }
@@ -167,6 +175,14 @@ impl Cluster {
         for proxy in self.proxies.iter().flatten() {
             *proxy.link.lock() = Link::Open;
         }
+    }
+
+    /// Opens only the links between the other two nodes.
+    pub(super) fn reconnect_all_but(&self, node: usize) {
+        self.isolate(node);
+        let [one, other] = others(node);
+        *self.link(one, other) = Link::Open;
+        *self.link(other, one) = Link::Open;
     }
 
     /// Opens all links, and starts or resumes all nodes.
@@ -200,6 +216,21 @@ impl Cluster {
             }
             leader == node
         });
+    }
+
+    pub(super) fn until_listening(&self, node: usize) {
+        until("a node listens", || TcpStream::connect(self.addresses[node]).is_ok());
+    }
+
+    /// Waits until a node that has started with an empty directory takes part in elections.
+    pub(super) fn until_voter(&self, node: usize) {
+        until("the node is a voter", || {
+            self.dir(node).join("redrive-raft-state").exists() && !self.is_joining(node)
+        });
+    }
+
+    pub(super) fn is_joining(&self, node: usize) -> bool {
+        self.dir(node).join("redrive-raft-joining").exists()
     }
 
     /// Waits until a node's metadata lists that many brokers.

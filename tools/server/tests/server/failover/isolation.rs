@@ -4,15 +4,12 @@ use std::collections::BTreeMap;
 
 use redrive_kafka::Kafka;
 
-use super::cluster::{Cluster, NODES, REPLICAS, TOPIC, client, others, until};
+use super::cluster::{Cluster, NODES, REPLICAS, SHORT_HOLD, TOPIC, client, others, until};
 use super::proxy::Link;
 use crate::harness::{Socket, require_kcat};
 use crate::outcome::HasOutcome;
 use crate::programs::Program;
 use crate::requests::{create_partitions, metadata};
-
-/// With these flags, a node without a leader refuses clients after three election timeouts.
-const SHORT_HOLD: &[&str] = &["--set=redrive.hold.max.ms=1000"];
 
 /// Each client knows only the leader's address at first, and has no reason to connect to another node.
 #[test]

@@ -16,6 +16,7 @@ mod full_disks;
 mod groups;
 mod inspection;
 mod isolation;
+mod lost_disks;
 mod planted_bugs;
 mod scenarios;
 mod upgrade;

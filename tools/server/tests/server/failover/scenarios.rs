@@ -14,7 +14,7 @@ use nix::sys::signal::Signal;
 use redrive_kafka::{Kafka, output};
 use redrive_tests::scale::{scaled, setting};
 
-use super::checker::{History, Violation};
+use super::checker::History;
 use super::cluster::{
     Cluster, LOGS, MARKER_BYTES, NODES, PARTITIONS, REPLICAS, SEGMENT, TOPIC, client, others, until,
 };
@@ -208,6 +208,7 @@ fn lagging_and_replaced_nodes_catch_up_from_a_snapshot() {
         until("a snapshot is installed", || installs(&cluster) > before);
         cluster.until_in_sync();
         cluster.until_brokers(leader, 3);
+        cluster.until_voter(node);
 
         // The node that caught up is now needed for a majority.
         cluster.stop(leader);
@@ -398,11 +399,13 @@ fn a_node_with_another_initial_directory_is_refused() {
     drop(store);
     let logs = cluster.logs(2);
 
-    // It exits with its logs unchanged, and the other two form the cluster.
+    // It exits with its logs unchanged, and the cluster starts once its directory is emptied.
     cluster.heal();
     assert!(!cluster.wait(2).success());
     assert!(cluster.output(2).contains("nodes {0, 1} belong to another cluster"));
     assert_eq!(cluster.logs(2), logs);
+    fs::remove_dir_all(cluster.dir(2)).unwrap();
+    cluster.start(2);
     client(&cluster.addresses).create_topic(TOPIC, 3, REPLICAS, &[]).unwrap();
 
     // A node also survives a peer that sends a huge, an empty or a meaningless frame.
@@ -431,30 +434,4 @@ fn a_directory_from_another_cluster_is_refused() {
     ours.start(2);
     assert!(!ours.wait(2).success());
     assert!(ours.output(2).contains("nodes {0, 1} belong to another cluster"));
-}
-
-/// The equivalent of an unclean election, and a real loss for the checker to find.
-#[test]
-fn losing_a_majority_of_disks_loses_whole_transactions() {
-    let mut cluster = Cluster::running(&[]);
-    let mut writer = Writer::new(&cluster, 0);
-    writer.run(1);
-    writer.until_complete();
-    cluster.until_in_sync();
-
-    // Node 2 misses two transactions, and the nodes that have them lose their disks.
-    cluster.kill(2);
-    writer.run(2);
-    for node in others(2) {
-        cluster.kill(node);
-        fs::remove_dir_all(cluster.dir(node)).unwrap();
-    }
-
-    // Node 1 stays down for now, because two empty nodes would form a majority of their own.
-    cluster.start(2);
-    cluster.start(0);
-    writer.until_complete();
-
-    let lost = ["billing-0 000001", "billing-0 000002"].map(String::from).into();
-    assert_eq!(History::collect(&mut cluster, [writer]).check(), Err(Violation::Lost(lost)));
 }

@@ -23,7 +23,13 @@ fn old_and_new_nodes_replicate_to_each_other_during_a_rolling_upgrade() {
     client(&cluster.addresses).create_topic(TOPIC, 3, REPLICAS, &[]).unwrap();
     let workload = Workload::start(&cluster);
 
-    // Node 0 is upgraded, rolled back and upgraded again. After a kill, the next program gets the files of a crash.
+    // A replaced node joins old peers.
+    cluster.lose_disk(0);
+    cluster.commands[0] = vec![new.clone()];
+    cluster.start(0);
+    cluster.until_voter(0);
+
+    // Node 0 is restarted, rolled back and upgraded again. After a kill, the next program gets the files of a crash.
     let stop: fn(&mut Cluster, usize) = Cluster::stop;
     let kill: fn(&mut Cluster, usize) = Cluster::kill;
     let steps = [(0, stop, &new), (0, kill, &old), (0, stop, &new), (1, kill, &new), (2, stop, &new)];
