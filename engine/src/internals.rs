@@ -1,9 +1,6 @@
 //! Items that redrive's own programs and tests need, and that an embedder should not.
 
-mod compat;
 mod methods;
-
-pub use compat::*;
 
 pub use crate::batch::coordinator::CoordinatorBatches;
 pub use crate::batch::marker::{MARKER_LEN, MarkerBatches};

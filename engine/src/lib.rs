@@ -202,8 +202,6 @@ pub mod testing;
 #[doc(hidden)]
 pub mod internals;
 
-pub(crate) mod compat;
-
 // Without `inline`, the front page would list bare `pub use` lines instead of each type with its summary.
 #[doc(inline)]
 pub use self::{
@@ -230,7 +228,3 @@ pub use self::{
     },
     types::{Offset, ProducerId, TopicPartition},
 };
-
-#[doc(no_inline)]
-#[doc(hidden)]
-pub use compat::*;

@@ -16,12 +16,6 @@
 //! # Ok::<(), std::io::Error>(())
 //! ```
 
-mod compat;
-
 pub use crate::coordinator::services::ManualClock;
 pub use crate::io::crash::{CrashFault, CrashStorage};
 pub use crate::io::memory::{Fault, MemoryStorage, Operation};
-
-#[doc(no_inline)]
-#[doc(hidden)]
-pub use compat::*;

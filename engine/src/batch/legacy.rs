@@ -16,15 +16,11 @@
 //! transaction. The transaction log refuses them, a load of `__consumer_offsets` converts them to batches, and other
 //! logs skip them by size and CRC.
 
-mod compat;
-
 use super::{
     BatchBuilder, BuildError, Compression, CompressionError, CrcMismatch, Decompressor, FrameError,
     FramePrefix, Limits, NewRecord, layout,
 };
 use crate::types::Offset;
-
-pub use compat::*;
 
 const CRC_AT: usize = 12;
 const ATTRIBUTES_AT: usize = 17;

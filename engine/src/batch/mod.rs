@@ -30,7 +30,6 @@
 // shapes are `single` and `spans` for decoding, and `coordinator` and `marker` for encoding. `legacy` reads magic 0 and 1.
 
 mod builder;
-mod compat;
 mod compression;
 mod control;
 pub(crate) mod coordinator;
@@ -70,7 +69,3 @@ pub(crate) use single::{
 };
 pub(crate) use spans::{RecordSpan, all_spans, common_span, known_key, record_span};
 pub(crate) use varint::{read_varint, read_varlong};
-
-#[doc(no_inline)]
-#[doc(hidden)]
-pub use compat::*;

@@ -39,7 +39,6 @@ mod by_keys;
 mod by_positions;
 pub(crate) mod choice;
 mod cleaner;
-mod compat;
 mod dead_data;
 mod dirty;
 mod estimate;
@@ -71,7 +70,3 @@ pub use states::Uncleanable;
 pub(crate) use store_cleaner::{Interest, Step, StoreCleaner};
 use types::Pace;
 pub use types::{CleanerConfig, CleanerMetrics, CleaningRange, CleaningReport, LogCleanerConfig};
-
-#[doc(no_inline)]
-#[doc(hidden)]
-pub use compat::*;

@@ -61,7 +61,6 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod compat;
 mod indexed_compaction;
 mod loading;
 mod maintenance;
@@ -98,7 +97,3 @@ pub use state_machine::{
 };
 pub(crate) use transaction_coordinator::Owner;
 pub use transaction_coordinator::{Listing, Services, TransactionCoordinator, TransactionCoordinatorConfig};
-
-#[doc(no_inline)]
-#[doc(hidden)]
-pub use compat::*;

@@ -111,14 +111,6 @@ pub trait CoordinatorObserver: Send + Sync {
 
     /// Expiring or evicting a partition's idle ids failed.
     fn maintenance_failed(&self, partition: i32, reason: &str) {
-        #[expect(deprecated, reason = "an implementation from an earlier release overrides it")]
-        self.not_tended(partition, reason);
-    }
-
-    /// The earlier name of `maintenance_failed`.
-    #[doc(hidden)]
-    #[deprecated(note = "use `maintenance_failed`")]
-    fn not_tended(&self, partition: i32, reason: &str) {
         let _ = (partition, reason);
     }
 }

@@ -32,7 +32,6 @@
 // `verify` checks the files, and `cross_check` adds that comparison to it.
 pub(crate) mod assignment;
 pub(crate) mod batches;
-mod compat;
 mod contents;
 mod coordinators;
 mod cross_check;
@@ -57,5 +56,3 @@ pub use inspector::Inspector;
 pub use markers::MarkerState;
 pub use origin::Origin;
 pub use scan::Decision;
-
-pub use compat::*;

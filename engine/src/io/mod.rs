@@ -13,7 +13,6 @@
 //! [`Region::send_to`] passes a region's bytes to a socket without copying them.
 
 mod changes;
-mod compat;
 pub(crate) mod crash;
 mod direct;
 pub(crate) mod failed_syncs;
@@ -46,7 +45,3 @@ pub use storage::{DeletedFile, Entry, EntryKind, FileLock, Storage, StorageFile,
 pub(crate) use storage::{clone_error, forward};
 
 pub use crate::machine::residency::Cache;
-
-#[doc(no_inline)]
-#[doc(hidden)]
-pub use compat::*;

@@ -1,14 +1,8 @@
 //! The settings of a partition's log (Kafka's LogConfig).
 
-mod compat;
-
 use std::fmt;
 
 use crate::batch::{Compression, TimestampType};
-
-#[doc(no_inline)]
-#[doc(hidden)]
-pub use compat::*;
 
 /// The codec in which the leader stores batches (`compression.type`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -68,7 +68,6 @@ mod changes;
 mod checkpoints;
 mod compaction_gate;
 mod compaction_marker;
-mod compat;
 pub mod config;
 pub(crate) mod core;
 mod directory_storage;
@@ -132,7 +131,3 @@ pub use records::LogRecords;
 pub use recovery::{LogRecovery, LogState, ProducerReport, RecoveryReason, SegmentRecovery};
 pub use retention::{DeletedSegments, SegmentsSize};
 pub use view::{LogRead, LogView, ReadUpTo};
-
-#[doc(no_inline)]
-#[doc(hidden)]
-pub use compat::*;

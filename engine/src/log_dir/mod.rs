@@ -10,7 +10,6 @@
 //! | [`files`] | the names and formats of the small files |
 
 pub(crate) mod changed_files;
-mod compat;
 pub mod files;
 pub(crate) mod journal_recovery;
 pub(crate) mod manager;
@@ -38,7 +37,3 @@ pub use view::{
     PartitionDir, PinnedLog, Replica,
 };
 pub(crate) use view::{Lengths, RAFT_LOG, RAFT_STATE, RaftState, RootOwner, lock_root, refuse_symlink};
-
-#[doc(no_inline)]
-#[doc(hidden)]
-pub use compat::*;

@@ -32,7 +32,6 @@
 
 pub(crate) mod append;
 mod blocks;
-mod compat;
 pub(crate) mod entry;
 mod idle;
 mod manager;
@@ -61,7 +60,3 @@ pub(crate) use snapshot::encode_in_pieces;
 pub use snapshot::{BatchMetadata, ProducerEntry, ProducerSnapshot, SnapshotError};
 pub use transactions::{AbortedTransaction, LATE_TRANSACTION_BUFFER_MS, OngoingTransaction};
 pub use verification::VerificationGuard;
-
-#[doc(no_inline)]
-#[doc(hidden)]
-pub use compat::*;

@@ -22,7 +22,6 @@
 // Read `replay`, `plan` with its `job`s, `execute` with its `scheduler`, and `report`, in that order. They serve both
 // logs through `log_kind`, which `transactions` and `offsets` implement. The scan, the hash table and the tables are
 // lower modules of the crate.
-mod compat;
 mod execute;
 mod fallback;
 mod job;
@@ -40,8 +39,6 @@ mod tests;
 pub(crate) mod transactions;
 
 pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
-#[doc(hidden)]
-pub use crate::machine::memory::memory_limit;
 pub use crate::scan::checkpoint::{CheckpointStatus, Checkpoints};
 pub use crate::scan::stats::{
     PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind, UnknownRecord,
@@ -69,7 +66,3 @@ pub use transactions::loaded::replayed_partition::{Identity, Loaded, ReplayedPar
 pub(crate) use transactions::query::canonical;
 pub use transactions::query::{EntryRef, SortedEntries, TransactionEntry};
 pub(crate) use transactions::resume::id_offsets::{IdOffsetsWriter, remove_id_offsets};
-
-#[doc(no_inline)]
-#[doc(hidden)]
-pub use compat::*;

@@ -19,7 +19,6 @@
 //!
 //! [`OffsetIndex`] and [`TimeIndex`] parse the files.
 
-mod compat;
 pub(crate) mod live;
 pub(crate) mod stored;
 mod transaction;
@@ -27,8 +26,6 @@ mod transaction;
 pub use transaction::{AbortedTransaction, TransactionIndex};
 
 use crate::types::Offset;
-
-pub use compat::*;
 
 /// A failure of Kafka's index sanity checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

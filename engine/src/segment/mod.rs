@@ -33,7 +33,6 @@ mod batches;
 mod buffer;
 mod check;
 mod checked_headers;
-mod compat;
 pub(crate) mod config;
 mod end;
 pub(crate) mod failed_syncs;
@@ -79,7 +78,3 @@ pub use time::TimestampedRecord;
 pub(crate) use torn_tail::{Survivor, crc_of_range, find_survivor, nonzero_end, search_budget};
 pub(crate) use truncate::RebuildFiles;
 pub(crate) use walk::SegmentWalk;
-
-#[doc(no_inline)]
-#[doc(hidden)]
-pub use compat::*;

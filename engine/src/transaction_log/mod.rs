@@ -59,7 +59,6 @@
 // Reading order: `key`, then `value` with its parts `topics` and `tagged`, then `metadata` for the encoder. `plain` and
 // `outline` are the fast paths of a replay.
 
-mod compat;
 mod key;
 mod metadata;
 pub(crate) mod outline;
@@ -87,10 +86,6 @@ pub use tagged::{TaggedField, TaggedFieldView, TaggedFields};
 pub use text::decode_utf8;
 pub use topics::{PartitionIds, TopicView, Topics};
 pub use value::{TransactionView, Value, ValueFields, ValueWarnings};
-
-#[doc(no_inline)]
-#[doc(hidden)]
-pub use compat::*;
 
 /// The topic that coordinators keep their state in (Kafka's Topic.TRANSACTION_STATE_TOPIC_NAME).
 pub const TRANSACTION_STATE_TOPIC: &str = "__transaction_state";

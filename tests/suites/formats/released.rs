@@ -1,17 +1,14 @@
-//! Directories written by a release must always open (see `fixtures/released-*/README.md`), and programs written against
-//! one must always compile. Only this file may use the names in the engine's `compat.rs` files.
-
-#![allow(deprecated, reason = "programs written against a release use its names")]
+//! Directories written by a release must always open (see `fixtures/released-*/README.md`).
 
 use std::fs;
 use std::num::NonZero;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use redrive::coordinator::{CoordinatorObserver, ProducerIdFile, ProducerIds as _};
+use redrive::coordinator::{ProducerIdFile, ProducerIds as _};
 use redrive::io::FileSystem;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
-use redrive::log_dir::{LogDir, LogRoot, OpenOptions, RootRecovery};
+use redrive::log_dir::{LogDirRecovery, LogManager, OpenOptions};
 use redrive::producer_state::Isolation;
 use redrive::replay::Checkpoints;
 use redrive::store::{Store, StoreError, block_on};
@@ -32,7 +29,7 @@ fn copy(name: &str) -> TempDir {
 /// Each of two clients ran ten transactions of one record, and aborted numbers 4 and 9. Each transaction raised the
 /// producer epoch, which ended at 10. So `orders-0` has 20 records and 20 markers. The transaction log has 62 records:
 /// one to register each client, and three for each transaction.
-fn assert_contents_and_recover(path: &Path) -> RootRecovery {
+fn assert_contents_and_recover(path: &Path) -> LogDirRecovery {
     let loaded = redrive::replay(path).expect("a log directory").run().expect("a load");
     assert!(loaded.is_complete());
     let map = loaded.maps().next().expect("a partition");
@@ -58,7 +55,7 @@ fn assert_contents_and_recover(path: &Path) -> RootRecovery {
         now_ms: 0,
         progress: None,
     };
-    let (root, recovery) = LogRoot::open(Arc::new(FileSystem), path, &options).expect("opened");
+    let (root, recovery) = LogManager::open(Arc::new(FileSystem), path, &options).expect("opened");
     assert!(root.failed().is_empty(), "{:?}", root.failed());
     let state = root.log(&TopicPartition::new("__transaction_state", 0)).expect("a log");
     let log = root.log(&orders).expect("a log");
@@ -343,88 +340,4 @@ fn a_follower_that_has_rolled_at_its_leaders_gap_opens_whole() -> Result<(), Box
         store.close()?;
     }
     Ok(())
-}
-
-#[test]
-fn renamed_methods_work_under_their_old_names() -> Result<(), Box<dyn std::error::Error>> {
-    struct Observer(Mutex<Vec<(i32, String)>>);
-    impl CoordinatorObserver for Observer {
-        fn not_tended(&self, partition: i32, reason: &str) {
-            self.0.lock().expect("no panic").push((partition, reason.to_owned()));
-        }
-    }
-    let observer = Observer(Mutex::default());
-    observer.maintenance_failed(3, "disk full");
-    assert_eq!(observer.0.into_inner()?, [(3, "disk full".to_owned())]);
-
-    let dir = copy("released-56e8cf9/store-clean");
-    let log_dir = LogDir::open(Arc::new(FileSystem), dir.path())?;
-    let listing: redrive::log::LogSnapshot = log_dir.snapshot(&log_dir.partitions()[0])?.0;
-    assert_eq!(listing.segments.iter().map(|segment| segment.len).collect::<Vec<_>>(), [2611]);
-    let broker = Store::open(&dir)?.broker();
-    broker.coordinator().tend();
-    let view: redrive::log::HeldLog = broker.partition("orders", 1)?.log().snapshot();
-    assert_eq!(view.offsets().log_end_offset, Offset(6));
-    Ok(())
-}
-
-/// `.ci/deep semver` checks every path. This fails in the default test run if a `compat.rs` loses one.
-#[expect(unused_imports, reason = "the paths only have to resolve")]
-mod old_paths {
-    use redrive::batch::legacy::LegacyFault;
-    use redrive::batch::{
-        BuildFault, CompressionFault, ControlFault, CoordinatorBatches, FrameFault, MARKER_LEN,
-        MarkerBatches, MutableBatch, RecordDamage, RecordFault, RecordsFault,
-    };
-    use redrive::compaction::{LivePosition, LogToClean, Moved};
-    use redrive::coordinator::{
-        ManualClock, MarkerChannels, MarkerStats, Transaction, is_valid_transition, known, transactional_id,
-    };
-    use redrive::inspect::{Doubt, parallel_map, pool, truncations};
-    use redrive::io::{
-        CrashFault, CrashStorage, Fault, MemoryStorage, Operation, ReplaceFault, Sabotage, read_full_at,
-        read_small, remove_if_there, replace_file,
-    };
-    use redrive::log::config::ConfigFault;
-    use redrive::log::validate::{
-        FollowerAppend, FollowerScan, LeaderAppend, LogValidator, StoredBatch, ValidatedBatch,
-    };
-    use redrive::log::{CheckpointFault, CoordinatorRecord, HeldLog, LogOwner, LogSnapshot};
-    use redrive::log_dir::checkpoint::{CheckpointFault as _, IdentityFault, Uuid, java_properties};
-    use redrive::log_dir::{LogRoot, RootRecovery, layout, verify};
-    use redrive::producer_state::{
-        AppendAnalysis, CachedBatch, CompletedTransaction, ConsumeDamage, ConsumeFault, DuplicateBatch,
-        ProducerAppendOrigin, Reload, ReplayRange, SnapshotFault, VerificationStateEntry,
-        gets_snapshot_on_rebuild, stray_snapshots,
-    };
-    use redrive::replay::{PartitionOutcome, SkippedPlace, memory_limit};
-    use redrive::segment::index::{IndexFault, IndexRefusal, LiveOffsetIndex, LiveTimeIndex};
-    use redrive::segment::{
-        AppendFault, BatchFacts, BatchPosition, Cut, CutReason, Incoming, Recovered, RecoveryError,
-        RecoveryFault, RollReason, Segment, SegmentAppendError, SegmentConfig, SegmentRead, SegmentWriter,
-        TimestampOffset,
-    };
-    use redrive::sync::Durability;
-    use redrive::testing::Sabotage as _;
-    use redrive::transaction_log::{EncodeFault, KeyFault, ValueFault, java_string_hash, status_code};
-}
-
-#[test]
-fn a_match_on_every_store_file_of_0_8_0_compiles_and_finds_its_names() {
-    use redrive::internals::StoreFile::{self, *};
-
-    for &file in StoreFile::ALL {
-        // A new variant would need another arm.
-        let pattern = match file {
-            Checkpoint(checkpoint) => checkpoint.name(),
-            Segment | Journal | OffsetIndex | TimeIndex | TransactionIndex | AbortCounts
-            | ProducerSnapshot | LeaderEpochs | RecoveryPoints | HighWatermarks | CleanerOffsets
-            | LogStarts | TopicId | PartitionsAdded | Settings | ProducerIds | TopicChanges | Witness
-            | CleanShutdown | SyncFailed | Compacting | Lock | SpareJournal | Reserve | OverlapBackup
-            | Salvaging | Staged | Removed => file.facts().name,
-        };
-        assert_eq!(StoreFile::of(&pattern.replace(['#', '*'], "5")), Some(file), "{pattern}");
-    }
-    assert_eq!(StoreFile::ALL.len(), 34);
-    assert_eq!(StoreFile::of("redrive-manifest"), None);
 }

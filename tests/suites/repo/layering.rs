@@ -44,20 +44,13 @@ fn each_engine_module_uses_only_lower_layers() {
         let first = inside.components().next().expect("a name").as_os_str().to_string_lossy().into_owned();
         let module = first.strip_suffix(".rs").unwrap_or(&first).to_owned();
         // These only re-export.
-        if module == "lib" || module == "internals" || path.ends_with("compat.rs") {
+        if module == "lib" || module == "internals" {
             continue;
         }
 
         let own = position(&module).unwrap_or_else(|| panic!("{} is not declared in lib.rs", path.display()));
         for (line, used) in modules_used(&text, &modules) {
-            // A hidden re-export that keeps an old path working is not a dependency.
-            let previous_line = text.lines().nth(line.saturating_sub(2));
-            let is_alias = previous_line == Some("#[doc(hidden)]");
-            assert!(
-                is_alias || position(used) <= Some(own),
-                "{}:{line}: {module} must not use {used}",
-                path.display()
-            );
+            assert!(position(used) <= Some(own), "{}:{line}: {module} must not use {used}", path.display());
             uses += 1;
         }
     }
@@ -121,8 +114,8 @@ fn numbered_paths<'a>(lines: impl Iterator<Item = (usize, &'a str)>) -> Vec<(usi
 fn sibling_cycles(sources: &BTreeMap<PathBuf, String>) -> Vec<String> {
     let mut graph = Graph::new();
     for (file, text) in sources {
-        // A `mod.rs` is the parent of the files beside it. The others only re-export or test.
-        if ["mod.rs", "compat.rs", "tests.rs"].iter().any(|name| file.ends_with(name)) {
+        // A `mod.rs` is the parent of the files beside it. A `tests.rs` only tests.
+        if ["mod.rs", "tests.rs"].iter().any(|name| file.ends_with(name)) {
             continue;
         }
 

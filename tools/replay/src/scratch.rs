@@ -8,8 +8,8 @@ use std::{env, fs, panic, thread};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::mkdtemp;
-use redrive::internals::is_signal_ignored;
-use redrive::replay::{Cancel, memory_limit};
+use redrive::internals::{is_signal_ignored, memory_limit};
+use redrive::replay::Cancel;
 
 use crate::units::bytes;
 

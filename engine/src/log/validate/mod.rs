@@ -9,14 +9,9 @@
 //! An invalid append gives an [`AppendRejection`] with Kafka's error name and code, and leaves the caller's buffer
 //! unchanged.
 
-mod compat;
 pub(crate) mod follower;
 pub(crate) mod leader;
 mod rejection;
 
 pub use leader::AppendOrigin;
 pub use rejection::{AppendRejection, InvalidBatch, RECORDS_LISTED_MAX, RecordRejection, RejectedRecord};
-
-#[doc(no_inline)]
-#[doc(hidden)]
-pub use compat::*;

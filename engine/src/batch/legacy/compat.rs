@@ -1,3 +1,0 @@
-//! Names and paths of earlier releases.
-
-pub use super::LegacyError as LegacyFault;

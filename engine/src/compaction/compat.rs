@@ -1,4 +1,0 @@
-//! Names and paths of earlier releases.
-
-pub use super::choice::LogToClean;
-pub use super::types::{LivePosition, Moved};

@@ -1,4 +1,0 @@
-//! Names and paths of earlier releases.
-
-#[doc(hidden)]
-pub use crate::durability as sync;

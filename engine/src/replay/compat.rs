@@ -1,3 +1,0 @@
-//! Names and paths of earlier releases.
-
-pub use super::{ReplayedPartition as PartitionOutcome, SkippedRange as SkippedPlace};
