@@ -8,7 +8,7 @@ pub use crate::batch::mutable::MutableBatch;
 pub use crate::checkpoint::{AfterDamage, Checkpoint, FileFacts, StoreFileKind};
 pub use crate::cold::{ColdCollect, ColdSort};
 pub use crate::compaction::choice::LogToClean;
-pub use crate::compaction::types::{LivePosition, Moved};
+pub use crate::compaction::types::LivePosition;
 pub use crate::coordinator::markers::{MarkerChannels, MarkerStats};
 pub use crate::coordinator::state_machine::{exhausted_epoch, is_valid_transition, known, transactional_id};
 pub use crate::inspect::assignment::topic_ids_in;

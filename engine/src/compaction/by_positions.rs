@@ -1,10 +1,7 @@
 //! The sweep of a compaction pass whose caller already knows the positions of the live records, as a coordinator's
 //! index does. It needs no key map, and reads only the batches that have a live record.
-//!
-//! At the swap, the caller is told where its records have moved.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use super::filter::{ALL_FINAL, BatchFlags, BatchVerdict, Rules};
 use super::parts::PartReader;
@@ -12,7 +9,7 @@ use super::record_flags::RecordFlags;
 use super::records::{Decompressed, RecordReader, single_with_value};
 use super::sweep::{Liveness, SegmentSweep};
 use super::transactions::BatchRole;
-use super::types::{LivePosition, Moved};
+use super::types::LivePosition;
 use super::{CleaningReport, Pace};
 use crate::batch::BatchFrame;
 use crate::error::{Error, Reason};
@@ -28,27 +25,8 @@ const AHEAD: usize = 16;
 pub(super) struct ByPositions<'a> {
     /// In ascending order.
     pub(super) live: &'a [LivePosition],
-    /// Called after a group's swap, for each range of batches that has moved.
-    pub(super) moved: &'a mut dyn FnMut(Moved),
-    /// The group's retained ranges, in order.
-    pub(super) spans: Vec<RetainedSpan>,
     /// The lowest offset that the segment's next batch may have.
     pub(super) next_offset: Offset,
-}
-
-/// Where retained batches came from and where they were written: a run of copied batches, or one rewritten batch.
-#[derive(Debug)]
-pub(super) struct RetainedSpan {
-    /// Base offset of their segment.
-    base_offset: Offset,
-    /// Their byte range in that segment.
-    range: Range<usize>,
-    /// Their byte position in the group's output.
-    output_position: u64,
-    /// Whether the batches were copied unchanged, and not rewritten.
-    is_copied: bool,
-    /// Whether the batch was rewritten after its delete horizon, so that any tombstones in it are gone.
-    drops_tombstones: bool,
 }
 
 impl<'a> ByPositions<'a> {
@@ -60,8 +38,7 @@ impl<'a> ByPositions<'a> {
         &self.live[from..to]
     }
 
-    /// The slow path: filters the batch that holds the records `live`. Returns the batch's old range and its position
-    /// in the output, even if nothing of it is retained.
+    /// The slow path: filters the batch that holds the records `live`. Returns the batch's old range.
     fn filter_batch(
         &mut self,
         reader: &mut RecordReader,
@@ -70,7 +47,7 @@ impl<'a> ByPositions<'a> {
         sweep: &mut SegmentSweep<'_, '_, '_>,
         report: &mut CleaningReport,
         pace: &mut Pace<'_>,
-    ) -> Result<RetainedSpan, Error> {
+    ) -> Result<Range<usize>, Error> {
         let segment = sweep.segment;
         let base_offset = segment.base_offset();
         let position = u64::from(live[0].position);
@@ -103,21 +80,13 @@ impl<'a> ByPositions<'a> {
         // All of these flags are final. The rules decide what becomes of the batch, and the sweep writes the records
         // that stay.
         let records = BatchFlags { flags: &flags, numbers: 0..flags.len(), mapped_end: ALL_FINAL };
-        let output_position = sweep.position();
         let verdict = rules.decide(&frame, BatchRole::Data, &records);
         let stays = |index| records.survives(index, is_past_horizon);
         let retained =
             sweep.apply(verdict, &batch, stays, Decompressed::Yes, (reader, rules.config), pace)?;
         report.records_before += flags.len() as u64;
         report.records_after += retained as u64;
-        let is_copied = verdict == BatchVerdict::Keep;
-        Ok(RetainedSpan {
-            base_offset,
-            range: batch.range(),
-            output_position,
-            is_copied,
-            drops_tombstones: is_past_horizon && !is_copied,
-        })
+        Ok(batch.range())
     }
 
     /// Keeps the header of the batch that ends at the high watermark, if that batch is in this segment and has no live
@@ -146,26 +115,9 @@ impl<'a> ByPositions<'a> {
         let verdict = if is_already_empty { BatchVerdict::Keep } else { BatchVerdict::Empty };
         sweep.apply(verdict, &batch, |_| false, Decompressed::No, (reader, rules.config), pace).map(drop)
     }
-
-    /// Records a retained batch, and merges adjacent copies.
-    #[inline]
-    fn add_span(&mut self, span: RetainedSpan) {
-        let is_adjacent =
-            |last: &RetainedSpan| (last.base_offset, last.range.end) == (span.base_offset, span.range.start);
-        match self.spans.last_mut() {
-            Some(last) if last.is_copied && span.is_copied && is_adjacent(last) => {
-                last.range.end = span.range.end
-            }
-            _ => self.spans.push(span),
-        }
-    }
 }
 
 impl Liveness for ByPositions<'_> {
-    fn begin_group(&mut self) {
-        self.spans.clear();
-    }
-
     fn sweep(
         &mut self,
         sweep: &mut SegmentSweep<'_, '_, '_>,
@@ -176,8 +128,7 @@ impl Liveness for ByPositions<'_> {
     ) -> Result<(), Error> {
         let bytes = sweep.bytes;
         let live = self.in_segment(sweep.segment);
-        let base_offset = sweep.segment.base_offset();
-        self.next_offset = base_offset;
+        self.next_offset = sweep.segment.base_offset();
 
         let mut live_seen = 0;
         // The byte position after the last batch that was read.
@@ -189,62 +140,25 @@ impl Liveness for ByPositions<'_> {
             }
 
             let start = of_batch[0].position as usize;
-            let retained_before = report.records_after;
             // The fast path copies a single-record batch that is not a tombstone.
-            let span = if let [LivePosition { index: 0, .. }] = of_batch
+            let batch_range = if let [LivePosition { index: 0, .. }] = of_batch
                 && let Some((size, offset)) = bytes.get(start..).and_then(single_with_value)
                 && offset >= self.next_offset
             {
                 let range = start..start + size;
-                let output_position = sweep.position();
                 self.next_offset = offset.next();
                 sweep.keep(range.clone(), pace)?;
                 report.records_before += 1;
                 report.records_after += 1;
-                RetainedSpan { base_offset, range, output_position, is_copied: true, drops_tombstones: false }
+                range
             } else {
                 self.filter_batch(&mut parts.reader, of_batch, rules, sweep, report, pace)?
             };
 
-            pace.spend(span.range.len() as u64)?;
-            swept_end = span.range.end;
-            if report.records_after > retained_before {
-                self.add_span(span);
-            }
+            pace.spend(batch_range.len() as u64)?;
+            swept_end = batch_range.end;
         }
 
         Self::keep_last_header(&mut parts.reader, swept_end, rules, sweep, pace)
-    }
-
-    /// Reports each retained span to `moved`, with its segment and position after the swap.
-    fn replaced(&mut self, new: &[Arc<Segment>]) {
-        let mut new = new.iter().peekable();
-        // The position of the current new segment in the group's whole output.
-        let mut segment_start = 0;
-        for RetainedSpan { base_offset, range, output_position, is_copied, drops_tombstones } in &self.spans {
-            let span_len = range.len() as u64;
-            let mut reported = 0;
-            while reported < span_len {
-                let Some(segment) = new.peek() else { return };
-                let position = output_position + reported;
-                let left_in_segment = (segment_start + segment.size()).saturating_sub(position);
-                if left_in_segment == 0 {
-                    segment_start += segment.size();
-                    new.next();
-                    continue;
-                }
-
-                // A copied run may continue in the next segment, and is then reported in parts. A rewritten batch is
-                // reported whole, with its old length.
-                let len = if *is_copied { left_in_segment.min(span_len - reported) } else { span_len };
-                (self.moved)(Moved {
-                    from: (*base_offset, (range.start as u64 + reported) as u32),
-                    len: len as u32,
-                    to: (segment.base_offset(), (position - segment_start) as u32),
-                    drops_tombstones: *drops_tombstones,
-                });
-                reported += len;
-            }
-        }
     }
 }

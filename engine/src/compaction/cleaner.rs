@@ -19,7 +19,7 @@ use super::records::RecordReader;
 use super::repeats;
 use super::sum::Sum;
 use super::sweep::{Liveness, SegmentSweep};
-use super::types::{LivePosition, Moved};
+use super::types::LivePosition;
 use super::{CleanerConfig, CleaningRange, CleaningReport, Pace};
 use crate::error::{Error, Reason};
 use crate::hash::IdHasher;
@@ -149,8 +149,6 @@ impl Cleaner {
     /// result equals that of [`clean`](Self::clean) over the whole log, but only batches with live records are read,
     /// and fully live segments are not rewritten.
     ///
-    /// `moved` is called for each relocated range right after its swap, even if an error follows.
-    ///
     /// # Errors
     /// [`Error::Config`] if the log has producers, whose last batches must be kept, or if positions are unsorted or
     /// name no segment. [`Error::Changed`] if a position has no record. Otherwise as for [`clean`](Self::clean).
@@ -161,7 +159,6 @@ impl Cleaner {
         live: &[LivePosition],
         now_ms: i64,
         pace: &dyn Fn(u64) -> ControlFlow<()>,
-        moved: &mut dyn FnMut(Moved),
     ) -> Result<CleaningReport, Error> {
         if !log.last_records()?.is_empty() {
             let reason =
@@ -179,7 +176,7 @@ impl Cleaner {
         let is_checked = true;
         self.prepare_reader(log, is_checked);
 
-        let by_positions = ByPositions { live, moved, spans: Vec::new(), next_offset: Offset(0) };
+        let by_positions = ByPositions { live, next_offset: Offset(0) };
         let mut compactor = GroupCompactor {
             log,
             config: &config,
@@ -509,7 +506,6 @@ impl<L: Liveness> GroupCompactor<'_, L> {
         let new = output.sealed();
         match self.log.replace_segments(group, after, new, now_ms) {
             Ok(true) => {
-                self.liveness.replaced(new);
                 self.report.replaced += group.len();
                 self.report.written += new.len();
                 self.report.bytes_after += output.bytes;
@@ -543,7 +539,6 @@ impl<L: Liveness> GroupCompactor<'_, L> {
         if group.len() > 1 {
             output.begin()?;
         }
-        self.liveness.begin_group();
         let is_checked = self.parts.reader.checked.is_some();
         let mut expected = is_checked.then(Sum::default);
         let retained_before = self.report.records_after;

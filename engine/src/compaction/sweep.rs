@@ -1,7 +1,6 @@
 //! Passes the retained batches of one old segment to the [`Output`]. A [`Liveness`] says which those are.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use super::filter::{BatchVerdict, Rules};
 use super::output::Output;
@@ -15,9 +14,6 @@ use crate::segment::segment::Segment;
 
 /// A way to determine which records are retained.
 pub(super) trait Liveness {
-    /// Starts a group of segments.
-    fn begin_group(&mut self) {}
-
     /// Called if retention has deleted the current group, possibly in the middle of its sweep.
     fn deleted(&mut self) {}
 
@@ -34,11 +30,6 @@ pub(super) trait Liveness {
     /// Checks its own knowledge of the live records before a swap, and describes what is wrong with it.
     fn contradiction(&mut self) -> Option<String> {
         None
-    }
-
-    /// Called after `new` has replaced the group.
-    fn replaced(&mut self, new: &[Arc<Segment>]) {
-        let _ = new;
     }
 }
 
@@ -64,11 +55,6 @@ impl<'s, 'o, 'l> SegmentSweep<'s, 'o, 'l> {
         expected: Option<&'o mut Sum>,
     ) -> Self {
         Self { segment, bytes, output, expected, kept: 0..0, rewritten: Vec::new() }
-    }
-
-    /// Returns the bytes retained so far in the whole group.
-    pub(super) fn position(&self) -> u64 {
-        self.output.bytes + self.kept.len() as u64
     }
 
     /// Retains batches unchanged.

@@ -98,20 +98,6 @@ pub struct LivePosition {
     pub index: u32,
 }
 
-/// A range of batches that compaction relocated. A partly retained batch has its own range, and its records are
-/// reindexed in order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Moved {
-    /// The old segment's base offset and the byte position in it.
-    pub from: (Offset, u32),
-    /// The old length in bytes.
-    pub len: u32,
-    /// The new segment's base offset and the byte position in it.
-    pub to: (Offset, u32),
-    /// Whether the batch's tombstones were deleted. It is always all or none.
-    pub drops_tombstones: bool,
-}
-
 /// The result of a compaction pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

@@ -130,7 +130,7 @@ impl Cleaner {
             Ok(view) => view.version().is_truncated_since(&version_before),
             Err(_) => true,
         };
-        match self.clean_by_positions(log, end, &live, now_ms, &pace_while_valid, &mut |_| {}) {
+        match self.clean_by_positions(log, end, &live, now_ms, &pace_while_valid) {
             // The log changed under the pass, so fall back to a pass by key. That pass tolerates truncation of the
             // active segment, and a new log start offset.
             Err(_) if !index.is_valid(log) || may_be_truncated() => Ok(None),

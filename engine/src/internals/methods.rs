@@ -4,8 +4,8 @@ use std::num::NonZero;
 use std::ops::ControlFlow;
 
 use super::{
-    AppendAnalysis, CachedBatch, CompletedTransaction, DuplicateBatch, LivePosition, Moved,
-    ProducerAppendOrigin, Reload, Sabotage, VerificationStateEntry,
+    AppendAnalysis, CachedBatch, CompletedTransaction, DuplicateBatch, LivePosition, ProducerAppendOrigin,
+    Reload, Sabotage, VerificationStateEntry,
 };
 use crate::batch::BatchFrame;
 use crate::compaction::{Cleaner, CleaningReport};
@@ -134,8 +134,7 @@ impl Cleaner {
         live: &[LivePosition],
         now_ms: i64,
         pace: &dyn Fn(u64) -> ControlFlow<()>,
-        moved: &mut dyn FnMut(Moved),
     ) -> Result<CleaningReport, Error> {
-        self.clean_by_positions(log, end, live, now_ms, pace, moved)
+        self.clean_by_positions(log, end, live, now_ms, pace)
     }
 }

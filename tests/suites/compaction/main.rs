@@ -1,18 +1,16 @@
 //! Log compaction.
 //!
-//! Read `harness` first. A pass finds the records to keep in one of three ways, which must all give the same log:
+//! Read `harness` first. A pass finds the records to keep in one of two ways, which must give the same log:
 //!
 //! | way | source of the newest records | modules |
 //! |---|---|---|
 //! | by key | an offset map that the pass builds, as in Kafka | all others |
 //! | by position | a list of their positions, from a load of the log | `by_position`, `indexed_cleaner` |
-//! | by a loaded map | a load whose map stays in use during the pass | `by_loaded_map` |
 //!
 //! A *group* is a sequence of adjacent segments that a pass merges, and replaces in one *swap*.
 
 #![deny(unsafe_code)]
 
-mod by_loaded_map;
 mod by_position;
 mod concurrency;
 mod corpus;

@@ -2,10 +2,8 @@
 //!
 //! `kind` plugs the transaction log into the generic load, and wraps each finished index in a `partition_map`.
 //! `replayed_partition` has the public results, for one partition and for all. The other files use a loaded map:
-//! `pending` finds the transactions that wait for their markers, `walk` passes over the whole log, and `compaction`
-//! keeps the map valid while its log is compacted.
+//! `pending` finds the transactions that wait for their markers, and `walk` passes over the whole log.
 
-mod compaction;
 pub(in crate::replay) mod kind;
 pub(in crate::replay) mod partition_map;
 mod pending;

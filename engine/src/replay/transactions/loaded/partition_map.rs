@@ -8,12 +8,10 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use arc_swap::Guard;
 use rayon::prelude::*;
 
 use crate::error::Error;
 use crate::machine::cpu::CpuKind;
-use crate::machine::sync::{ArcSwap, Mutex};
 use crate::replay::transactions::query::{
     EntryQueue, EntryRef, IdLayer, LogAccess, ReadCursor, RecordReader, SortedEntries, TransactionEntry,
     callers_threads, canonical, map_on_callers_pool,
@@ -28,33 +26,23 @@ use crate::transaction_log::TransactionState;
 /// An id is the text that Kafka decodes from the key, so two keys with invalid UTF-8 can be the same id (see
 /// [`decode_utf8`](crate::transaction_log::decode_utf8)). The map holds the state of each id and the position of its
 /// newest record. Ids and values stay in the log: a query reads them and checks their CRC again. It fails with
-/// [`Error::Io`] or [`Error::Changed`] if a broker has deleted or rewritten the segment. To compact the log in this
-/// process and keep the map valid, use [`ReplayedPartition::clean`](crate::replay::ReplayedPartition::clean).
+/// [`Error::Io`] or [`Error::Changed`] if a broker has deleted or rewritten the segment.
 ///
 /// A map that was loaded from a [checkpoint](crate::replay::Checkpoints) may have to replay the whole log, once and on
 /// the calling thread. It does so when it is asked for entries in a final state, such as CompleteCommit, or when it
 /// finds that the checkpoint does not match the log. Its queries can then fail as a load does.
 #[derive(Debug)]
 pub struct PartitionMap {
-    /// Replaced by a compaction pass. A query keeps the stack that it began with, which holds the old segments open.
-    stack: ArcSwap<Stack>,
-    /// Held during a compaction pass, and while a checkpoint is written.
-    pub(in crate::replay) compacting: Mutex<()>,
+    stack: Stack,
 }
 
 impl PartitionMap {
     pub(in crate::replay) fn new(stack: Stack) -> Self {
-        Self { stack: ArcSwap::from_pointee(stack), compacting: Mutex::default() }
+        Self { stack }
     }
 
-    pub(in crate::replay) fn stack(&self) -> Guard<Arc<Stack>> {
-        self.stack.load()
-    }
-
-    /// Switches later queries to a stack with the same entries. The caller holds `compacting`.
-    pub(in crate::replay) fn replace(&self, stack: Stack) {
-        debug_assert!(self.compacting.is_locked());
-        self.stack.store(Arc::new(stack));
+    pub(in crate::replay) fn stack(&self) -> &Stack {
+        &self.stack
     }
 
     /// Number of ids: the total of [`by_state`](Self::by_state).
@@ -135,14 +123,13 @@ impl PartitionMap {
         &self,
     ) -> Result<impl ParallelIterator<Item = Result<TransactionEntry, Error>> + '_, Error> {
         let all_states = |_| true;
-        let stack = self.stack.load_full();
-        let entries = stack.whole()?.sorted_entries(&all_states);
+        let layer = self.stack.whole()?;
+        let entries = layer.sorted_entries(&all_states);
 
         // Each part is a consecutive range of the log, so that its thread reads sequentially.
         let part_len = entries.len().div_ceil(PARALLEL_PARTS_MAX).max(PART_RECORDS_MIN);
         let starts = (0..entries.len()).into_par_iter().step_by(part_len);
         Ok(starts.flat_map_iter(move |start| {
-            let layer = stack.whole().expect("a stack keeps its layer for the whole log");
             let part = &entries[start..entries.len().min(start + part_len)];
             EntryIterator::new(layer, layer.locations_of(part, &all_states))
         }))

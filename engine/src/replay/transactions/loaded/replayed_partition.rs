@@ -21,6 +21,7 @@ use crate::replay::transactions::resume::base_checkpoint;
 use crate::scan::checkpoint::{CheckpointStatus, Checkpoints};
 use crate::scan::stats::PartitionStats;
 use crate::scan::{IoUsed, Mappings};
+use crate::segment::segment::Segment;
 use crate::types::TopicPartition;
 
 /// The result of loading one partition.
@@ -123,6 +124,16 @@ impl ReplayedPartition {
         layer.live_positions()
     }
 
+    /// Holds the map's segments open, unless they are *pinned* in this way already. The map knows records by their byte
+    /// positions, which compaction changes. Queries of a pinned map go on reading the old files, whose disk space stays
+    /// in use. `segments` are the log's; none may have been replaced since the load began.
+    ///
+    /// # Errors
+    /// [`Error::Changed`] if they are not the loaded segments.
+    pub(crate) fn pin(&self, segments: &[Arc<Segment>]) -> Result<(), Error> {
+        self.map().map_or(Ok(()), |map| map.stack().newest().records.pin(segments))
+    }
+
     /// Whether a checkpoint was used, and whether the part of the log that it covers has been checked.
     pub fn checkpoint(&self) -> CheckpointStatus {
         self.map().map(|map| map.stack().status()).unwrap_or_default()
@@ -156,7 +167,6 @@ impl ReplayedPartition {
         pace: &dyn Fn(u64) -> ControlFlow<()>,
     ) -> Result<u64, Error> {
         let (map, _) = self.loaded()?;
-        let _no_compaction = map.compacting.lock();
         base_checkpoint::write(map.stack().whole()?, &*self.storage, checkpoints, pace)
     }
 

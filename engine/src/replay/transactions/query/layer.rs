@@ -30,7 +30,7 @@ use crate::types::Offset;
 const LOCATED_AT_ONCE: Threshold<usize> = Threshold::new(4096, &[3]);
 
 /// The newest record of every id, for the range from `start` to the end of the log as it was loaded. A layer never
-/// changes: a later load adds another, and a compaction pass replaces it.
+/// changes: a later load adds another.
 #[derive(Debug)]
 pub(crate) struct IdLayer {
     pub(crate) index: IdIndex,

@@ -125,25 +125,24 @@ impl RecordReader {
         }
     }
 
-    /// The pinned segments; none before [`pin_if`](Self::pin_if).
+    /// The pinned segments; none before [`pin`](Self::pin).
     pub(crate) fn pinned(&self) -> &[Arc<Segment>] {
         self.pinned.get().map_or(&[], |pinned| pinned)
     }
 
     /// Pins the loaded segments, so that they stay readable when their files are replaced. `segments` must start with
-    /// the loaded segments. `is_same` checks each segment, given its number.
+    /// the loaded segments. Does nothing if they are pinned already.
     ///
     /// # Errors
     /// [`Error::Changed`] if they are not the loaded segments.
-    pub(crate) fn pin_if(
-        &self,
-        segments: &[Arc<Segment>],
-        is_same: &dyn Fn(usize, &Arc<Segment>) -> bool,
-    ) -> Result<(), Error> {
+    pub(crate) fn pin(&self, segments: &[Arc<Segment>]) -> Result<(), Error> {
+        if self.pinned.get().is_some() {
+            return Ok(());
+        }
+
         let loaded = &self.listing.segments;
         for (number, info) in loaded.iter().enumerate() {
-            let found = segments.get(number).filter(|segment| segment.base_offset() == info.base_offset);
-            if !found.is_some_and(|segment| is_same(number, segment)) {
+            if segments.get(number).is_none_or(|segment| segment.base_offset() != info.base_offset) {
                 return Err(self.changed(self.addresses.start(number), "another segment has replaced it"));
             }
         }

@@ -191,7 +191,7 @@ impl Stack {
             return Err(Error::Corrupt(found.clone()));
         }
 
-        let replayed = self.replay(RecordReader::clone(&self.top.records), self.memory_budget);
+        let replayed = self.replay();
         if let Err(error @ Error::Corrupt(found)) = &replayed {
             *corruption = Some(found.clone());
             self.reject(error);
@@ -204,20 +204,9 @@ impl Stack {
         Ok(self.whole.get_or_init(|| whole))
     }
 
-    /// The stack that replaces this one after a compaction pass. `records` reads the compacted log.
-    pub(crate) fn reloaded(&self, records: RecordReader) -> Result<Self, Error> {
-        // Use no memory budget. The budget has admitted these ids already. Refusing them now would leave the map with
-        // the replaced files.
-        let no_budget = None;
-        let layer = self.replay(records, no_budget)?;
-        layer.remember_unfinished();
-        // The new layer covers the whole log, so the checkpoint is kept only for its status.
-        let base = Base { layers: Vec::new(), end: ScanStart::default(), ..self.base.clone() };
-        Ok(Self::new(base, layer, self.memory_budget))
-    }
-
-    /// Replays all of `records` on this thread.
-    fn replay(&self, records: RecordReader, memory_budget: Option<u64>) -> Result<IdLayer, Error> {
+    /// Replays the whole log on this thread.
+    fn replay(&self) -> Result<IdLayer, Error> {
+        let records = RecordReader::clone(&self.top.records);
         let start = ScanStart::default();
         let context = LoadContext {
             storage: &*records.files(),
@@ -228,7 +217,7 @@ impl Stack {
             segments: records.listing.segments.len(),
             bytes: records.listing.bytes(),
             chunk_bytes: 256 << 10,
-            budget: &MapBudget::new(memory_budget),
+            budget: &MapBudget::new(self.memory_budget),
             cancel: &Cancel::new(),
             is_abandoned: &AtomicBool::new(false),
             totals: &Totals::default(),
