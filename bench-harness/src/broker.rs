@@ -18,7 +18,6 @@
 //! `-Xmx`. Its heap is larger than the script's: ten million ids do not fit in the default 1 GB.
 
 use std::collections::BTreeSet;
-use std::num::NonZero;
 use std::path::Path;
 use std::time::Duration;
 
@@ -26,12 +25,8 @@ use kafka_protocol::messages::ListTransactionsRequest;
 use redrive::transaction_log::TransactionState;
 use redrive_kafka::{Cluster, Controllers, Jvm, Kafka, QUIET, Signal, wait_for};
 
-use crate::answer::Answer;
-use crate::data::{self, Made};
+use crate::data;
 use crate::error::{BenchError, Outcome};
-use crate::job::{IdentityName, IoName, Job, Once, Work};
-use crate::matrix::result::{Loader, Memory, Row, RowKey, Sample};
-use crate::matrix::settings::Settings;
 use crate::page_cache::{self, Cache};
 
 const LOAD_LIMIT: Duration = Duration::from_secs(1200);
@@ -138,73 +133,6 @@ impl Expected {
 
         let loading_ms: u64 = loads.iter().map(|load| load.ms.saturating_sub(load.scheduler_ms)).sum();
         Ok(loading_ms as f64 / 1e3)
-    }
-}
-
-/// Measures a broker's first load and its load after re-election, once per configured startup. `made` describes the
-/// generated log to load. If `answer` is given, a replay of that log must have this digest.
-///
-/// # Errors
-/// [`BenchError::Broker`] if the broker cannot run or loads the wrong number of ids; [`BenchError::Generate`],
-/// [`BenchError::Io`], [`BenchError::Load`].
-pub fn rows(
-    version: &str,
-    made: &Made,
-    answer: Option<&Answer>,
-    settings: &Settings,
-    progress: &mut dyn FnMut(&str),
-) -> Result<Vec<Row>, BenchError> {
-    rows_in(&settings.data, version, made, answer, settings, progress)
-}
-
-/// Like [`rows`], with the brokers' files below `scratch`.
-pub(crate) fn rows_in(
-    scratch: &Path,
-    version: &str,
-    made: &Made,
-    answer: Option<&Answer>,
-    settings: &Settings,
-    progress: &mut dyn FnMut(&str),
-) -> Result<Vec<Row>, BenchError> {
-    let kafka = fetch(version, &settings.data)?;
-    let (root, _) = data::prepare(&made.data, &settings.data)?;
-    check_answer(&root, answer, settings)?;
-
-    // The first row is for the load in a new JVM, and the second for the load after re-election.
-    let mut rows = [Memory::Fresh, Memory::Reused].map(|memory| Row {
-        key: RowKey {
-            loader: Loader::Broker { version: version.to_owned(), memory },
-            cache: Cache::Warm,
-            threads: NonZero::<usize>::MIN,
-        },
-        samples: Vec::new(),
-        answer: None,
-    });
-
-    for round in 0..settings.broker_starts.get() {
-        let dir = tempfile::tempdir_in(scratch).map_err(BenchError::io("create a directory in", scratch))?;
-        let (times, invalid) =
-            load(&kafka, &root, dir.path()).map_err(|error| BenchError::Broker(error.to_string()))?;
-        for (row, seconds) in rows.iter_mut().zip(times) {
-            progress(&format!("  {}: {seconds:.3} s", row.key));
-            let once =
-                Once { seconds, bytes: made.bytes, ids: made.ids, records: made.records, ..Once::default() };
-            row.samples.push(Sample { round, invalid: invalid.clone(), once });
-        }
-    }
-    Ok(rows.into())
-}
-
-/// Checks that the broker gets the same log as the other loaders.
-fn check_answer(root: &Path, answer: Option<&Answer>, settings: &Settings) -> Result<(), BenchError> {
-    let one = NonZero::<usize>::MIN;
-    let work = Work::Redrive { threads: one, identity: IdentityName::Exact, io: IoName::Auto, loads: 1 };
-    let found = Job { root: root.to_path_buf(), work, answer: true }.run_in(&settings.program)?.answer;
-    match (answer, found) {
-        (Some(answer), Some(found)) if *answer != found => Err(BenchError::Broker(format!(
-            "the log's digest is {found:?}, expected {answer:?}; delete the --data directory to regenerate it"
-        ))),
-        _ => Ok(()),
     }
 }
 

@@ -30,7 +30,6 @@ pub struct Data {
     /// The workload, as named by `redrive generate --scenario`.
     pub writer: Named<Writer>,
     /// Random seed.
-    #[serde(default = "one")]
     pub seed: u64,
     /// Transactional ids.
     pub ids: u64,
@@ -39,16 +38,7 @@ pub struct Data {
     /// Partitions of the topic.
     pub partitions: NonZero<u32>,
     /// The format of the ids.
-    #[serde(default = "prefix")]
     pub id_shape: Named<IdShape>,
-}
-
-fn one() -> u64 {
-    1
-}
-
-fn prefix() -> Named<IdShape> {
-    Named(IdShape::Prefix)
 }
 
 /// An enum value that is serialised under the name that it has on the command line.
@@ -227,13 +217,19 @@ pub(crate) fn scratch_dir() -> tempfile::TempDir {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::matrix::scenario::Scenario;
 
     #[test]
     fn a_dataset_is_generated_once_per_set_of_parameters() {
         let cache = tempfile::tempdir().expect("a directory");
-        let mut data = Scenario::find("load/smoke").expect("shipped").data;
-        data.ids = 300;
+        let three = NonZero::new(3).expect("not zero");
+        let mut data = Data {
+            writer: Named(Writer::UpdateHeavy),
+            seed: 1,
+            ids: 300,
+            transactions: three,
+            partitions: three,
+            id_shape: Named(IdShape::Prefix),
+        };
         let (logs, made) = prepare(&data, cache.path()).expect("made");
         assert!(made.ids > 250 && made.records > 1000, "{made:?}");
         let bytes: u64 = segments(&logs)

@@ -15,7 +15,6 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clap::ValueEnum;
 use redrive::io::FileSystem;
 use redrive::replay::{CpuPath, Identity, IoChoice, Loaded, Replay};
 use redrive::testing::MemoryStorage;
@@ -33,7 +32,7 @@ use crate::read;
 pub const SUBCOMMAND: &str = "measure-once";
 
 /// The id comparison mode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum IdentityName {
     /// Compare the full id
@@ -52,7 +51,7 @@ impl From<IdentityName> for Identity {
 }
 
 /// The I/O mode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum IoName {
     /// Select by page cache state
@@ -150,33 +149,18 @@ pub struct Once {
     pub map_bytes: u64,
     /// Peak bytes of redrive's maps.
     pub map_bytes_peak: u64,
-    /// Peak resident bytes of the process, including mapped files.
-    pub resident_bytes_peak: u64,
     /// The I/O mode used.
     pub io: String,
-    /// Which checksum kernel was used.
-    pub crc: String,
-    /// For reads of mapped bytes: seconds of the first pass, with opening, mapping and page faults.
-    pub first_touch_seconds: f64,
     /// For reads of mapped bytes: bytes per second that memcpy copied in the same process.
     pub memcpy_bytes_per_second: f64,
-    /// For direct I/O: reads in flight.
-    pub depth: usize,
 }
 
-/// A job or result whose JSON also has a `cpu_path` field: the instruction set that replay uses, such as `avx2`.
+/// A job whose JSON also has a `cpu_path` field: the instruction set that replay uses, such as `avx2`.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct OnCpu<T> {
-    cpu_path: Option<String>,
+struct JobOnCpu {
+    cpu_path: String,
     #[serde(flatten)]
-    inner: T,
-}
-
-impl<T> OnCpu<T> {
-    /// Labels `inner` with a CPU path.
-    pub fn new(cpu: CpuPath, inner: T) -> Self {
-        Self { cpu_path: Some(cpu.to_string()), inner }
-    }
+    job: Job,
 }
 
 /// Returns the CPU path that replay uses on this machine when asked for `cpu`.
@@ -200,7 +184,8 @@ impl Job {
     }
 
     pub(crate) fn run_in_on(&self, program: &Path, cpu: CpuPath) -> Result<Measured, BenchError> {
-        let job = serde_json::to_string(&OnCpu::new(cpu, self)).map_err(BenchError::content("a job"))?;
+        let job = serde_json::to_string(&JobOnCpu { cpu_path: cpu.to_string(), job: self.clone() })
+            .map_err(BenchError::content("a job"))?;
         let output = Command::new(program)
             .args([SUBCOMMAND, &job])
             .stdin(Stdio::null())
@@ -260,12 +245,8 @@ impl Job {
     /// # Errors
     /// If the job is invalid or fails.
     pub fn answer_on_stdout(job: &str) -> Result<String, BenchError> {
-        let OnCpu::<Self> { cpu_path, inner: job } =
-            serde_json::from_str(job).map_err(BenchError::content("a job"))?;
-        let cpu = match cpu_path {
-            Some(name) => name.parse::<CpuPath>().map_err(BenchError::content("a job"))?,
-            None => CpuPath::Auto,
-        };
+        let JobOnCpu { cpu_path, job } = serde_json::from_str(job).map_err(BenchError::content("a job"))?;
+        let cpu = cpu_path.parse::<CpuPath>().map_err(BenchError::content("a job"))?;
         serde_json::to_string(&job.run_on(cpu)?).map_err(BenchError::content("an answer"))
     }
 
@@ -285,7 +266,6 @@ impl Job {
                 let once = Once {
                     seconds: read.best.as_secs_f64(),
                     bytes: read.bytes,
-                    first_touch_seconds: read.first.as_secs_f64(),
                     memcpy_bytes_per_second: copied as f64 / time.as_secs_f64(),
                     io: "mmap".to_owned(),
                     ..Once::default()
@@ -297,7 +277,6 @@ impl Job {
                 let once = Once {
                     seconds: read.best.as_secs_f64(),
                     bytes: read.bytes,
-                    depth: read.depth,
                     io: "direct".to_owned(),
                     ..Once::default()
                 };
@@ -362,7 +341,6 @@ fn redrive_once(
         map_bytes: stats().map(|stats| stats.map_bytes).sum(),
         map_bytes_peak: loaded.peak_map_bytes,
         io: loaded.io.name().to_owned(),
-        crc: loaded.crc.to_owned(),
         ..common_fields(elapsed, by_state, pending.len())
     };
     Ok((once, loaded))
@@ -409,7 +387,6 @@ fn common_fields(elapsed: Duration, by_state: BTreeMap<&'static str, u64>, pendi
             .map(|(state, count)| (state.to_owned(), count))
             .collect(),
         pending: pending as u64,
-        resident_bytes_peak: resident_bytes_peak(),
         ..Once::default()
     }
 }

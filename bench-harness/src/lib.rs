@@ -9,8 +9,7 @@
 //! | `floors` | the plainest loops that do the work of a read or a write |
 //! | [`hot`] | flamegraphs and the instruction count gate |
 //! | [`data`], [`page_cache`], [`cores`], [`facts`] | datasets and the environment |
-//! | [`job`], [`answer`], [`mod@read`], [`broker`] | one load in a fresh process, its digest and its baselines |
-//! | [`matrix`] | `bench run`: a matrix of replay settings |
+//! | [`job`], [`answer`], [`mod@read`], `broker` | one load in a fresh process, its digest and its baselines |
 //! | [`dataset`], [`summary`] | support for the Criterion benches |
 
 #![deny(unsafe_code)]
@@ -20,9 +19,8 @@
 extern crate anstream;
 
 pub mod answer;
-pub mod broker;
+mod broker;
 pub mod compare;
-mod compat;
 pub mod cores;
 pub mod data;
 pub mod dataset;
@@ -32,7 +30,6 @@ mod floors;
 pub mod hot;
 pub mod job;
 mod logs;
-pub mod matrix;
 pub mod page_cache;
 pub mod read;
 pub mod report;
@@ -41,6 +38,3 @@ mod statistics;
 mod storage_reads;
 pub mod suite;
 pub mod summary;
-
-#[doc(hidden)]
-pub use compat::*;

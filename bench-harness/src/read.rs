@@ -227,8 +227,6 @@ pub struct ColdRead {
     pub bytes: u64,
     /// Best time.
     pub best: Duration,
-    /// The queue depth of the best time.
-    pub depth: usize,
 }
 
 /// Reads the files with direct I/O in 1 MiB blocks, at queue depths 4, 8 and 16.
@@ -256,7 +254,7 @@ pub(crate) fn cold_into(files: &[PathBuf], pages: Pages) -> Result<ColdRead, Ben
         let bytes = direct(files, depth, pages)?;
         let elapsed = started.elapsed();
         if fastest.is_none_or(|earlier| elapsed < earlier.best) {
-            fastest = Some(ColdRead { bytes, best: elapsed, depth });
+            fastest = Some(ColdRead { bytes, best: elapsed });
         }
     }
     fastest.ok_or_else(|| BenchError::Load("there is nothing to read".to_owned()))

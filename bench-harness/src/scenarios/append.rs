@@ -36,7 +36,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 const BATCH_BYTES: usize = 16 << 10;
 
 /// Each append case writes `append_bytes` per round, and the log that is read and recovered has `recovery_bytes`.
-pub(crate) fn measure(b: &mut Bench, append_bytes: u64, recovery_bytes: u64) -> Outcome {
+fn measure(b: &mut Bench, append_bytes: u64, recovery_bytes: u64) -> Outcome {
     for _ in b.rounds() {
         follower(b, append_bytes)?;
         for records_per_append in [64, 256, 1024] {

@@ -53,7 +53,7 @@ const APPEND_BYTES: usize = 1 << 20;
 
 /// Measures one log of large batches and one of small batches, each of `log_bytes`. Memory latency is measured by
 /// chasing pointers through a buffer of `chase_bytes`, which should exceed every CPU cache.
-pub(crate) fn measure(b: &mut Bench, log_bytes: u64, chase_bytes: usize) -> Outcome {
+fn measure(b: &mut Bench, log_bytes: u64, chase_bytes: usize) -> Outcome {
     let dir = b.temp_dir()?;
     let chain = PointerChain::new(chase_bytes);
     write(dir.path(), "large-0", 16 << 10, log_bytes);

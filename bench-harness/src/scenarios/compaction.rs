@@ -79,7 +79,7 @@ fn run(b: &mut Bench) -> Outcome {
 
 /// Measures logs of `bytes` each, in directories below `parent`. Compaction syncs its output, so on a disk it is also
 /// compared with a synced copy.
-pub(crate) fn measure(b: &mut Bench, parent: &Path, bytes: u64, is_disk: bool) -> Outcome {
+fn measure(b: &mut Bench, parent: &Path, bytes: u64, is_disk: bool) -> Outcome {
     for _ in b.rounds_within(0) {
         for (case, name, versions) in [
             ("all live", LOG, 1),

@@ -49,9 +49,6 @@ const LOGS: usize = 50;
 const SYNC_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
 const SYNC_P50: &str = "pwrite and fdatasync, p50";
-const SYNC_P99: &str = "pwrite and fdatasync, p99";
-/// The baselines, for `bench durable`.
-pub(crate) const SYNC: [&str; 2] = [SYNC_P50, SYNC_P99];
 const COALESCED: &str = "4 threads, 1,000 outstanding, coalesced";
 /// The cost of the disk alone, if every sync covers all outstanding appends.
 const DISK_ONLY: &str = "1,000 records in one pwrite and fdatasync";
@@ -64,23 +61,9 @@ const FILES_IN_TURN: &str = "50 files synced in turn";
 const INTERVAL: &str = "arrival interval";
 const APPEND_P99: &str = "durable append, p99";
 const IDEAL_P99: &str = "ideal, p99";
-/// The cases that `bench durable` prints, in its order.
-pub(crate) const CASES: [&str; 11] = [
-    SYNC_P99,
-    PIPELINED,
-    BLOCKING,
-    EACH_APPEND,
-    LOGS_AT_ONCE,
-    FILES_IN_TURN,
-    INTERVAL,
-    "durable append, p50",
-    APPEND_P99,
-    "ideal, p50",
-    IDEAL_P99,
-];
 
 /// Runs each case for at least `time` per round.
-pub(crate) fn measure(b: &mut Bench, time: Duration) -> Outcome {
+fn measure(b: &mut Bench, time: Duration) -> Outcome {
     for _ in b.rounds_within(0) {
         let dir = b.temp_dir()?;
         // Sync the deletion of the last round's files now, so that the first measured sync does not pay for it.

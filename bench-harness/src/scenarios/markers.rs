@@ -64,7 +64,7 @@ enum MarkerStep {
 }
 
 /// Runs every step in each round, with about `markers` markers.
-pub(crate) fn measure(b: &mut Bench, markers: usize) -> Outcome {
+fn measure(b: &mut Bench, markers: usize) -> Outcome {
     const EACH: &str = "one pwrite each";
     const DURABLE: &str = "durable, 1,000 transactions × 10 logs outstanding";
     const SYNCED: &str = "one fdatasync each";

@@ -1,7 +1,7 @@
 //! The scenarios of `bench all`, one per file or directory. `queries` is a short example, and `replay` the main one.
 //!
-//! `arrivals`, `driver`, `engines`, `nodes`, `offsets_logs`, `raft_engine_peer`, `sides`, `syncs` and `table_logs` are
-//! helpers that several scenarios share. To add a scenario, declare its module and list it in `registry!`.
+//! A module that is not in `registry!` is a helper that several scenarios share. To add a scenario, declare its module
+//! and list it there.
 //!
 //! The scenarios share some idioms:
 //!
@@ -12,7 +12,7 @@
 //! | `b.rounds_within(seconds)` | enough rounds for a confidence interval, and more while the time budget lasts |
 //! | `b.speedup(..)`, `b.cost(..)` | a ratio to report, with `required` and `goal` as its targets |
 
-pub(crate) mod append;
+mod append;
 mod arrivals;
 mod as_used;
 mod binaries;
@@ -24,16 +24,14 @@ mod cold_scan;
 mod commits;
 pub(crate) mod committed;
 pub(crate) mod compaction;
-pub(crate) mod coordinator;
+mod coordinator;
 mod driver;
-pub(crate) mod durable;
-mod embedding;
+mod durable;
 mod engines;
 mod event_log;
 mod every_id;
 mod failover;
 mod idle;
-pub(crate) mod kafka_markers;
 mod kafka_model;
 mod krabka;
 mod large_replay;
@@ -46,19 +44,16 @@ mod noise;
 mod offsets;
 mod offsets_logs;
 mod offsets_model;
-mod partitions;
 mod profile;
-pub(crate) mod queries;
+mod queries;
 #[cfg(feature = "peers")]
 mod raft_engine_peer;
 mod readme_model;
-mod recovery;
 mod reopen;
 pub(crate) mod replay;
 mod restart;
 mod scaling;
 mod server;
-pub(crate) mod shapes;
 mod sides;
 mod skew;
 mod small;
@@ -131,23 +126,17 @@ registry! {
     scaling,
     many_cores,
     checkpoints,
-    shapes,
     queries,
     as_used,
     append,
     durable,
     markers,
-    kafka_markers,
     committed,
     event_log,
     every_id,
-    partitions,
     broker_size,
     truncation,
-    recovery,
     compaction,
-    coordinator,
-    embedding,
     commits,
     ycsb,
     table,

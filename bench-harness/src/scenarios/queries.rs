@@ -2,8 +2,7 @@
 //!
 //! `b.rounds_within` takes a time budget in seconds.
 
-use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, alternating, stdout_of, timed};
 
@@ -29,16 +28,12 @@ fn run(b: &mut Bench) -> Outcome {
     b.cost(LIST_ONGOING, REPLAY).required(2.0).goal(1.1);
     b.cost(LIST_ALL, REPLAY).required(10.0).goal(4.0);
     b.cost(VERIFY, REPLAY).required(3.0).goal(1.5);
-    measure(b, &data.root, Bench::redrive)
-}
 
-/// Times each command on the log directory `root`. `redrive` returns a command for the executable to measure.
-pub(crate) fn measure(b: &mut Bench, root: &Path, redrive: impl Fn(&Bench) -> Command) -> Outcome {
     for round in b.rounds_within(10) {
         for name in alternating(round, COMMANDS) {
-            b.cache(root, Cache::Warm)?;
+            b.cache(&data.root, Cache::Warm)?;
             let (output, seconds) =
-                timed(|| stdout_of(redrive(b).args(name.split(' ')).arg(root).stdout(Stdio::null())));
+                timed(|| stdout_of(b.redrive().args(name.split(' ')).arg(&data.root).stdout(Stdio::null())));
             output?;
             b.record(name, Unit::Seconds, seconds);
         }

@@ -4,11 +4,13 @@
 //! `b.size` picks a value for a smoke, default or full run.
 
 use std::path::Path;
+use std::time::Duration;
 
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike;
 use redrive::store::{Producer, Topic};
 use redrive::{Store, TopicConfig};
 
-use super::kafka_markers::processor_time;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, count};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
@@ -144,4 +146,11 @@ fn read(topic: &Topic, expected: usize) -> Outcome {
         }
     }
     Ok(())
+}
+
+/// Processor time of this process.
+fn processor_time() -> Duration {
+    let usage = getrusage(UsageWho::RUSAGE_SELF).expect("it is always known");
+    let micros = (usage.user_time() + usage.system_time()).num_microseconds();
+    Duration::from_micros(micros.unsigned_abs())
 }

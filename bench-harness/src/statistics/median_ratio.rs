@@ -119,17 +119,6 @@ impl MedianRatio {
     fn comes_within(&self, factor: f64) -> bool {
         self.low < factor && self.high.recip() < factor
     }
-
-    /// Formats the ratio as `1.20 (95% CI 1.10 … 1.30)`. An unclear ratio has only its bounds.
-    pub(crate) fn text(&self, figure: impl Fn(f64) -> String) -> String {
-        let median = if self.is_unclear() { UNCLEAR.to_owned() } else { figure(self.median) };
-        let ends = if self.low < self.high {
-            Some(format!("{} … {}", figure(self.low), figure(self.high)))
-        } else {
-            self.is_unclear().then(|| figure(self.median))
-        };
-        median + &self.bounds.in_parentheses(ends)
-    }
 }
 
 impl Bounds {
@@ -192,6 +181,17 @@ fn outside_rank_sum_interval([first, second]: [usize; 2]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Formats a ratio as `1.20 (95% CI 1.10 … 1.30)`. An unclear ratio has only its bounds.
+    fn text(ratio: MedianRatio) -> String {
+        let median = if ratio.is_unclear() { UNCLEAR.to_owned() } else { format!("{:.2}", ratio.median) };
+        let ends = if ratio.low < ratio.high {
+            Some(format!("{:.2} … {:.2}", ratio.low, ratio.high))
+        } else {
+            ratio.is_unclear().then(|| format!("{:.2}", ratio.median))
+        };
+        median + &ratio.bounds.in_parentheses(ends)
+    }
 
     /// The expected ranks are those in the usual table of confidence limits for a median.
     #[test]
@@ -288,7 +288,7 @@ mod tests {
             ),
             (MedianRatio::of_groups(&[3.0; 6], &[1.0, 1.5, 1.5, 1.5, 1.5, 2.0]), "2.00 (95% CI 1.50 … 3.00)"),
         ] {
-            assert_eq!(ratio.expect("samples").text(|ratio| format!("{ratio:.2}")), expected);
+            assert_eq!(text(ratio.expect("samples")), expected);
         }
         assert_eq!(rounds(&[]), None);
     }

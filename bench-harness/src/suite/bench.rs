@@ -130,6 +130,7 @@ impl Bench {
     }
 
     /// Creates a context without a runner, which keeps all its files in `dir`.
+    #[cfg(test)]
     pub(crate) fn standalone(dir: &Path, rounds: NonZero<u32>) -> Self {
         Self::new(
             "",

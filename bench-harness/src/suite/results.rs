@@ -10,13 +10,12 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::unit::Unit;
-use crate::compat::store::{Row, StoreResult};
 use crate::error::{BenchError, Outcome};
 use crate::facts::Facts;
 use crate::page_cache::NO_EVICTION;
 use crate::statistics::{Bounds, MedianRatio, Spread};
 
-/// The version of this format. Version 1 is [`RunResult`](crate::matrix::result::RunResult).
+/// The version of this format.
 const FORMAT: u32 = 2;
 
 /// The measurements of one scenario.
@@ -304,33 +303,11 @@ impl Results {
         }
     }
 
-    /// Converts the result of a single-scenario subcommand, which does not name its scenario or size.
-    fn of_rows(StoreResult { facts, rows }: StoreResult) -> Self {
-        let mut results = Self { machine: facts, ..Self::new("") };
-        for Row { name, nanos, .. } in rows {
-            // A case has one row for each of its baselines, so only its first row is converted.
-            if results.case(&name).is_none() {
-                let samples = nanos.iter().map(|nanos| nanos / 1e9).collect();
-                results.cases.push(Case {
-                    name,
-                    unit: Unit::Seconds,
-                    samples,
-                    invalid: BTreeMap::new(),
-                    point: None,
-                });
-            }
-        }
-        results
-    }
-
-    /// Reads a result file of `bench all` or of a single-scenario subcommand.
+    /// Reads a result file.
     pub fn read(path: &Path) -> Outcome<Self> {
         let name = path.to_string_lossy();
         let bytes = fs::read(path).map_err(BenchError::io("read", path))?;
         let json: serde_json::Value = serde_json::from_slice(&bytes).map_err(BenchError::content(&*name))?;
-        if let Ok(rows) = StoreResult::deserialize(&json) {
-            return Ok(Self::of_rows(rows));
-        }
         if json["format"] != FORMAT {
             return Err(format!(
                 "{name} is not in result format {FORMAT}; measure it again with `bench all`"

@@ -90,11 +90,6 @@ impl Runner {
         Ok(())
     }
 
-    /// The directory that a scenario knows as [`Options::shared`].
-    pub(crate) fn shared(&self) -> &Path {
-        &self.options.shared
-    }
-
     fn largest_dataset_bytes(&self) -> u64 {
         let bytes = |dir: fs::DirEntry| -> u64 {
             let files = data::files_below(&dir.path().join("logs")).unwrap_or_default();

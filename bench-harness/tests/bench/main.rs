@@ -3,7 +3,6 @@
 #![deny(unsafe_code)]
 
 mod commit;
-mod matrix;
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -16,9 +15,7 @@ use std::sync::atomic::AtomicBool;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use redrive_bench::scenarios;
-use redrive_bench::store::StoreResult;
 use redrive_bench::suite::Results;
-use serde_json::Value;
 
 fn bench(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_bench")).args(arguments).output().expect("bench starts")
@@ -42,10 +39,6 @@ fn build_dir() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory")
 }
 
-fn json(path: &Path) -> Value {
-    serde_json::from_slice(&fs::read(path).expect("a result")).expect("JSON")
-}
-
 #[test]
 fn a_hot_path_on_all_threads_reports_one_section() {
     let dir = scratch_dir();
@@ -56,23 +49,6 @@ fn a_hot_path_on_all_threads_reports_one_section() {
         assert!(output.status.success(), "{name}: {}", text(&output.stderr));
         let [[start, end]]: [[f64; 2]; 1] = serde_json::from_slice(&output.stdout).expect("one section");
         assert!(start < end, "{name}");
-    }
-}
-
-#[test]
-fn shapes_and_queries_are_compared_with_their_first_row() {
-    let scratch = scratch_dir();
-    let dir = scratch.path().to_str().expect("UTF-8");
-    for (command, size, count) in [("shapes", "--ids=100", 8), ("queries", "load/smoke", 4)] {
-        let output = bench(&[command, size, "--repeats=2", "--data", dir, "--out", dir]);
-        assert!(output.status.success(), "{}", text(&output.stderr));
-        let result: StoreResult =
-            serde_json::from_value(json(&scratch.path().join(format!("{command}.json")))).expect("rows");
-        assert_eq!(result.rows.len(), count);
-        for row in &result.rows {
-            assert!(row.nanos.len() == 2 && row.nanos.iter().all(|nanos| *nanos > 0.0), "{row:?}");
-            assert_eq!(row.limit_nanos, result.rows[0].nanos);
-        }
     }
 }
 
@@ -438,7 +414,7 @@ fn a_failed_scenario_loses_no_result() {
 fn a_scenario_that_only_skips_its_peer_keeps_the_earlier_result() {
     let dir = scratch_dir();
     let path = dir.path().join("out/mirror.json");
-    let mut earlier = Results::read(in_harness("archive/mirror.json").as_ref()).expect("a result");
+    let mut earlier = Results::read(in_harness("tests/fixtures/mirror.json").as_ref()).expect("a result");
     earlier.size = "smoke".into();
     fs::create_dir(dir.path().join("out")).expect("a directory");
     earlier.write(&path).expect("a copy");
@@ -482,21 +458,6 @@ fn a_hangup_ends_the_run_and_cleans_up() {
 }
 
 #[test]
-fn a_terminated_matrix_run_keeps_only_its_dataset() {
-    let dir = scratch_dir();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
-    command.args(["run", "load/smoke", "--repeats=1000000", "--threads=1", "--data"]).arg(dir.path());
-    let mut run = command.stderr(Stdio::piped()).spawn().expect("bench starts");
-    let mut progress = BufReader::new(run.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
-    assert!(progress.any(|line| line.starts_with("  read bandwidth")));
-    kill(Pid::from_raw(run.id().cast_signed()), Signal::SIGTERM).expect("a signal");
-    assert!(progress.last().is_some_and(|line| line.ends_with("bench: interrupted")));
-    assert_eq!(run.wait().expect("an exit").code(), Some(3));
-    let left = Vec::from_iter(fs::read_dir(dir.path()).expect("a directory").flatten());
-    assert!(left.len() == 1 && left[0].path().join("made.json").exists(), "{left:?}");
-}
-
-#[test]
 fn a_closed_pipe_loses_no_result() {
     let dir = tempfile::tempdir().expect("a directory");
     for (line, code) in [
@@ -534,32 +495,26 @@ fn a_given_log_directory_is_only_read() {
 }
 
 #[test]
-fn compare_reads_every_stored_format() {
-    let [old, new] = [1, 2].map(|format| in_harness(&format!("tests/fixtures/format-{format}.json")));
-    let status = |a: &str, b: &str| bench(&["compare", a, b]).status.code().expect("an exit code");
-    assert_eq!([status(&old, &old), status(&new, &new), status(&new, &old)], [0, 0, 3]);
+fn compare_exits_with_1_on_a_regression_and_with_3_if_it_cannot_compare() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = |name: &str| format!("{}/{name}.json", dir.path().display());
+    let status =
+        |a: &str, b: &str| bench(&["compare", &path(a), &path(b)]).status.code().expect("an exit code");
 
     // The cases are throughputs, so less is slower.
-    let dir = tempfile::tempdir().expect("a directory");
-    let [fast, slow] = [1000, 950].map(|rate| {
-        let mut results = Results::read(Path::new(&new)).expect("a result");
+    let mut results = Results::read(in_harness("tests/fixtures/format-2.json").as_ref()).expect("a result");
+    for (name, rate) in [("fast", 1000), ("slow", 950)] {
         results.cases[0].samples = (rate..rate + 9).map(f64::from).collect();
-        let path = format!("{}/{rate}.json", dir.path().display());
-        results.write(Path::new(&path)).expect("written");
-        path
-    });
-    assert_eq!([status(&fast, &slow), status(&slow, &fast)], [1, 0]);
+        results.write(path(name).as_ref()).expect("written");
+    }
+    assert_eq!([status("fast", "fast"), status("fast", "slow"), status("slow", "fast")], [0, 1, 0]);
 
-    let rows = in_harness("tests/fixtures/format-1-rows.json");
-    let slow = format!("{slow}.rows");
-    let mut result: StoreResult = serde_json::from_value(json(Path::new(&rows))).expect("rows");
-    result.rows[0].nanos.iter_mut().for_each(|nanos| *nanos *= 2.0);
-    fs::write(&slow, serde_json::to_vec(&result).expect("JSON")).expect("written");
-    assert_eq!([status(&rows, &slow), status(&slow, &rows)], [1, 0]);
+    results.cases.iter_mut().for_each(|case| case.name.insert_str(0, "another "));
+    results.write(path("unrelated").as_ref()).expect("written");
+    assert_eq!(status("fast", "unrelated"), 3, "unrelated results must not pass");
 
-    result.rows.iter_mut().for_each(|row| row.name.insert_str(0, "another "));
-    fs::write(&slow, serde_json::to_vec(&result).expect("JSON")).expect("written");
-    assert_eq!(status(&rows, &slow), 3, "unrelated results must not pass");
+    fs::write(path("old"), r#"{"format":1}"#).expect("written");
+    assert_eq!(status("old", "fast"), 3, "another format must not pass");
 }
 
 #[test]
@@ -671,7 +626,7 @@ fn the_targets_flag_shows_a_missed_target_without_failing() {
 #[test]
 fn a_range_that_includes_one_is_no_clear_difference_in_text_targets_and_html() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut results = Results::read(Path::new(&in_harness("archive/profile.json"))).expect("a result");
+    let mut results = Results::read(Path::new(&in_harness("tests/fixtures/profile.json"))).expect("a result");
     results.ratios.truncate(1);
     let ratio = results.ratios[0].required(10.0).clone();
     results.cases.retain(|case| [&ratio.case, &ratio.baseline].contains(&&case.name));
@@ -709,10 +664,7 @@ fn help_lists_six_commands_and_the_hidden_ones_still_parse() {
     let names = commands.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     let names: Vec<_> = names.filter(|name| !name.is_empty()).collect();
     assert_eq!(names, ["headlines", "all", "failover", "report", "compare", "list", "help"]);
-    for hidden in
-        "docs flamegraph gate run steady shapes queries store durable markers clean coordinator committed"
-            .split(' ')
-    {
+    for hidden in ["docs", "flamegraph", "gate", "steady"] {
         assert!(
             text(&bench(&[hidden, "--help"]).stdout).contains(&format!("Usage: bench {hidden}")),
             "{hidden}"

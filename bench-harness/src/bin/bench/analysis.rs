@@ -5,12 +5,11 @@ use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
 use clap::builder::{PossibleValue, PossibleValuesParser};
-use redrive_bench::compare::RunComparison;
+use redrive_bench::compare::Comparison;
 use redrive_bench::error::BenchError;
 use redrive_bench::hot::gate::{self, Mode};
 use redrive_bench::hot::{HotPath, flamegraph};
 use redrive_bench::report::{self, ResultSet};
-use redrive_bench::result::RunResult;
 use redrive_bench::scenarios::ALL;
 use redrive_bench::suite::{Outcome, Results};
 use tempfile::TempDir;
@@ -141,28 +140,19 @@ impl Command {
 
 /// Prints the comparison of two results, and returns whether B is no worse than A.
 fn is_no_worse(a: &Path, b: &Path) -> Outcome<bool> {
-    // `bench run` writes one `result.json`, whereas `bench all` writes a file for each scenario.
-    let is_matrix_run = a.join("result.json").exists() || RunResult::read(a).is_ok();
-    if is_matrix_run {
-        let comparison = RunComparison::of_runs(&RunResult::read(a)?, &RunResult::read(b)?);
-        print!("{}", comparison.text());
-        return Ok(!comparison.verdict.is_worse());
-    }
-
     let earlier = read_scenarios(a)?;
     let mut compared = 0;
     let mut worse = Vec::new();
     for after in read_scenarios(b)? {
         let Some(before) = earlier.iter().find(|before| before.scenario == after.scenario) else { continue };
-        let comparison = RunComparison::of_results(before, &after);
+        let comparison = Comparison::new(before, &after);
         println!("== {}\n{}", after.scenario, comparison.text());
 
-        let verdict = comparison.verdict;
         // A scenario counts as compared if it has failed in B, or if the two results have a case in common.
-        if verdict.is_worse() || !verdict.changes.is_empty() {
+        if comparison.is_worse() || comparison.has_common_case() {
             compared += 1;
         }
-        if verdict.is_worse() {
+        if comparison.is_worse() {
             worse.push(after.scenario);
         }
     }

@@ -6,22 +6,17 @@ extern crate anstream;
 
 mod all;
 mod analysis;
-mod compat;
-mod matrix;
 
 use std::env;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand, ValueEnum};
-use redrive::replay::CpuPath;
+use clap::{Parser, Subcommand};
 use redrive_bench::error::BenchError;
-use redrive_bench::job::{Job, resolve_cpu};
-use redrive_bench::matrix::run::BENCHMARK as MATRIX;
-use redrive_bench::matrix::scenario::Scenario;
+use redrive_bench::job::Job;
+use redrive_bench::scenarios;
 use redrive_bench::suite::{self, Outcome};
-use redrive_bench::{scenarios, shapes};
 
 /// Defaults of `--against`, which names the Kafka to compare with.
 const KAFKA: &str = "broker:4.4.0";
@@ -70,7 +65,7 @@ enum Command {
     },
     #[command(flatten)]
     Analysis(analysis::Command),
-    /// Run one scenario of `all` or `run` in this process
+    /// Run one scenario of `all` in this process
     #[command(hide = true)]
     Scenario { name: String, options: String },
     /// Run a scenario's child function
@@ -83,14 +78,6 @@ enum Command {
     /// List the scenarios
     #[command(after_help = "Example:\n  bench list")]
     List,
-    /// Run a load scenario; exits with 1 if a loader returns a wrong result
-    #[command(
-        hide = true,
-        after_help = "Example:\n  bench run load/update-heavy --cpu avx2 --threads 1 --out results"
-    )]
-    Run(matrix::RunArguments),
-    #[command(flatten)]
-    Compat(compat::Command),
     /// One measurement of a run, in its process
     #[command(name = redrive_bench::job::SUBCOMMAND, hide = true)]
     MeasureOnce {
@@ -133,24 +120,13 @@ fn execute(command: Command) -> Outcome<ExitCode> {
             let selection = all::Selection { only: vec![all::find("steady")?], steady, ..Default::default() };
             return all::run(flags, selection, NO_KAFKA, target(&program()?));
         }
-        Command::Scenario { name, options } if name == MATRIX.name => {
-            suite::run_scenario_process(&MATRIX, &options)?
-        }
         Command::Scenario { name, options } => suite::run_scenario_process(all::find(&name)?, &options)?,
         Command::Child { name, arguments } => all::find(&name)?.run_child(&arguments)?,
         Command::List => {
             for benchmark in scenarios::ALL {
                 println!("{:25} {}", benchmark.name, benchmark.title);
             }
-            for scenario in Scenario::shipped()? {
-                println!("{:25} {}", scenario.name, scenario.about);
-            }
-            for shape in shapes::Shape::value_variants().iter().filter_map(ValueEnum::to_possible_value) {
-                println!("shapes {:18} {}", shape.get_name(), shape.get_help().cloned().unwrap_or_default());
-            }
         }
-        Command::Run(arguments) => return matrix::run(arguments),
-        Command::Compat(command) => command.run()?,
         Command::Redrive { arguments } => return Ok(redrive_tools::run(arguments)),
         Command::Analysis(command) => {
             let has_passed = command.run(&bench_data(&program()?))?;
@@ -159,12 +135,6 @@ fn execute(command: Command) -> Outcome<ExitCode> {
         Command::MeasureOnce { job } => println!("{}", Job::answer_on_stdout(&job)?),
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Parses `--cpu` and resolves `auto`.
-fn cpu_path(name: &str) -> Result<CpuPath, String> {
-    let requested = name.parse::<CpuPath>().map_err(|error| error.to_string())?;
-    resolve_cpu(requested).map_err(|error| error.to_string())
 }
 
 fn program() -> Result<PathBuf, BenchError> {
