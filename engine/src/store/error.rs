@@ -85,6 +85,15 @@ pub enum StoreError {
         /// The offset from which no records were expected.
         offset: i64,
     },
+    /// A topic has gained partitions between a [`put`](super::Transaction::put) or `remove` of an unread key and its
+    /// commit, so the key may belong to another partition now. Nothing was committed.
+    #[error(
+        "topic {topic:?} has gained partitions since the transaction wrote its keys; run the transaction again"
+    )]
+    PartitionsAdded {
+        /// The topic.
+        topic: String,
+    },
     /// The log rejected a batch and is unchanged.
     #[error(transparent)]
     Rejected(Arc<AppendError>),
@@ -193,9 +202,10 @@ impl StoreError {
         matches!(self, Self::Coordinator(CoordinatorError::ProducerFenced))
     }
 
-    /// Whether something that the transaction has read has changed. The producer stays usable, and a new transaction may succeed.
+    /// Whether something that the transaction depends on has changed. The producer stays usable, and a new transaction
+    /// may succeed.
     pub fn is_conflict(&self) -> bool {
-        matches!(self, Self::Conflict { .. } | Self::OffsetConflict { .. })
+        matches!(self, Self::Conflict { .. } | Self::OffsetConflict { .. } | Self::PartitionsAdded { .. })
     }
 
     /// Returns Kafka's protocol error code. For a response, use [`error_code_for`](Self::error_code_for).
@@ -210,7 +220,7 @@ impl StoreError {
                 kafka::NOT_LEADER_OR_FOLLOWER
             }
             Self::TooLarge { .. } => kafka::MESSAGE_TOO_LARGE,
-            Self::Conflict { .. } | Self::OffsetConflict { .. } => {
+            Self::Conflict { .. } | Self::OffsetConflict { .. } | Self::PartitionsAdded { .. } => {
                 CoordinatorError::TransactionAbortable.error_code()
             }
             Self::Unavailable(_) => kafka::COORDINATOR_NOT_AVAILABLE,
@@ -260,6 +270,7 @@ impl StoreError {
             Self::Coordinator(error) => coordinator_io_kind(error),
             Self::Conflict { .. }
             | Self::OffsetConflict { .. }
+            | Self::PartitionsAdded { .. }
             | Self::Unavailable(_)
             | Self::Unverified { .. }
             | Self::NotLeader(_)

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::thread;
 
-use redrive::TopicConfig;
+use redrive::{Producer, StoreError, Table, TopicConfig, Transaction};
 
 use super::commit_waits::replicated;
 use super::shop::{Shop, assert_conflict};
@@ -55,7 +55,7 @@ fn no_dirty_write_comes_between_the_records_of_a_large_transaction() -> Outcome 
         if is_large {
             shop.pad(&mut txn)?;
         }
-        Ok::<_, redrive::StoreError>(txn)
+        Ok::<_, StoreError>(txn)
     };
 
     for case in cases.repeat(4) {
@@ -252,8 +252,55 @@ fn concurrent_commits_of_the_same_keys_have_one_winner_for_all_of_them() -> Outc
         run(transactions.into_iter().map(|txn| txn.commit_async()).collect())?;
 
         let winners = table.iter()?.map(|record| Ok(record?.value().map(|value| value[0])));
-        let winners = winners.collect::<Result<BTreeSet<_>, redrive::StoreError>>()?;
+        let winners = winners.collect::<Result<BTreeSet<_>, StoreError>>()?;
         assert_eq!(winners.len(), 1, "{case} Replicated: {is_replicated}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_commit_whose_keys_may_have_moved_to_new_partitions_conflicts_and_wins_for_none() -> Outcome {
+    // The larger values make a large commit.
+    for (is_replicated, value_bytes) in [(false, 1), (false, 20_000), (true, 1)] {
+        let store = if is_replicated { in_memory().replicated() } else { in_memory() }.open(DIR)?;
+        let grow = |partitions| -> Outcome<Table> {
+            let topic = store.topic("prices", TopicConfig::partitions(partitions).compacted())?;
+            if is_replicated {
+                let all = store.broker().partitions();
+                all.iter().try_for_each(|partition| partition.become_leader(partitions))?;
+            }
+            Ok(topic.table()?)
+        };
+        let table = grow(1)?;
+        let producer = |id| match is_replicated {
+            true => replicated(&store, store.producer_async(id)),
+            false => store.producer(id),
+        };
+        let put_all = |producer: &Producer, value: u8| -> Outcome<Transaction> {
+            let mut txn = producer.begin()?;
+            (0..20_u8).try_for_each(|key| txn.put(&table, [key], vec![value; value_bytes]))?;
+            Ok(txn)
+        };
+        let commit = |txn: Transaction| match is_replicated {
+            true => replicated(&store, txn.commit_async()),
+            false => txn.commit(),
+        };
+        let winners = || -> Outcome<BTreeSet<u8>> {
+            (0..20_u8).map(|key| Ok(table.get([key])?.ok_or("no value")?[0])).collect()
+        };
+
+        let slow = producer("slow")?;
+        let outdated = put_all(&slow, 1)?;
+        grow(2)?;
+        commit(put_all(&producer("fast")?, 2)?)?;
+        let result = commit(outdated);
+        assert_eq!(winners()?, BTreeSet::from([2]), "replicated: {is_replicated}");
+        assert!(
+            result.is_err_and(|error| error.is_conflict() && error.to_string().contains("gained partitions"))
+        );
+
+        commit(put_all(&slow, 3)?)?;
+        assert_eq!(winners()?, BTreeSet::from([3]), "replicated: {is_replicated}");
     }
     Ok(())
 }

@@ -1,20 +1,31 @@
-//! A commit does not wait for the open transaction of a broker client.
+//! A commit waits neither for the open transaction of a broker client, nor for the replication of other partitions.
 
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Barrier};
 use std::task::Poll;
 use std::thread;
 
 use redrive::coordinator::InitProducerIdRequest;
 use redrive::store::Store;
-use redrive::{PartitionSet, TransactionVersion};
+use redrive::{PartitionSet, TopicConfig, TopicPartition, TransactionVersion};
 
 use super::support::{
-    COMMIT, Outcome, append_as_client, batch, clock, eventually, in_memory, poll_once, values, with_orders,
+    COMMIT, DIR, LARGE_COMMIT_BYTES, Outcome, append_as_client, batch, clock, eventually, in_memory,
+    poll_once, values, with_orders,
 };
 
 /// Raises every high watermark to the end of its log, as followers would.
 fn replicate(store: &Store) {
     for partition in store.broker().partitions() {
+        partition.set_high_watermark(partition.offsets().log_end_offset).expect("a leader");
+    }
+}
+
+/// Does so for all partitions but the first of `orders`.
+fn replicate_others(store: &Store) {
+    let stalled = TopicPartition::new("orders", 0);
+    for partition in store.broker().partitions().iter().filter(|one| *one.topic_partition() != stalled) {
         partition.set_high_watermark(partition.offsets().log_end_offset).expect("a leader");
     }
 }
@@ -76,4 +87,76 @@ fn a_commit_at_the_log_start_ends_although_a_transaction_with_deleted_records_is
         values(&orders, 0) == ["own"]
     });
     Ok(())
+}
+
+#[test]
+fn a_partition_that_is_not_replicated_holds_up_no_commit_in_the_other_partitions_of_its_topic() -> Outcome {
+    let store = in_memory().clock(clock()).replicated().open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(2))?;
+    store.broker().partitions().iter().try_for_each(|partition| partition.become_leader(1))?;
+    let stalled = orders.partition(0)?;
+
+    // This is more than a store without replicas appends before it waits for an acknowledgement.
+    let mut huge = replicated(&store, store.producer_async("huge"))?.begin()?;
+    (0..20).try_for_each(|_| huge.send(&orders, 0, "key", vec![b'x'; LARGE_COMMIT_BYTES]))?;
+    let mut small = replicated(&store, store.producer_async("small"))?.begin()?;
+    small.send(&orders, 1, "key", "small")?;
+
+    let huge = huge.commit_async();
+    eventually(|| {
+        replicate_others(&store);
+        stalled.offsets().log_end_offset.0 > 0
+    });
+    let mut small = pin!(small.commit_async());
+    eventually(|| {
+        replicate_others(&store);
+        poll_once(small.as_mut()).is_ready()
+    });
+    assert_eq!(values(&orders, 1), ["small"]);
+    Ok(replicated(&store, huge)?)
+}
+
+#[test]
+fn an_append_that_is_not_replicated_holds_up_no_commit_in_the_other_partitions_of_its_topic() -> Outcome {
+    // An append takes a claim only while a commit has one, so a commit is paused in its append to another topic.
+    let pause = Arc::new((AtomicBool::new(false), Barrier::new(2)));
+    let in_append = Arc::clone(&pause);
+    let pause_once = move |partition: &TopicPartition| {
+        if &*partition.topic == "other" && !in_append.0.swap(true, Ordering::SeqCst) {
+            in_append.1.wait();
+        }
+    };
+    let store = in_memory().clock(clock()).replicated().on_append(pause_once).open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(2))?;
+    let other = store.topic("other", TopicConfig::partitions(1))?;
+    store.broker().partitions().iter().try_for_each(|partition| partition.become_leader(1))?;
+    let stalled = orders.partition(0)?;
+    let mut paused = replicated(&store, store.producer_async("paused"))?.begin()?;
+    paused.send(&other, 0, "key", "paused")?;
+    let mut small = replicated(&store, store.producer_async("small"))?.begin()?;
+    small.send(&orders, 1, "key", "small")?;
+
+    let paused = thread::spawn(move || paused.commit());
+    eventually(|| {
+        replicate_others(&store);
+        pause.0.load(Ordering::SeqCst)
+    });
+    let topic = orders.clone();
+    let append = thread::spawn(move || topic.append(0, "key", "stalled"));
+    eventually(|| stalled.offsets().log_end_offset.0 > 0);
+    pause.1.wait();
+
+    let mut small = pin!(small.commit_async());
+    eventually(|| {
+        replicate_others(&store);
+        poll_once(small.as_mut()).is_ready()
+    });
+    assert_eq!(values(&orders, 1), ["small"]);
+
+    eventually(|| {
+        replicate(&store);
+        append.is_finished() && paused.is_finished()
+    });
+    append.join().expect("no panic")?;
+    Ok(paused.join().expect("no panic")?)
 }

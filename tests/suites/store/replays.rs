@@ -153,3 +153,27 @@ fn a_servers_partitions_count_as_whole_while_it_runs_but_not_without_its_state_f
     assert!(matches!(cause(redrive::replay(&path)?.run_offsets()), Error::NeedsRecovery { .. }));
     Ok(())
 }
+
+#[test]
+fn the_directories_of_all_releases_are_replayed_whole_unless_a_server_was_killed() -> Outcome {
+    let mut replayed = 0;
+    for release in fs::read_dir(fixtures())? {
+        let release = release?;
+        if !release.file_name().as_encoded_bytes().starts_with(b"released-") {
+            continue;
+        }
+        for dir in fs::read_dir(release.path())? {
+            let dir = dir?.path();
+            let has = |topic| dir.join(format!("{topic}-0")).exists();
+            if has(STATE) && !dir.ends_with("server-killed") {
+                let replay = redrive::replay(&dir)?;
+                let explain = |error| format!("{}: {error}", dir.display());
+                assert!(replay.run().map_err(explain)?.is_complete());
+                assert!(!has(OFFSETS) || replay.run_offsets().map_err(explain)?.is_complete());
+                replayed += 1;
+            }
+        }
+    }
+    assert!(replayed >= 20, "only {replayed} directories were found");
+    Ok(())
+}

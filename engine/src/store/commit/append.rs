@@ -7,20 +7,20 @@
 use std::collections::VecDeque;
 
 use super::admission::Claim;
-use super::buffer::{Placed, Write};
+use super::buffer::{LARGE_BYTES, Placed, Write};
 use crate::batch::increment_sequence;
 use crate::coordinator::ProducerIdAndEpoch;
 use crate::log::{AppendInfo, Verified};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::store::error::Result;
+use crate::store::error::{Result, StoreError};
 use crate::store::task::yield_now;
 use crate::store::topic::leader_writes::Ack;
 use crate::store::topic::partition::{FirstOffset, Partition, Role};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// The most bytes that a transaction appends before it waits for an acknowledgement. This bounds how long it can delay
-/// the syncs of other writers.
+/// The most bytes that a transaction without replicas appends before it waits for an acknowledgement. This bounds how
+/// long it can delay the syncs of other writers.
 const UNACKNOWLEDGED_BYTES_MAX: Threshold<usize> = Threshold::new(4 << 20, &[0, 300]);
 
 /// Who syncs the records.
@@ -75,10 +75,17 @@ pub(crate) struct AppendedRecords {
     pub(crate) result: Result<()>,
 }
 
+impl AppendedRecords {
+    /// The result for a commit that must abort before its first append.
+    pub(crate) fn none(error: StoreError) -> Self {
+        Self { placed: Placed::new(), written: Vec::new(), result: Err(error) }
+    }
+}
+
 /// Appends and frees the record batches. Waits for each appended batch as `sync_by` says, also after an error.
 ///
 /// Each item of `writes` has one partition's records, and the proof that they belong to an open transaction.
-/// `claim` is released after the last append.
+/// A replicated commit passes its `claim`, which is released after the last append, and before the first wait.
 pub(crate) async fn append_records(
     producer: ProducerIdAndEpoch,
     writes: impl Iterator<Item = (&mut Write, Verified)>,
@@ -122,6 +129,15 @@ pub(crate) async fn append_records(
                     unsettled.push_back(append);
                 }
                 Err(error) => result = Err(error),
+            }
+
+            // An acknowledgement may never come, and the claim would then hold up the topic's healthy partitions. A
+            // small commit does not even yield, because the other commits would only queue up behind its claim.
+            if claim.is_some() {
+                if unsettled_bytes >= LARGE_BYTES.get() {
+                    yield_now().await;
+                }
+                continue;
             }
 
             // Wait for the oldest appends until the rest are within the limit. If this thread syncs, one sync covers

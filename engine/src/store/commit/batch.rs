@@ -373,6 +373,7 @@ impl<'a> CommitBatch<'a> {
     ) -> Result<OrderedTransaction> {
         for write in writes {
             write.partition.check_writable()?;
+            write.check_partitioning()?;
         }
 
         let Requests { coordinator, principal, .. } = self.requests;

@@ -21,6 +21,7 @@ use crate::log::validate::{AppendRejection, RecordRejection, RejectedRecord};
 use crate::log::{AppendError, LogConfig};
 use crate::machine::crc::crc32c;
 use crate::store::error::{Result, StoreError};
+use crate::store::topic::catalog::TopicState;
 use crate::store::topic::partition::Partition;
 use crate::threshold::Threshold;
 
@@ -38,6 +39,9 @@ const TRANSACTIONAL: i16 = 0x10;
 /// of its whole batch. Even so, the headers and index entries add less than 1 %. Compressed batches stay large, since
 /// small ones compress worse.
 const BATCH_BYTES: Threshold<usize> = Threshold::new(8 << 10, &[1, 120]);
+/// A transaction of this size appends its own records, so that it neither fills the journal nor delays the commits
+/// on other topics.
+pub(super) const LARGE_BYTES: Threshold<usize> = Threshold::new(256 << 10, &[150, 600]);
 
 /// Where a commit's records were appended: a partition and an offset range for each [`AppendBuffer`].
 pub(crate) type Placed = Vec<(Partition, Range<i64>)>;
@@ -50,6 +54,15 @@ pub(crate) struct Write {
     config: Arc<LogConfig>,
     /// The buffers, in their order.
     pub(crate) buffers: Vec<AppendBuffer>,
+    /// Set by the first key that a table has sent here, and that the transaction has not read.
+    pub(crate) partitioning: Option<Partitioning>,
+}
+
+/// The partition count by which a key's partition was chosen.
+#[derive(Debug)]
+pub(crate) struct Partitioning {
+    pub(crate) topic: Arc<TopicState>,
+    pub(crate) partitions: i32,
 }
 
 /// Consecutive batches that are appended with one write.
@@ -114,7 +127,18 @@ pub(crate) fn partition_set(writes: &[Write]) -> PartitionSet {
 
 impl Write {
     pub(crate) fn new(partition: Partition) -> Self {
-        Self { config: partition.0.config.load_full(), partition, buffers: Vec::new() }
+        Self { config: partition.0.config.load_full(), partition, buffers: Vec::new(), partitioning: None }
+    }
+
+    /// Fails if keys may belong to other partitions by now. A commit that has written them there would win for those
+    /// keys although it is earlier, and lose for the keys that have not moved.
+    pub(crate) fn check_partitioning(&self) -> Result<()> {
+        match &self.partitioning {
+            Some(Partitioning { topic, partitions }) if topic.config.read().partitions != *partitions => {
+                Err(StoreError::PartitionsAdded { topic: topic.name.clone() })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Fails for a record that no batch can hold.

@@ -37,11 +37,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::admission::{Access, Claim, Topics};
-use super::append::{PartitionPresence, SyncBy, append_records};
+use super::append::{AppendedRecords, PartitionPresence, SyncBy, append_records};
 use super::batch::{
     BegunCommit, CommitBatch, CommitVerdict, NewCommit, OngoingResult, RefusedCommit, Submission,
 };
-use super::buffer::{Placed, Write, partition_set};
+use super::buffer::{LARGE_BYTES, Placed, Write, partition_set};
 use super::gate::Pass;
 use super::own_writes::Writes;
 use super::queue::{CallMode, CommitQueue, ReadCheck};
@@ -59,11 +59,7 @@ use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
 use crate::store::producer::holder::Holder;
 use crate::store::producer::requests::{ATTEMPTS, is_fenced, renew, until_idle, with_retries};
-use crate::threshold::Threshold;
 use crate::types::Offset;
-
-/// A transaction of this size appends its own records, so that it neither fills the journal nor delays other commits.
-const LARGE_BYTES: Threshold<usize> = Threshold::new(256 << 10, &[150, 600]);
 
 /// The contents of a transaction.
 #[derive(Debug, Default)]
@@ -306,8 +302,16 @@ async fn commit_replicated(
     // Step 2. Even a small commit appends partition by partition, so only a claim keeps its records together. The claim
     // ends with the last append, and so commits still overlap their waits for replication.
     let claim = queue.admission.claim(Access::Exclusive, topics).await;
-    let writes = commit.writes.iter_mut().zip(guards);
-    let appended = append_records(producer, writes, SyncBy::GroupCommit, Some(claim)).await;
+    let appended = match commit.writes.iter().try_for_each(Write::check_partitioning) {
+        Ok(()) => {
+            let writes = commit.writes.iter_mut().zip(guards);
+            append_records(producer, writes, SyncBy::GroupCommit, Some(claim)).await
+        }
+        Err(conflict) => {
+            drop(claim);
+            AppendedRecords::none(conflict)
+        }
+    };
     // The positions are now in the log, where a deletion of their topic finds them. So let such a deletion proceed. It
     // must not have to wait for the caller's marker transport.
     drop(passes);

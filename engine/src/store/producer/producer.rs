@@ -16,7 +16,7 @@ use crate::batch::NewRecord;
 use crate::coordinator::{ProducerIdAndEpoch, TransactionVersion};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::store::commit::Buffered;
-use crate::store::commit::buffer::{Placed, Write, size_bound};
+use crate::store::commit::buffer::{Partitioning, Placed, Write, size_bound};
 use crate::store::commit::gate::{CommitGate, Pass};
 use crate::store::commit::queue::CallMode;
 use crate::store::engine::SharedEngine;
@@ -26,6 +26,7 @@ use crate::store::table::Table;
 use crate::store::task::{block_on, oneshot};
 use crate::store::topic::Topic;
 use crate::store::topic::partition::Partition;
+use crate::store::topic::partitioner::partition_for;
 use crate::transaction_log::STRING_BYTES_MAX;
 use crate::types::TopicPartition;
 
@@ -140,6 +141,9 @@ impl Transaction {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
+    /// If the topic gains partitions before the commit, that fails with a [conflict](StoreError::PartitionsAdded), unless
+    /// the transaction has [read](Self::get) the key.
+    ///
     /// # Errors
     /// Those of [`send`](Self::send).
     pub fn put(&mut self, table: &Table, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<()> {
@@ -155,7 +159,19 @@ impl Transaction {
         table.engine().context().check_process()?;
         let topic = Topic { engine: Arc::clone(table.engine()), state: Arc::clone(table.topic()) };
         let record = NewRecord { key: Some(key), value, ..NewRecord::default() };
-        self.send_record(&topic, topic.partition_for(key), &record)
+        let partitions = topic.partition_count();
+        let partition = topic.partition(partition_for(key, partitions))?;
+        let serial = partition.0.serial;
+        self.send_to(&topic, partition, &record)?;
+
+        // The commit checks a key that was read in all partitions, so only an unread key depends on the count.
+        let Buffered { writes, reads, .. } = &mut self.buffered;
+        let table_reads = reads.as_ref().and_then(|reads| reads.tables.get(&topic.state.serial));
+        if !table_reads.is_some_and(|table_reads| table_reads.keys.contains_key(key)) {
+            let write = writes.get_mut(&serial).expect("the record was added");
+            write.partitioning.get_or_insert(Partitioning { topic: topic.state, partitions });
+        }
+        Ok(())
     }
 
     /// Adds a record with the current time. The commit accepts every record that was added.
@@ -183,7 +199,10 @@ impl Transaction {
 
     /// Like [`send`](Self::send), with headers, a null key or a timestamp. A timestamp of 0 or less means now.
     pub fn send_record(&mut self, topic: &Topic, partition: i32, record: &NewRecord<'_>) -> Result<()> {
-        let partition = topic.partition(partition)?;
+        self.send_to(topic, topic.partition(partition)?, record)
+    }
+
+    fn send_to(&mut self, topic: &Topic, partition: Partition, record: &NewRecord<'_>) -> Result<()> {
         if !Arc::ptr_eq(&topic.engine, &self.producer.engine) {
             return Err(StoreError::invalid_name(
                 topic.name(),

@@ -59,8 +59,8 @@ impl Transaction {
     /// If the transaction reads a key from one partition and sends it to another, the record gets a timestamp that
     /// makes it the [newest](Table#keys-in-several-partitions). That needs the default `CreateTime`, and a record
     /// without a timestamp of its own. A key that is sent without being read is not checked. So if writers send one key
-    /// to different partitions, or partitions are added before the commit, read the key first. Without that read, the
-    /// time of each `send` decides which record is the newest, not the order of the commits.
+    /// to different partitions, read the key first. Without that read, the time of each `send` decides which record is
+    /// the newest, not the order of the commits.
     ///
     /// A commit does not wait until retention is durable. After a crash, an expired key that it found absent can be
     /// back until retention runs again.
@@ -70,8 +70,7 @@ impl Transaction {
     ///   which includes the table's scan of new records, and a sync if an append to the topic is in flight. While a
     ///   client has a transaction open in the topic, it also includes a read of the log from that transaction on.
     /// - The commit waits for [`Topic::delete_records`], and for commits of 256 KiB or more, on its topics. Later
-    ///   operations of those two kinds wait for the commit, so a steady stream of readers makes them run one at a time.
-    ///   If the commit itself has 256 KiB or more, all other commits on its topics wait for it.
+    ///   operations of those two kinds wait for the commit.
     /// - Each key counts against `buffer.memory`, with 192 bytes more.
     ///
     /// # Errors

@@ -53,7 +53,8 @@ impl Topic {
         let partition = write.partition.clone();
         let role = partition.role();
         let batch = seal_without_producer(&mut write);
-        let (_claim, roles) = self.admit_append()?;
+        // The append gives these up once it is in the log. A wait for replication must not hold up other commits.
+        let admitted = self.admit_append()?;
 
         // A small batch becomes durable with a flush of the journal. A large one, or any batch in a store without a
         // journal, waits for the log's own acknowledgement.
@@ -61,7 +62,7 @@ impl Topic {
         let offset = match journal {
             Some(journal) => {
                 let offset = partition.queue_built(batch, now_ms)?.last_offset;
-                drop(roles);
+                drop(admitted);
                 context.stop_on(journal.flush())?;
                 // Raise the high watermark over the record, and wake the readers.
                 partition.confirm(offset.next());
@@ -70,7 +71,7 @@ impl Topic {
             }
             None => {
                 let ack = partition.append_admitted(batch, Verified::Exclusive)?;
-                drop(roles);
+                drop(admitted);
                 block_on(ack)?.last_offset
             }
         };
