@@ -8,6 +8,7 @@
 //! beyond the lifetime of the log. Each open, health check and close of that log tries again. Another process cannot know,
 //! so the errors advise a reboot.
 
+use std::fmt::Display;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,7 +27,8 @@ static HAS_EVER_OWED: AtomicBool = AtomicBool::new(false);
 enum Debtor {
     /// One of its segments. Unlike a path, that is the same however the directory is reached, and differs between storages.
     File(FileId),
-    /// Its directory, if the storage has no identities for files.
+    /// Its directory, if the storage has no identities for files. Another such storage that has the same path may take the
+    /// debt for its own.
     Directory(PathBuf),
 }
 
@@ -45,7 +47,7 @@ impl Debtor {
     "{failure} (that could not be recorded for recovery, so restart the machine before another process opens the directory: \
      cannot create {SYNC_FAILED}: {marker_error})"
 )]
-struct Unrecorded {
+pub(crate) struct Unrecorded {
     failure: String,
     marker_error: io::Error,
 }
@@ -64,10 +66,19 @@ pub(crate) fn record(storage: &dyn Storage, directory: &Path, segment: Option<Fi
 
 /// Adds the advice to reboot to the `failure` of a sync whose marker could not be created.
 pub(crate) fn with_advice(failure: io::Error, marker_error: io::Error) -> io::Error {
-    if failure.get_ref().is_some_and(|cause| cause.is::<Unrecorded>()) {
+    if has_advice(&failure) {
         return failure;
     }
-    io::Error::new(failure.kind(), Unrecorded { failure: failure.to_string(), marker_error })
+    io::Error::new(failure.kind(), advise(&failure, marker_error))
+}
+
+/// The text of a `failure` with the advice to reboot.
+pub(crate) fn advise(failure: &dyn Display, marker_error: io::Error) -> Unrecorded {
+    Unrecorded { failure: failure.to_string(), marker_error }
+}
+
+pub(crate) fn has_advice(failure: &io::Error) -> bool {
+    failure.get_ref().is_some_and(|cause| cause.is::<Unrecorded>())
 }
 
 /// Whether the log that has this `segment` owes its marker.

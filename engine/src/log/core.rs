@@ -32,6 +32,7 @@ use crate::io::{Storage, failed_syncs, note_commit};
 use crate::journal::JournaledLog;
 use crate::machine::sync::{ArcSwap, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock};
 use crate::segment::SegmentFileKind;
+use crate::segment::segment::Segment;
 use crate::types::{Offset, TopicPartition};
 
 /// The ways in which a log gives disk space back sooner than its Kafka settings would. By default there are none.
@@ -326,15 +327,29 @@ impl Core {
     /// If the sync of a segment has failed, call this before releasing the sync lock. The kernel reports the failure
     /// only once, so another thread's sync of that file would seem to succeed.
     pub(super) fn fail(&self, error: &Error) {
-        if !error.is_failed_sync() {
+        // An owed sync of the directory fails the change that follows it, and the error then names that change.
+        if !error.is_failed_sync() && !self.storage.has_failed() {
             return self.poison(error);
         }
-        // A segment records its own failures, but the sync may be that of the directory or a small file. If the marker
-        // cannot be created, the owner's health check and close say so.
+        // A segment records its own failures, but the sync may be that of the directory or a small file.
         let view = self.view.load_full();
         let active = view.segments.last().and_then(|active| active.file_id());
-        let _ = failed_syncs::record(&*self.storage, &view.directory, active);
-        self.poison_and_stop_syncs(error);
+        let mut cause = Poison::from(error);
+        let has_advice = matches!(error, Error::Io { source, .. } if failed_syncs::has_advice(source));
+        if let Err(marker_error) = failed_syncs::record(&*self.storage, &view.directory, active)
+            && !has_advice
+        {
+            cause.reason = failed_syncs::advise(error, marker_error).to_string().into();
+        }
+        self.poison_and_stop_syncs(cause);
+    }
+
+    /// [Syncs](Segment::sync_before_handover) `segments` before another log opens their files.
+    pub(super) fn hand_over(&self, _: &Syncing<'_>, segments: &[Arc<Segment>]) {
+        for segment in segments {
+            // The kernel reports a failure only once, so no later sync of this log may count.
+            let _ = segment.sync_before_handover().inspect_err(|error| self.fail_unless_transient(error));
+        }
     }
 
     /// Like [`fail`](Self::fail), but only logs a transient error, such as a lack of descriptors, after which the

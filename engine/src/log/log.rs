@@ -668,14 +668,8 @@ impl Log {
         let mut writer = self.lock();
         *self.deferred_snapshot.lock() = None;
         let syncing = self.core.lock_syncs();
-        let view = self.core.view.load_full();
-        view.segments.iter().for_each(|segment| load_indexes(segment));
-        if !self.core.storage.is_revoked() {
-            self.empty_buffers();
-            // A roll may have trimmed the segment that ends at the recovery point.
-            let unflushed = view.segments_from(Offset(self.recovery_point().0 - 1));
-            unflushed.iter().for_each(|segment| segment.sync_before_handover());
-        }
+        self.core.view.load_full().segments.iter().for_each(|segment| load_indexes(segment));
+        self.hand_over_unflushed(&syncing);
         self.revoke_writes();
         self.core.poison_and_stop_syncs("the log was reopened");
         writer.active = None;
@@ -686,8 +680,19 @@ impl Log {
         self.core.notify();
     }
 
+    /// Syncs the segments that another log may have to recover, unless one has already taken them over.
+    fn hand_over_unflushed(&self, syncing: &Syncing<'_>) {
+        if self.core.storage.is_revoked() {
+            return;
+        }
+        self.empty_buffers();
+        // A roll may have trimmed the segment that ends at the recovery point.
+        let view = self.core.view.load_full();
+        self.core.hand_over(syncing, view.segments_from(Offset(self.recovery_point().0 - 1)));
+    }
+
     /// Creates the [marker of a failed sync](crate::io::failed_syncs), if an earlier attempt has failed.
-    fn create_owed_marker(&self) -> Result<(), Error> {
+    pub(crate) fn create_owed_marker(&self) -> Result<(), Error> {
         if self.is_deleted() {
             return Ok(());
         }
@@ -742,6 +747,8 @@ impl Drop for Log {
         // A `LogView` can outlive the log.
         self.empty_buffers();
         if self.core.is_poisoned() {
+            self.hand_over_unflushed(&self.core.lock_syncs());
+            self.core.notify();
             // The syncer may keep the core alive, which must not block reopening the log.
             self.core.owner.lock().take();
         }

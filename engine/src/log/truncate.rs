@@ -195,8 +195,8 @@ impl Log {
         let newest_first: Vec<_> = segments[last + 1..].iter().rev().cloned().collect();
         writer.active = None;
         // After a failure, a reopen finds the remaining ones again, while a reader may still have their handles.
-        let hand_over = || newest_first.iter().for_each(|segment| segment.sync_before_handover());
-        writer.delete_in_order(&self.core.storage, &newest_first, now_ms).inspect_err(|_| hand_over())?;
+        let deleted = writer.delete_in_order(&self.core.storage, &newest_first, now_ms);
+        deleted.inspect_err(|_| self.core.hand_over(syncing, &newest_first))?;
         let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));
         writer.active = Some(SegmentWriter::resume(Arc::clone(&segments[last]), config, now_ms)?);
         Ok(())

@@ -109,7 +109,7 @@ impl Logs {
 
     fn open_with(path: &Path, options: LogsOptions) -> Result<Self, Error> {
         let cleaner = Jobs::new_cleaner(&options.cleaner)?;
-        let files = FileCache::new(Arc::new(FileSystem), FileCache::default_limit());
+        let files = FileCache::shared(Arc::new(FileSystem));
         let storage = options.storage.clone().unwrap_or_else(|| Arc::new(files.clone()));
 
         let mut suspected_losses = Vec::new();
@@ -121,14 +121,8 @@ impl Logs {
             opened = options.open_root(&storage, path, &mut suspected_losses);
         }
 
-        let new_partitions = 0;
-        let root = opened.map_err(|error| {
-            if error.is_disk_full() {
-                shortage::explain(&*storage, path, new_partitions, &error)
-            } else {
-                error
-            }
-        })?;
+        let mut root = opened.map_err(|error| shortage::explain_if_full(&*storage, path, error))?;
+        shortage::explain_each_if_full(&*storage, path, root.failed.values_mut());
         let is_full = was_full || reserve::fill(&root).is_err_and(|error| error.is_disk_full());
 
         let jobs = Jobs::start(root, cleaner, &options.cleaner)?;
@@ -183,7 +177,9 @@ impl Logs {
             created
         };
         let log = match was_full {
-            Some(was_full) => jobs.despite_full_disk(was_full, create),
+            Some(was_full) => jobs
+                .despite_full_disk(was_full, create)
+                .map_err(|error| shortage::explain_if_full(&*jobs.root.storage, jobs.root.path(), error)),
             None => jobs.beside_reserve(create),
         };
         self.warn_of_small_cache();

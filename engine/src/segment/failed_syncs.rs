@@ -60,12 +60,13 @@ impl Segment {
     /// Syncs what was written through this segment's handles, before another log opens its files. A
     /// [`FileCache`](crate::io::FileCache) would otherwise sync them whenever it closes them. The new log would not learn of
     /// a failure there, and its own sync would seem to succeed.
-    pub(crate) fn sync_before_handover(&self) {
-        // The failures are recorded for the new log's recovery.
-        let _ = self.sync_written();
+    pub(crate) fn sync_before_handover(&self) -> Result<(), Error> {
+        // Every file is tried, because none may keep unsynced writes.
+        let mut synced = self.sync_written();
         let indexes = self.files.lock().open_and_unsynced(&self.location());
         for index in indexes {
-            let _ = index.sync().map_err(|error| self.note_if_failed_sync(error));
+            synced = synced.and(index.sync().map_err(|error| self.note_if_failed_sync(error)));
         }
+        synced
     }
 }

@@ -26,6 +26,8 @@ use crate::machine::sync::{AtomicBool, AtomicU8, AtomicU64, Mutex, OnceLock, RwL
 /// The number of turns for which an idle file with unsynced writes stays open. It is higher than the one turn for other
 /// files, because closing such a file costs a sync.
 const DIRTY_TURNS: u8 = 4;
+/// Pools that differ by no more files than this close their own. Two equal ones would otherwise keep closing each other's.
+const FAIR_DIFFERENCE: usize = 2;
 
 static DEFAULT_POOLS: SharedPools<Pool> = SharedPools::new();
 
@@ -412,14 +414,27 @@ impl Pool {
         open.values().for_each(|slot| _ = self.try_close(slot));
     }
 
+    /// The other pools whose files count toward the limit.
+    fn others(&self) -> Vec<Arc<Self>> {
+        let mut pools = if self.shares_limit { DEFAULT_POOLS.all() } else { Vec::new() };
+        pools.retain(|other| !std::ptr::eq(&**other, self));
+        pools
+    }
+
+    /// The files that this pool can count on, however many the others want.
+    pub(super) fn share(&self) -> usize {
+        let busy_others = self.others().iter().filter(|other| other.open_files() > 0).count();
+        self.limit / (1 + busy_others)
+    }
+
     /// Closes files until one more fits within the limit, or until all that remain are in use.
     fn make_space(&self) {
-        let sharing = if self.shares_limit { DEFAULT_POOLS.all() } else { Vec::new() };
-        let pools =
-            || sharing.iter().map(|pool| &**pool).filter(|other| !std::ptr::eq(*other, self)).chain([self]);
-        while pools().map(Self::open_files).sum::<usize>() >= self.limit {
+        let others = self.others();
+        while self.open_files() + others.iter().map(|other| other.open_files()).sum::<usize>() >= self.limit {
             // The largest pool gives way, so that the first cannot keep a later one from its share.
-            let has_closed_file = pools().max_by_key(|pool| pool.open_files()).is_some_and(Self::evict);
+            let largest = others.iter().max_by_key(|other| other.open_files());
+            let larger = largest.filter(|other| other.open_files() > self.open_files() + FAIR_DIFFERENCE);
+            let has_closed_file = larger.is_some_and(|other| other.evict()) || self.evict();
             if !has_closed_file {
                 break;
             }

@@ -1,4 +1,4 @@
-//! The caches that have the default limit share it, because it stands for the descriptors of the whole process.
+//! The default caches share one limit, because it stands for the descriptors of the whole process.
 
 use std::sync::{Arc, Weak};
 

@@ -47,11 +47,16 @@ pub struct FileCache {
 }
 
 impl FileCache {
-    /// Keeps at most `max_open` writable files of `storage` open. Clones share the limit. So do all caches of the process
-    /// that have the [default limit](Self::default_limit).
+    /// Keeps at most `max_open` writable files of `storage` open. Clones share the limit.
     pub fn new(storage: Arc<dyn Storage>, max_open: NonZero<usize>) -> Self {
-        let shares_limit = max_open == Self::default_limit();
+        let shares_limit = false;
         Self { pool: Pool::new(storage, max_open.get(), shares_limit) }
+    }
+
+    /// The default cache of a store or of `Logs`. All those of a process share the [default limit](Self::default_limit).
+    pub(crate) fn shared(storage: Arc<dyn Storage>) -> Self {
+        let shares_limit = true;
+        Self { pool: Pool::new(storage, Self::default_limit().get(), shares_limit) }
     }
 
     /// Half of the process's descriptor limit (`ulimit -n`), and at most 16,384.
@@ -72,7 +77,7 @@ impl FileCache {
 
     /// Warns, once, if so many partitions are open that an append usually has to close another one's file, and so to sync it.
     pub(crate) fn warn_if_outgrown(&self, partitions: usize) {
-        let limit = self.pool.limit;
+        let limit = self.pool.share();
         if partitions > limit && !self.pool.has_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 partitions,

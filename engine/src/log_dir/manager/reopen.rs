@@ -39,6 +39,8 @@ impl LogManager {
             Some(log) if Arc::ptr_eq(&log, &old) => {}
             other => return Ok(other),
         }
+        // The old log still knows the segments that a failed truncation has removed.
+        old.create_owed_marker()?;
 
         // The log is opened at the log start offset that a crash would leave, so that its producer state is rebuilt
         // from there. It is raised to `start` afterwards, which is capped because records after the recovery point may

@@ -3,6 +3,8 @@
 //! The [reserve](super::reserve) covers only the usual recovery. It has one inode, and no room for a copy of a segment or for
 //! the records that a power loss has left only in the journal.
 
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
@@ -11,17 +13,21 @@ use nix::sys::statvfs::statvfs;
 use super::offset_checkpoints::read_checkpoint;
 use super::reserve;
 use crate::error::Error;
-use crate::io::{Entry, EntryKind, SYNC_FAILED, Storage};
+use crate::io::{Entry, EntryKind, SYNC_FAILED, Storage, failed_syncs};
 use crate::journal::is_journal_file;
 use crate::log_dir::files::directory_name::DirectoryName;
 use crate::log_dir::files::layout::RECOVERY_POINTS;
-use crate::segment::{SegmentFileKind, SegmentFileName};
+use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
 
 /// The files that a partition may gain in an open: indexes, a snapshot, the manifest and its witness, and small state files.
 const PARTITION_INODES: u64 = 8;
 /// The checkpoints, the journal, the settings and their temporary files.
 const DIRECTORY_INODES: u64 = 32;
+/// The three indexes and the producer snapshot of a segment.
+const SEGMENT_INODES: u64 = 4;
+/// The least space that a file takes.
+const BLOCK_BYTES: u64 = 4096;
 /// Each 4 KiB of batches has 20 bytes of index entries by default.
 const BYTES_PER_INDEX_BYTE: u64 = 128;
 
@@ -42,6 +48,7 @@ impl Shortage {
 }
 
 /// An upper bound of what an open adds to a directory.
+#[derive(Clone, Copy)]
 struct Needs {
     bytes: u64,
     inodes: u64,
@@ -50,7 +57,29 @@ struct Needs {
 /// Returns the error for an open of `root` that has failed with `cause`, because the disk or quota is full. The open creates
 /// up to `new_partitions`.
 pub(crate) fn explain(storage: &dyn Storage, root: &Path, new_partitions: u64, cause: &Error) -> Error {
-    let Needs { bytes, inodes } = estimate(storage, root, new_partitions);
+    describe(root, estimate(storage, root, new_partitions), cause)
+}
+
+/// Like [`explain`], for an open that creates no partition. It returns any other `error` as it is.
+pub(crate) fn explain_if_full(storage: &dyn Storage, root: &Path, mut error: Error) -> Error {
+    explain_each_if_full(storage, root, [&mut error]);
+    error
+}
+
+/// Like [`explain_if_full`], but lists the directory only once for all `errors`.
+pub(crate) fn explain_each_if_full<'e>(
+    storage: &dyn Storage,
+    root: &Path,
+    errors: impl IntoIterator<Item = &'e mut Error>,
+) {
+    let new_partitions = 0;
+    let needs = LazyCell::new(|| estimate(storage, root, new_partitions));
+    for error in errors.into_iter().filter(|error| error.is_disk_full()) {
+        *error = describe(root, *needs, error);
+    }
+}
+
+fn describe(root: &Path, Needs { bytes, inodes }: Needs, cause: &Error) -> Error {
     let kib = bytes.div_ceil(1024);
 
     // The directory itself may not have fitted. A file system without a fixed number of inodes reports a total of 0.
@@ -67,7 +96,11 @@ pub(crate) fn explain(storage: &dyn Storage, root: &Path, new_partitions: u64, c
                 "its file system lacks space and inodes, and the open needs up to {kib} KiB and {inodes} inodes"
             )
         }
-        (_, false, _) => format!("its file system lacks space, and the open needs up to {kib} KiB"),
+        (_, false, false) => format!("its file system lacks space, and the open needs up to {kib} KiB"),
+        // Space was freed meanwhile, or the file system counts some that it cannot give out.
+        (_, false, true) => format!(
+            "its file system lacks space, and the open needs up to {kib} KiB more than it has now, although it shows that much as free"
+        ),
     };
     let remedy = if is_quota {
         "raise the quota, or remove files outside this directory"
@@ -84,6 +117,7 @@ fn estimate(storage: &dyn Storage, root: &Path, new_partitions: u64) -> Needs {
     let recovery_points = read_checkpoint(storage, &root.join(RECOVERY_POINTS)).unwrap_or_default();
     let mut partitions = new_partitions;
     let mut bytes = 0;
+    let mut inodes = DIRECTORY_INODES;
     for entry in storage.list(root).unwrap_or_default() {
         let path = root.join(&entry.name);
         match (entry.kind, entry.name.to_str().and_then(DirectoryName::parse)) {
@@ -91,7 +125,9 @@ fn estimate(storage: &dyn Storage, root: &Path, new_partitions: u64) -> Needs {
             (EntryKind::File { len }, _) if is_journal_file(&path) => bytes += len,
             (EntryKind::Directory, Some(name)) => {
                 let recovery_point = recovery_points.get(&name.topic_partition).copied().unwrap_or_default();
-                bytes += recovery_bytes(&storage.list(&path).unwrap_or_default(), recovery_point);
+                let needs = recovery_needs(storage, &path, recovery_point);
+                bytes += needs.bytes;
+                inodes += needs.inodes;
                 partitions += 1;
             }
             _ => {}
@@ -100,13 +136,14 @@ fn estimate(storage: &dyn Storage, root: &Path, new_partitions: u64) -> Needs {
 
     // `Logs` takes no appends until the reserve fits again, beside what recovery has taken from it.
     bytes += 2 * reserve::recovery_margin(partitions);
-    Needs { bytes, inodes: DIRECTORY_INODES + PARTITION_INODES * partitions }
+    Needs { bytes, inodes: inodes + PARTITION_INODES * partitions }
 }
 
-/// The bytes that the recovery of a partition with these files may write, besides its small files.
-fn recovery_bytes(entries: &[Entry], recovery_point: Offset) -> u64 {
+/// What the recovery of the partition in `directory` may add, besides its small files and its last segment's inodes.
+fn recovery_needs(storage: &dyn Storage, directory: &Path, recovery_point: Offset) -> Needs {
+    let entries = storage.list(directory).unwrap_or_default();
     let files_of = |kind| {
-        entries.iter().filter_map(move |entry| {
+        entries.iter().filter_map(move |entry: &Entry| {
             let EntryKind::File { len } = entry.kind else { return None };
             let name = SegmentFileName::parse(entry.name.to_str()?)?;
             (name.kind == kind).then_some((name.offset, len))
@@ -114,11 +151,28 @@ fn recovery_bytes(entries: &[Entry], recovery_point: Offset) -> u64 {
     };
     let base_offsets = files_of(SegmentFileKind::Log).map(|(base, _)| base);
     let first_unclean = base_offsets.filter(|base| *base <= recovery_point).max().unwrap_or_default();
-    let unclean = files_of(SegmentFileKind::Log).filter(|(base, _)| *base >= first_unclean);
-    let unclean_bytes: u64 = unclean.map(|(_, len)| len).sum();
+    let unclean = || files_of(SegmentFileKind::Log).filter(|(base, _)| *base >= first_unclean);
 
-    let has_failed_sync = entries.iter().any(|entry| entry.name == SYNC_FAILED);
-    let copied_bytes = if has_failed_sync { unclean_bytes } else { 0 };
+    // Recovery indexes the unclean segments again, and any other that lacks an index. Each gets a producer snapshot.
+    let indexed = [SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex]
+        .map(|kind| BTreeSet::from_iter(files_of(kind).map(|(base, _)| base)));
+    let is_scanned =
+        |base: &Offset| *base >= first_unclean || indexed.iter().any(|bases| !bases.contains(base));
+    let scanned = || files_of(SegmentFileKind::Log).filter(|(base, _)| is_scanned(base));
+    let segments = scanned().count() as u64;
+    let index_bytes: u64 = scanned().map(|(_, len)| len / BYTES_PER_INDEX_BYTE).sum();
     let snapshot_bytes = files_of(SegmentFileKind::Snapshot).map(|(_, len)| len).max().unwrap_or(0);
-    copied_bytes + unclean_bytes / BYTES_PER_INDEX_BYTE + snapshot_bytes
+    let inodes = SEGMENT_INODES * segments.saturating_sub(1);
+
+    // After a failed sync, it also copies the unclean segments.
+    let owes_marker = unclean().any(|(base, _)| {
+        let name =
+            SegmentFileName { offset: base, kind: SegmentFileKind::Log, state: SegmentFileState::Live };
+        let segment = directory.join(name.to_string());
+        failed_syncs::is_owed(directory, storage.file_id(&segment).ok().flatten().as_ref())
+    });
+    let has_failed_sync = owes_marker || entries.iter().any(|entry| entry.name == SYNC_FAILED);
+    let copied_bytes = if has_failed_sync { unclean().map(|(_, len)| len).sum() } else { 0 };
+
+    Needs { bytes: copied_bytes + index_bytes + snapshot_bytes * segments + BLOCK_BYTES * inodes, inodes }
 }

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use crate::batch::TimestampType;
 use crate::compaction::LogCleanerConfig;
 use crate::coordinator::{Leadership, StandbyConfig, TransactionCoordinatorConfig, TransactionVersion};
-use crate::io::FileCache;
 use crate::log::config::CompressionType;
 use crate::log::core::Reclaim;
 use crate::log::{CleanupPolicy, Log, LogConfig};
@@ -205,7 +204,8 @@ pub(crate) struct Settings {
     pub(crate) sync_threads: NonZero<usize>,
     /// See [`cores`](Self::cores). Clones share it.
     cores: Arc<OnceLock<NonZero<usize>>>,
-    pub(crate) open_files_max: NonZero<usize>,
+    /// `None` for a share of the default limit.
+    pub(crate) open_files_max: Option<NonZero<usize>>,
 }
 
 impl Default for Settings {
@@ -222,7 +222,7 @@ impl Default for Settings {
             standby: StandbyConfig::default(),
             retention_interval_ms: 300_000,
             checkpoint_interval_ms: 5_000,
-            open_files_max: FileCache::default_limit(),
+            open_files_max: None,
             transaction_bytes_max: 256 << 20,
             journal_file_bytes: 4 << 20,
             recovery_threads: const { NonZero::new(8).unwrap() },
@@ -310,7 +310,7 @@ impl Settings {
                 standby.io_max_bytes_per_second = within(value, 1.0, f64::INFINITY)?
             }
             "redrive.journal.file.bytes" => self.journal_file_bytes = within(value, 1024, 256 << 20)?,
-            "redrive.max.open.files" => self.open_files_max = parse(value)?,
+            "redrive.max.open.files" => self.open_files_max = Some(parse(value)?),
             "redrive.hold.max.ms" => coordinator.states.hold_ms_max = parse(value)?,
             _ => return Err(UNKNOWN.to_owned()),
         }

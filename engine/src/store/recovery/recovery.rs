@@ -219,7 +219,10 @@ fn attempt(
         })
     };
     let config = |partition: &TopicPartition| log_config(&partition.topic, &file, &settings);
-    let files = FileCache::new(Arc::clone(&options.storage), settings.open_files_max);
+    let files = match settings.open_files_max {
+        Some(limit) => FileCache::new(Arc::clone(&options.storage), limit),
+        None => FileCache::shared(Arc::clone(&options.storage)),
+    };
     let opened = LogManager::open_with(
         Arc::new(files.clone()),
         path,
@@ -300,7 +303,8 @@ fn next_journal(
 /// several threads, each growth of that table blocks for 10 to 20 ms.
 fn reserve_descriptors_for(partitions: usize, settings: &Settings) {
     if partitions >= PARTITIONS_PER_CHECKING_THREAD {
-        let kept = (FILES_PER_PARTITION * partitions).min(settings.open_files_max.get());
+        let limit = settings.open_files_max.unwrap_or_else(FileCache::default_limit);
+        let kept = (FILES_PER_PARTITION * partitions).min(limit.get());
         reserve_descriptors(kept + FILES_PER_PARTITION * settings.recovery_threads.get());
     }
 }
