@@ -31,15 +31,19 @@ static RUNS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
 
 /// The name of every kind of job, from the engine's source.
 pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {
-    let source = include_str!("../../engine/src/store/job.rs");
-    let declarations = source.split_once("\nimpl ").expect("the enums precede their methods").0;
-    let variants = declarations.lines().filter_map(|line| line.strip_prefix("    ")?.strip_suffix(','));
+    let sources =
+        [include_str!("../../engine/src/store/job.rs"), include_str!("../../engine/src/logs/core/job.rs")];
+    let declarations =
+        |source: &'static str| source.split_once("\nimpl ").expect("the enums precede their methods").0;
+    let lines = sources.into_iter().map(declarations).flat_map(str::lines);
+    let variants = lines.filter_map(|line| line.strip_prefix("    ")?.strip_suffix(','));
     // It is compiled only with the `metrics` feature, and does no I/O of its own.
     variants.filter(|name| name.chars().all(char::is_alphabetic) && *name != "PublishMetrics")
 }
 
 /// Counts a run, and returns the kind of its job.
 pub(crate) fn note_run(job: &str) -> Option<&'static str> {
+    let job = job.strip_prefix("Core(").and_then(|job| job.strip_suffix(')')).unwrap_or(job);
     *lock(&RUNS).entry(job.to_owned()).or_default() += 1;
     let name = job.strip_prefix("Partition(").and_then(|rest| rest.split(',').next()).unwrap_or(job);
     kinds().find(|kind| *kind == name)
@@ -88,7 +92,7 @@ fn polling_jobs(world: &World, repeats: u32) -> BTreeMap<String, u64> {
     // NFS cannot remove a directory while a reader has one of its files open, and no event tells when that ends.
     if world.settings.file_system == FileSystem::Nfs {
         // Each attempt also schedules `Free`.
-        busy.remove("RemoveTopics").and_then(|_| busy.remove("Free"));
+        busy.remove("RemovePartitions").and_then(|_| busy.remove("Free"));
     }
 
     let has_only_steps = busy.keys().all(|job| STEPPED.iter().any(|stepped| job.contains(stepped)));

@@ -110,9 +110,8 @@ impl LogCleaner {
             role: Role::Queue,
             interval_ms: None,
         };
-        let before_pass = None;
         let shared = Arc::new(CleanerShared {
-            passes: PassRunner::new(roots, config, clock, before_pass)?,
+            passes: PassRunner::new(roots, config, clock)?,
             make,
             scheduler: Scheduler::new(move |_| policy, WallClock::system()),
             turns: Mutex::default(),

@@ -66,6 +66,7 @@ pub(crate) mod types;
 
 pub use cleaner::Cleaner;
 pub use log_cleaner::LogCleaner;
+pub(crate) use passes::BeforePass;
 pub use states::Uncleanable;
 pub(crate) use store_cleaner::{Interest, Step, StoreCleaner};
 use types::Pace;

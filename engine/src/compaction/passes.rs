@@ -16,7 +16,7 @@ use super::{Cleaner, CleaningRange, CleaningReport};
 use crate::error::{Error, panic_message};
 use crate::log::Log;
 use crate::log_dir::LogManager;
-use crate::machine::sync::Mutex;
+use crate::machine::sync::{Mutex, OnceLock};
 use crate::throttle::Throttle;
 use crate::types::TopicPartition;
 
@@ -37,7 +37,7 @@ pub(super) struct PassRunner {
     pub(super) roots: Mutex<Vec<Arc<LogManager>>>,
     pub(super) config: LogCleanerConfig,
     pub(super) clock: Box<dyn Fn() -> i64 + Send + Sync>,
-    before_pass: Option<BeforePass>,
+    pub(super) before_pass: OnceLock<BeforePass>,
     pub(super) states: States,
     pub(super) throttle: Throttle,
     /// The partitions whose last pass was cancelled although no cause was visible afterwards.
@@ -115,7 +115,6 @@ impl PassRunner {
         roots: Vec<Arc<LogManager>>,
         config: LogCleanerConfig,
         clock: Box<dyn Fn() -> i64 + Send + Sync>,
-        before_pass: Option<BeforePass>,
     ) -> Result<Self, Error> {
         let is_valid = config.io_max_bytes_per_second > 0.0 && config.retry_ms >= 1;
         if !is_valid {
@@ -128,7 +127,7 @@ impl PassRunner {
             throttle: Throttle::new(config.io_max_bytes_per_second),
             config,
             clock,
-            before_pass,
+            before_pass: OnceLock::new(),
             cancelled: Mutex::default(),
             measurements: Mutex::default(),
         })
@@ -180,7 +179,7 @@ impl PassRunner {
             // Otherwise a crash could hide a key's new record, after this pass has removed its old one.
             root.checkpoint_high_watermark(log, range.first_uncleanable_offset)?;
             let now_ms = (self.clock)();
-            if let Some(before_pass) = &self.before_pass {
+            if let Some(before_pass) = self.before_pass.get() {
                 before_pass(log, now_ms);
             }
             // An interrupted pass can leave offset gaps above the cleaner checkpoint. Create the file that tells those

@@ -121,14 +121,13 @@ impl WorkBudget {
 }
 
 impl StoreCleaner {
-    /// Creates a cleaner that does nothing until it has a [log directory](Self::add_root).
+    /// Creates a cleaner that does nothing until its [start](Self::start).
     pub(crate) fn new(
         config: LogCleanerConfig,
         clock: Box<dyn Fn() -> i64 + Send + Sync>,
         method: CleanMethod,
-        before_pass: BeforePass,
     ) -> Result<Self, Error> {
-        let passes = PassRunner::new(Vec::new(), config, clock, Some(before_pass))?;
+        let passes = PassRunner::new(Vec::new(), config, clock)?;
         Ok(Self {
             passes,
             method,
@@ -138,7 +137,8 @@ impl StoreCleaner {
         })
     }
 
-    pub(crate) fn add_root(&self, root: Arc<LogManager>) {
+    pub(crate) fn start(&self, root: Arc<LogManager>, before_pass: BeforePass) {
+        assert!(self.passes.before_pass.set(before_pass).is_ok(), "a cleaner starts once");
         self.passes.roots.lock().push(root);
     }
 

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
-use std::num::NonZero;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -274,7 +273,7 @@ impl Journal {
     }
 
     /// Syncs the logs on `threads` threads, before a close. No append may follow.
-    pub(crate) fn sync_logs(&self, threads: NonZero<usize>) -> Result<(), Error> {
+    pub(crate) fn sync_logs(&self, threads: usize) -> Result<(), Error> {
         let spare = self.spare.lock();
         if spare.is_none() {
             return Ok(());
@@ -282,7 +281,7 @@ impl Journal {
         self.unless_failed(|| {
             self.flush()?;
             let dirty = self.queue.lock().take_dirty();
-            sync_logs(&dirty, threads.get())
+            sync_logs(&dirty, threads)
         })
     }
 

@@ -108,8 +108,7 @@ impl Jobs {
     pub(super) fn new_cleaner(config: &LogCleanerConfig) -> Result<StoreCleaner, Error> {
         drop(Cleaner::new(&config.cleaner)?);
         let clock = Box::new(|| SystemClock.now_ms());
-        let before_pass = Box::new(|_: &Log, _| {});
-        StoreCleaner::new(config.clone(), clock, Cleaner::clean_fastest, before_pass)
+        StoreCleaner::new(config.clone(), clock, Cleaner::clean_fastest)
     }
 
     /// Starts the upkeep of all logs in `root`. `config` has the settings of `cleaner`.
@@ -137,7 +136,7 @@ impl Jobs {
             panic: OnceLock::new(),
         });
 
-        jobs.cleaner.add_root(Arc::clone(&jobs.root));
+        jobs.cleaner.start(Arc::clone(&jobs.root), Box::new(|_, _| {}));
         jobs.root.logs().iter().for_each(|log| jobs.watch(log));
         // If each lifetime ends in a crash before a pass does, only this bounds the disk use.
         jobs.cleaner.after_crash(&crashed);

@@ -3,6 +3,7 @@
 //!
 //! Read `logs` for the calls, `options` for the open, and `jobs` for the background work.
 
+pub(crate) mod core;
 mod full_disk;
 mod jobs;
 mod logs;

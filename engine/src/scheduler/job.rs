@@ -44,13 +44,30 @@ pub(crate) enum Occasion {
 pub(crate) struct Policy {
     /// The job's name in errors and in the log.
     pub(crate) name: &'static str,
-    /// The name of the job's lane: a queue with threads of its own, which are called `redrive-NAME`.
+    /// The name of the job's lane: a queue with threads of its own, which are called `redrive-NAME`. Users see it
+    /// in profiles. It must be short, because Linux keeps only 15 bytes of a thread's name.
     pub(crate) lane: &'static str,
     /// The maximum number of threads in that lane, at least 1. All jobs of a lane must give the same number.
     pub(crate) threads: usize,
     pub(crate) role: Role,
     /// The minimum time from the start of one run to the start of the next, in ms of the wall clock.
     pub(crate) interval_ms: Option<i64>,
+}
+
+impl Policy {
+    /// A job that has one thread and no interval.
+    pub(crate) fn new(name: &'static str, lane: &'static str, role: Role) -> Self {
+        Self { name, lane, threads: 1, role, interval_ms: None }
+    }
+
+    pub(crate) fn on_threads(self, threads: usize) -> Self {
+        Self { threads, ..self }
+    }
+
+    /// Limits the job to at most one run in each interval.
+    pub(crate) fn every(self, interval_ms: i64) -> Self {
+        Self { interval_ms: Some(interval_ms), ..self }
+    }
 }
 
 /// The purpose of a job, which decides how it is run and what happens when it fails.

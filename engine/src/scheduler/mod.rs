@@ -45,6 +45,6 @@ mod scheduler;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use job::{Due, Failure, Occasion, Policy, Role, Runner, WallClock, backoff_ms};
+pub(crate) use job::{Due, Failure, Job, Occasion, Policy, Role, Runner, WallClock, backoff_ms};
 pub(crate) use payoff::{Discount, Payoff};
 pub(crate) use scheduler::Scheduler;

@@ -1,4 +1,4 @@
-//! State shared by all parts of a store: its settings, its scheduler of background jobs, its [journal](crate::journal),
+//! State shared by all parts of a store: its settings, the [core](crate::logs::core) that keeps its logs, its [journal](crate::journal),
 //! and whether it has stopped. A *stopped* store has failed or was closed, and accepts no writes.
 //!
 //! The rest of this header is the reference for the locks of the whole store. Of those, only `roles` is in this file.
@@ -50,45 +50,34 @@ use super::config::options::StoreOptions;
 use super::directory_guard::DirectoryGuard;
 use super::error::{Result, StoreError};
 use super::executor::Executor;
-use super::garbage::Garbage;
 use super::job::Job;
 use super::producer::holder::Holders;
 use super::task::{Promise, until};
 use crate::coordinator::{Durations, TransactionCoordinator};
 use crate::error::Error;
-use crate::io::{FileCache, Freeing};
+use crate::io::FileCache;
 use crate::journal::Journal;
 use crate::log::Log;
+use crate::log_dir::LogManager;
+use crate::logs::core::{CoreSettings, LogsCore};
 use crate::machine::fork::Process;
 use crate::machine::sync::{AtomicBool, AtomicI64, AtomicUsize, Event, Mutex, OnceLock, RwLock};
 use crate::scheduler::{Due, Scheduler, WallClock};
 use crate::throttle::Throttle;
-use crate::upkeep::next_tick;
-
-/// The longest *tick*. Ticks come at a fixed interval. When a log changes, the background work that follows from the
-/// change starts at the next tick.
-const TICK_MS_MAX: i64 = 100;
 
 pub(crate) struct Context {
     pub(crate) options: StoreOptions,
     pub(crate) settings: Settings,
     /// Checks that the store's directory has not been removed, emptied or replaced. It is also the storage in `options`.
     guard: Arc<DirectoryGuard>,
-    /// The storage of the logs.
-    pub(crate) files: FileCache,
+    /// The logs, and their upkeep.
+    pub(crate) core: LogsCore<Job>,
     /// The process that opened the store.
     pub(crate) process: Process,
+    /// The core's scheduler, which runs the store's jobs too.
     pub(crate) scheduler: Scheduler<Job>,
     /// Polls the store's own futures.
     pub(crate) executor: Executor,
-    /// Large values that a background job is going to free.
-    pub(crate) garbage: Garbage,
-    /// The deleted files whose disk space the same job is going to free.
-    pub(crate) freeing: Freeing,
-    /// When the store was opened.
-    pub(crate) opened: Instant,
-    /// When the store was opened, as Unix time in ms.
-    opened_ms: i64,
     /// `None` in a replicated store, whose replication protocol has a log of its own, and in a read-only one.
     pub(crate) journal: Option<Arc<Journal>>,
     /// The state of the store's producers, by transactional id.
@@ -160,29 +149,27 @@ impl Context {
         options: StoreOptions,
         settings: Settings,
         guard: Arc<DirectoryGuard>,
+        root: Arc<LogManager>,
         files: FileCache,
         journal: Option<Journal>,
-    ) -> Self {
+    ) -> Result<Self> {
         let job_settings = settings.clone();
-        let scheduler =
-            Scheduler::new(move |job: &Job| job.policy(&job_settings), wall_clock(&options, &settings));
+        let policy = move |job: &Job, core: &CoreSettings| job.policy(&job_settings, core);
+        let core = LogsCore::new(root, files, core_settings(&options, &settings), policy)?;
+        let scheduler = core.scheduler.clone();
         if let Some(journal) = &journal {
             let scheduler = scheduler.clone();
             journal.on_due(move || scheduler.schedule(&Job::SwitchJournal, Due::Now));
         }
 
-        Self {
+        Ok(Self {
             checkpoint_throttle: Throttle::new(settings.standby.io_max_bytes_per_second),
-            opened: Instant::now(),
-            opened_ms: options.clock.now_ms(),
             options,
             settings,
             guard,
-            files,
+            core,
             process: Process::current(),
             executor: Executor::new(scheduler.clone()),
-            garbage: Garbage::default(),
-            freeing: Freeing::default(),
             stopped: Stopped { reason: Promise::new(), scheduler: scheduler.clone() },
             scheduler,
             journal: journal.map(Arc::new),
@@ -201,7 +188,7 @@ impl Context {
             marker_appends: Mutex::default(),
             marker_timeout_ms: AtomicI64::new(i64::MIN),
             state_appends: Mutex::default(),
-        }
+        })
     }
 
     pub(crate) fn now_ms(&self) -> i64 {
@@ -298,17 +285,7 @@ impl Context {
         }
     }
 
-    // ---- background work ----
-
-    pub(crate) fn tick(&self) -> Duration {
-        tick(&self.settings)
-    }
-
-    /// The time of the next tick. Work that follows from a change starts then, and so does the retry of a job that has
-    /// found its partition busy.
-    pub(crate) fn next_tick(&self) -> Due {
-        next_tick(self.opened, self.tick())
-    }
+    // ---- waiting ----
 
     /// Waits until a deadline, or until the store has stopped.
     pub(crate) async fn sleep_until(&self, deadline: Instant) {
@@ -336,50 +313,24 @@ impl Context {
         })
         .await;
     }
-
-    /// The time `interval_ms` after the store was opened, which is when a periodic job may first run.
-    pub(crate) fn after_opening(&self, interval_ms: i64) -> Due {
-        // A clock that was set back does not postpone the job.
-        Due::WallClock(self.opened_ms.min(self.now_ms()).saturating_add(interval_ms))
-    }
-
-    /// Drops a reference in the background. The job waits a while for other references to be dropped first, so that it
-    /// is the one that frees the value.
-    pub(crate) fn free_later(&self, value: Arc<dyn Send + Sync>) {
-        self.garbage.push(value, Instant::now());
-        self.scheduler.schedule(&Job::Free, Due::Now);
-    }
-
-    /// Frees the deleted files that no reader holds on this thread, and leaves the others to the background.
-    pub(crate) fn free_now(&self) {
-        self.garbage.collect();
-        self.freeing.finish();
-        self.scheduler.schedule(&Job::Free, Due::Now);
-    }
 }
 
-/// The time between two ticks: `TICK_MS_MAX`, or the shortest of three configured intervals if that is less.
-fn tick(settings: &Settings) -> Duration {
-    let tick_ms = TICK_MS_MAX
-        .unsigned_abs()
-        .min(settings.retention_interval_ms.unsigned_abs())
-        .min(settings.checkpoint_interval_ms.unsigned_abs())
-        .min(settings.dead_data_interval_ms);
-    Duration::from_millis(tick_ms)
-}
-
-/// The scheduler's clock, with the longest time that the scheduler may sleep before it reads that clock again.
-fn wall_clock(options: &StoreOptions, settings: &Settings) -> WallClock {
-    let coordinator = &settings.coordinator;
-    let sleep_max = if options.has_own_clock {
-        // The user's clock may run at any speed, so read it at every tick.
-        tick(settings)
-    } else {
-        // Read the clock at least once per interval of retention and of id expiration. If the clock jumps forward, the
-        // work that has become due then still starts within its interval.
-        let interval_ms = settings.retention_interval_ms.min(coordinator.remove_interval_ms);
-        WallClock::SYSTEM_SLEEP_MAX.min(Duration::from_millis(interval_ms.unsigned_abs()))
-    };
-    let clock = Arc::clone(&options.clock);
-    WallClock { now_ms: Box::new(move || clock.now_ms()), sleep_max }
+fn core_settings(options: &StoreOptions, settings: &Settings) -> CoreSettings {
+    // Read the clock at least once per interval of retention and of id expiration. If the clock jumps forward, the work that
+    // has become due then still starts within its interval.
+    let interval_ms = settings.retention_interval_ms.min(settings.coordinator.remove_interval_ms);
+    let sleep_max = WallClock::SYSTEM_SLEEP_MAX.min(Duration::from_millis(interval_ms.unsigned_abs()));
+    CoreSettings {
+        clock: Arc::clone(&options.clock),
+        clock_sleep_max: (!options.has_own_clock).then_some(sleep_max),
+        cleaner: settings.cleaner.clone(),
+        dead_data_interval_ms: settings.dead_data_interval_ms,
+        retention_interval_ms: settings.retention_interval_ms,
+        producer_expiration_interval_ms: settings.retention_interval_ms,
+        checkpoint_interval_ms: settings.checkpoint_interval_ms,
+        recovery_checkpoint_bytes_min: settings
+            .has_checkpoints()
+            .then_some(settings.standby.checkpoint_bytes_min),
+        sync_threads: settings.sync_threads,
+    }
 }

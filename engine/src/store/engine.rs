@@ -1,6 +1,6 @@
 //! Starts and stops the parts of a store.
 //!
-//! `Engine::open` recovers the log directory, builds the coordinator and the cleaner, and starts the background jobs.
+//! `Engine::open` recovers the log directory, builds the [core](crate::logs::core) and the coordinator, and starts the background jobs.
 //! `shut_down` waits for the commits in flight, gives some jobs a last run, and closes the files.
 //!
 //! The [`Catalog`] has the topics, and the `root` is the manager of the logs in the store's directory.
@@ -26,21 +26,19 @@ use super::recovery::{Leftovers, Phases, Purpose, Recovered, new_journal};
 use super::table::Tables;
 use super::topic::catalog::{Catalog, Directory, Reserve};
 use super::topic::partition::Partition;
-use super::upkeep::{STARTUP_DELAY, Upkeep, release_waiters};
+use super::upkeep::{Upkeep, release_waiters};
 use super::{maintenance, recovery};
-use crate::compaction::{Cleaner, StoreCleaner};
 use crate::coordinator::{ProducerIds, TransactionCoordinator};
-use crate::durability::{Durability, Syncer};
+use crate::durability::Durability;
 use crate::error::Error;
 use crate::io::Storage;
-use crate::log::create_owed_markers;
-use crate::log_dir::LogManager;
+use crate::logs::core::CoreJob;
 use crate::machine::fork::ProcessBound;
 use crate::machine::sync::{Mutex, OnceLock, RwLock};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::scheduler::{Due, Occasion};
+use crate::scheduler::Occasion;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::{NO_BROKER_EPOCH, ProducerId};
+use crate::types::ProducerId;
 
 /// The handles' reference to the engine. The child of a `fork` never drops the engine, and so leaves its parent's files
 /// alone.
@@ -55,7 +53,6 @@ pub(crate) struct Engine {
     pub(crate) requests: Requests,
     pub(crate) commits: Arc<CommitQueue>,
     pub(crate) producer_ids: Arc<dyn ProducerIds>,
-    pub(crate) cleaner: Arc<StoreCleaner>,
     pub(crate) tables: Arc<Tables>,
     /// Shared by the calls that roll, compact or trim logs on a caller's thread. A close waits for them.
     pub(crate) maintaining: RwLock<()>,
@@ -91,21 +88,14 @@ impl Engine {
         } = recovery::open_root(&path, &options, Purpose::Run, &mut phases)?;
         guard.guard(root.path());
 
-        let context = Context::new(options, settings, Arc::clone(&guard), files, journal);
-        let scheduler = context.scheduler.clone();
-        let syncer = Syncer::with_owner(move |due| scheduler.schedule(&Job::Sync, due));
-        let directory = Directory {
-            root: Arc::new(root),
-            file,
-            changes: deletions,
-            syncer: Arc::clone(&syncer),
-            has_deleted: false,
-            reserve: Reserve::Kept,
-        };
+        let root = Arc::new(root);
+        let context = Context::new(options, settings, Arc::clone(&guard), Arc::clone(&root), files, journal)?;
+        let directory =
+            Directory { root, file, changes: deletions, has_deleted: false, reserve: Reserve::Kept };
         let engine = Self::new(context, directory, next_producer_id)?;
 
         for (name, (config, logs)) in topics.logs {
-            engine.catalog().publish(&name, config, logs, &syncer)?;
+            engine.catalog().publish(&name, config, logs)?;
         }
         if let Some(count) = topics.new_state_partitions {
             let config = TopicConfig::partitions(count).compacted();
@@ -122,7 +112,7 @@ impl Engine {
         }
         // Start the jobs only after the new journal, because they change segments. If this open is interrupted before
         // the new journal has started, the segments must still match the old journal.
-        engine.start(syncer, phases, leftovers)?;
+        engine.start(phases, leftovers)?;
         Ok(engine)
     }
 
@@ -144,17 +134,10 @@ impl Engine {
 
         let services = services(&catalog, &path, next_producer_id)?;
         let producer_ids = Arc::clone(&services.producer_ids);
-        let clock = Arc::clone(&services.clock);
         let owner = Some(owner(Arc::clone(&catalog)));
         let coordinator =
             Arc::new(TransactionCoordinator::with_owner(context.settings.coordinator, services, owner));
         let _ = context.coordinator.set(Arc::downgrade(&coordinator));
-
-        let config = context.settings.cleaner.clone();
-        let now_ms = Box::new(move || clock.now_ms());
-        let tables = Arc::<Tables>::default();
-        let before_pass = Box::new(Arc::clone(&tables).before_pass(Arc::clone(&catalog)));
-        let cleaner = StoreCleaner::new(config, now_ms, Cleaner::clean_fastest, before_pass)?;
 
         let requests = Requests {
             catalog,
@@ -172,8 +155,7 @@ impl Engine {
             commits: Arc::new(CommitQueue::new(requests.clone())),
             requests,
             producer_ids,
-            cleaner: Arc::new(cleaner),
-            tables,
+            tables: Arc::default(),
             maintaining: RwLock::default(),
             closed: OnceLock::new(),
         })
@@ -181,37 +163,33 @@ impl Engine {
 
     /// Starts the background jobs, and ends the transactions that the last run has left unfinished. `leftovers` are
     /// open handles of large files that recovery has unlinked.
-    fn start(&self, syncer: Arc<Syncer>, mut phases: Phases, leftovers: Leftovers) -> Result<()> {
+    fn start(&self, mut phases: Phases, leftovers: Leftovers) -> Result<()> {
         let context = self.context();
-        let root = Arc::clone(&self.catalog().directory()?.root);
+        let core = &context.core;
+        let was_clean = self.catalog().directory()?.root.was_clean();
 
         // After a crash, do overdue compaction and retention during the open. A store that serves as a broker needs no
         // such catch-up, because it runs long enough for its background jobs.
-        let needs_catch_up =
-            !root.was_clean() && !context.options.is_broker() && !context.options.is_read_only;
+        let needs_catch_up = !was_clean && !context.options.is_broker() && !context.options.is_read_only;
         if needs_catch_up {
-            self.cleaner.expect_after_crash();
+            core.cleaner.expect_after_crash();
         }
-        self.cleaner.add_root(root);
 
         self.requests.coordinator.states().elections_known();
-        context.scheduler.start(Arc::new(Upkeep {
+        let upkeep = Upkeep {
             requests: self.requests.clone(),
-            cleaner: Arc::clone(&self.cleaner),
             tables: Arc::clone(&self.tables),
-            syncer,
             #[cfg(feature = "metrics")]
             path: self.path.clone(),
-        }))?;
+        };
+        core.start(Arc::new(upkeep), self.tables.before_pass(&self.requests.catalog))?;
 
         if !leftovers.is_empty() {
-            // Closing these files frees their disk space, which is slow. So leave it until the startup is over.
-            let free_at = context.opened + STARTUP_DELAY;
-            context.garbage.push(Arc::new(leftovers), free_at);
-            context.scheduler.schedule(&Job::Free, Due::At(free_at));
+            // Closing these files frees their disk space, which is slow.
+            core.free_after_startup(Arc::new(leftovers));
         }
         if !context.options.is_read_only {
-            context.scheduler.schedule(&Job::RemoveTopics, context.next_tick());
+            core.schedule(CoreJob::RemovePartitions, core.next_tick());
         }
         phases.finish("start");
 
@@ -228,33 +206,24 @@ impl Engine {
         }
         // Delay the metrics after a crash, because counting the transactional ids may then replay their log.
         #[cfg(feature = "metrics")]
-        context.scheduler.schedule(
-            &Job::PublishMetrics,
-            if needs_catch_up { Due::At(context.opened + STARTUP_DELAY) } else { Due::Now },
-        );
+        {
+            use crate::logs::core::STARTUP_DELAY;
+            use crate::scheduler::Due;
+            let due = if needs_catch_up { Due::At(core.opened + STARTUP_DELAY) } else { Due::Now };
+            context.scheduler.schedule(&Job::PublishMetrics, due);
+        }
         Ok(())
     }
 
-    /// Compacts overdue logs and schedules retention. A program may always exit without a close, and before any
-    /// background job has run. This bounds the disk use of such a program.
+    /// Bounds the disk use of a program that always exits without a close.
     fn catch_up_after_crash(&self) {
-        let logs =
-            Vec::from_iter(self.catalog().partitions().iter().map(|partition| Arc::clone(partition.log())));
+        let core = &self.context().core;
         // Expire transactional ids first. A compaction pass can drop only the ids that already have their tombstones.
-        let is_state_log_overdue = self
-            .catalog()
-            .state_partitions()
-            .iter()
-            .any(|partition| self.cleaner.is_overdue(partition.log()));
-        if is_state_log_overdue {
-            self.context().scheduler.run_here(&Job::ExpireIds, Occasion::Closing);
+        let is_overdue = |partition: &Partition| core.cleaner.is_overdue(partition.log());
+        if self.catalog().state_partitions().iter().any(is_overdue) {
+            core.scheduler.run_here(&Job::ExpireIds, Occasion::Closing);
         }
-        self.cleaner.after_crash(&logs);
-        for partition in self.catalog().partitions() {
-            if partition.log().segments_count() > 1 && partition.log().needs().has_retention {
-                partition.schedule(Work::Retention, Due::Now);
-            }
-        }
+        core.catch_up_after_crash();
     }
 
     pub(crate) fn catalog(&self) -> &Catalog {
@@ -284,14 +253,11 @@ impl Engine {
 
     /// Fails if a job has failed, a log cannot be compacted, or a log of `__transaction_state` was found corrupt.
     fn check_background_work(&self) -> Result<()> {
-        let uncleanable = self.cleaner.metrics().uncleanable.pop_first();
-        let compaction_failure =
-            uncleanable.map(|(partition, why)| ("compaction", format!("{partition}: {}", why.reason)));
         let state_logs = self.requests.coordinator.states().all_followed();
         let corruption = state_logs.iter().find_map(|state_log| state_log.corruption());
         let index_failure = corruption.map(|reason| ("index maintenance", reason));
 
-        match self.context().scheduler.failure().or(compaction_failure).or(index_failure) {
+        match self.context().core.failure().or(index_failure) {
             Some((task, reason)) => Err(StoreError::Background { task, reason }),
             None => Ok(()),
         }
@@ -307,7 +273,7 @@ impl Engine {
         self.wait_for_commits();
         context.is_closing.store(true, Ordering::Release);
         // No commit is left to wait for the disk, so deleted files are now freed at once.
-        context.freeing.close();
+        context.core.freeing.close();
 
         if context.check().is_ok() {
             self.reclaim_disk_space();
@@ -326,32 +292,12 @@ impl Engine {
 
         let directory = self.catalog().directory.lock().take().expect("only a close takes the directory");
         self.remove_deleted_topics(&directory);
-        let Directory { root, syncer, .. } = directory;
+        drop(directory);
 
         // Taking the lock waits for the appends in progress.
         drop(context.roles.write());
         self.checkpoint_ids_and_logs(&partitions_to_checkpoint, &refused);
-
-        context.scheduler.close();
-        context.garbage.clear();
-        // This completes the flushes of rolled segments, and the tickets of the last appends.
-        syncer.sync_waiting();
-
-        let logs = root.logs();
-        let closed = self.close_files(root);
-        // Handles may outlive the store, and keep its logs alive. Those logs must not keep the directory locked, or
-        // touch their files after a failed close.
-        for log in &logs {
-            if closed.is_err() {
-                log.retire();
-            }
-            log.leave_syncer();
-        }
-        // Empty the syncer's queue, because a log that is still in it would never be freed.
-        syncer.sync_waiting();
-        // Nor must they keep the space of the files that the next store deletes.
-        context.files.close_idle();
-        create_owed_markers(&logs).map_err(StoreError::from).and(health).and(closed.map_err(StoreError::from))
+        context.core.close(context.journal.as_deref(), health)
     }
 
     fn checkpoint_consumer_offsets(&self, partitions: &[Partition]) {
@@ -384,65 +330,27 @@ impl Engine {
             {
                 self.run_last(partition, Work::CheckpointIds);
             }
-            let log = partition.log();
-            let has_many_producers = log.needs().has_many_producers;
-            if maintenance::may_checkpoint_log(self.context(), log, has_many_producers, Occasion::Closing) {
-                self.run_last(partition, Work::CheckpointLog);
-            }
-        }
-    }
-
-    /// Closes the journal and the logs, and marks a clean shutdown.
-    fn close_files(&self, root: Arc<LogManager>) -> Result<(), Error> {
-        let context = self.context();
-        let journal = context.journal.as_ref();
-        // Have the journal record the values of each log that have no checksum elsewhere, such as its start offset.
-        let values_queued = journal.map_or(Ok(()), |_| root.queue_facts());
-        let logs_synced =
-            journal.map_or(Ok(()), |journal| journal.sync_logs(context.settings.recovery_threads));
-        let close_journal = || journal.map_or(Ok(()), |journal| journal.close());
-
-        match Arc::into_inner(root) {
-            // Once the logs are synced, they and the journal can be closed concurrently.
-            Some(root) if logs_synced.is_ok() && values_queued.is_ok() => {
-                root.close_beside(NO_BROKER_EPOCH, &close_journal)
-            }
-            // Close only the journal, and mark no clean shutdown. If the sync has failed, closing the journal returns
-            // that error again. The directory stays locked until the journal is closed.
-            _ => close_journal().and(values_queued),
+            self.context().core.checkpoint_before_close(partition.log());
         }
     }
 
     /// Gives the jobs that free disk space a last run, for the logs that have grown. The store must still be running.
     fn reclaim_disk_space(&self) {
-        let scheduler = &self.context().scheduler;
-        // First end the background runs of these jobs. Retiring a job keeps the scheduler from starting it again.
-        scheduler.retire(Job::frees_disk_space);
-        self.cleaner.interrupt(|| scheduler.wait_for_retired());
-        let partitions = self.catalog().partitions();
-        for partition in &partitions {
-            let needs = partition.log().needs();
-            if needs.has_segment_below_start {
-                self.run_last(partition, Work::DeleteSegments);
-            }
-            if needs.has_retention && partition.has_grown() {
-                self.run_last(partition, Work::Retention);
-            }
-        }
+        let core = &self.context().core;
+        core.quiesce(Job::frees_disk_space);
+
         // A store that serves as a broker runs long enough to leave id expiration and compaction to its jobs.
-        if !self.context().options.is_broker() {
-            if partitions.iter().any(maintenance::is_expiration_due) {
-                scheduler.retire(|job| job.frees_disk_space() || *job == Job::ExpireIds);
-                scheduler.wait_for_retired();
-                scheduler.run_here(&Job::ExpireIds, Occasion::Closing);
-            }
-            self.cleaner.before_close(maintenance::changed_logs(&partitions));
+        let is_broker = self.context().options.is_broker();
+        let partitions = self.catalog().partitions();
+        if !is_broker && partitions.iter().any(maintenance::is_expiration_due) {
+            core.scheduler.retire(|job| job.frees_disk_space() || *job == Job::ExpireIds);
+            core.scheduler.wait_for_retired();
+            core.scheduler.run_here(&Job::ExpireIds, Occasion::Closing);
         }
-        for partition in &partitions {
-            if partition.log().needs().next_removal_ms.is_some() {
-                self.run_last(partition, Work::RemoveSegments);
-            }
-        }
+
+        let changed = maintenance::changed_logs(&partitions);
+        let to_compact = (!is_broker).then(|| changed.clone());
+        core.reclaim_disk_space(&changed, to_compact);
     }
 
     /// Stops the store, ends all waits, and waits for the work that is running. Only group commit continues.
@@ -451,7 +359,7 @@ impl Engine {
         context.scheduler.retire(|job| !job.finishes_commits());
         context.stopped.set(StoreError::Closed);
         release_waiters(&self.requests);
-        self.cleaner.stop();
+        context.core.cleaner.stop();
         // Waits for the maintenance on callers' threads.
         drop(self.maintaining.write());
         context.executor.close();

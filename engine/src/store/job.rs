@@ -1,7 +1,7 @@
 //! The background jobs of a store, and the policy with which the scheduler runs each.
 //!
-//! Jobs run in the lanes of the [scheduler](crate::scheduler). Each [`Lane`] has the name of its threads, so
-//! `Lane::Commit` runs on `redrive-commit`.
+//! Jobs run in the lanes of the [scheduler](crate::scheduler). A lane has the name of its threads, so `commit` runs on
+//! `redrive-commit`. The [core](crate::logs::core) adds the jobs that every log needs, in lanes of their own.
 //!
 //! In the names of jobs, `Ids` stands for transactional ids, and `IdOffsets` for the
 //! [id offsets](crate::replay::transactions::resume::id_offsets).
@@ -12,36 +12,29 @@
 //! | lane | job | started by | work |
 //! |---|---|---|---|
 //! | `commit` | `Commit` | an async call, or a commit that finds a batch running | runs async commits and appends, and batches of commits |
-//! | `sync` | `Sync` | an append or a roll | group commit, on up to `num.io.threads` threads |
 //! | `journal` | `SwitchJournal` | a full journal file | switches files and syncs their logs |
 //! | `serve` | `Serve`, `WakeRequests` | a request, a rising high watermark, a timeout | appends coordinator records, sends responses and markers |
 //! | `load` | `LoadIds` | an election | loads `__transaction_state`, a partition on each core |
 //! | `offsets` | `LoadOffsets` | an election | loads `__consumer_offsets`, a partition on each core |
-//! | `follow` | `Follow`, `WatchDirectory` | any change of a log, within 100 ms | applies new records to ids, offsets and tables, and schedules the jobs below |
+//! | `follow` | `Follow`, `WatchDirectory` | any change of a log, within 100 ms | applies new records to ids, offsets and tables, and schedules the jobs below and those of the core |
 //! | `ids` | `RebuildIds` | compaction, truncation | loads the index of transactional ids again |
 //! | `index` | `RebuildTables`, `MergeTables`, `CheckPlacement`, `CheckpointTables` | compaction, truncation, growth | the work that grows with a table |
 //! | `standby` | `VerifyIds`, `CheckpointIds` | a load from a checkpoint, growth | throttled CRC checks and index checkpoints; replaces an index that started from the id offsets |
 //! | `merge` | `RebuildOffsets`, `MergeOffsets`, `CheckpointOffsets` | a gap, growth | loads, and throttled merges and checkpoints, of the committed offsets |
-//! | `clean` | `Compact` | appends, an expiring tombstone, a compaction lag | estimates dead data, rolls and compacts, on up to `log.cleaner.threads` threads |
 //! | `abort` | `AbortTimedOut` | an open transaction's timeout | aborts it |
 //! | `expire` | `ExpireIds` | a used id, the oldest id's expiration | expires and evicts ids |
-//! | `maintain` | `Retention`, `DeleteSegments`, `ExpireProducers`, `CheckpointDirectory`, `WriteEpochs` | appends, `delete_records`, the oldest segment's or producer's age | deletes what is too old, and writes Kafka's checkpoint files |
-//! | `flush` | `CheckpointLog`, `CheckpointLongestLogs` | growth | the checkpoints that bound a restart after a crash, and deferred producer snapshots |
 //! | `runs` | `CheckpointIdOffsets` | growth | throttled steps and merges of the id offsets |
-//! | `free` | `RemoveSegments`, `RemoveTopics`, `Free` | a deletion | removes files, and frees what readers have let go |
 //! | `stop` | `Stop` | a failure that stops the store | ends all waits |
 //! | `metrics` | `PublishMetrics` | the `metrics` feature, every 10 s | publishes metrics |
 
 use std::sync::Arc;
 
 use super::config::Settings;
-use super::lane::Lane;
+use crate::logs::core::{CoreJob, CoreSettings};
+use crate::scheduler::Policy;
 use crate::scheduler::Role::{Cache, Duty, Queue};
-use crate::scheduler::{Policy, Role};
 use crate::types::TopicPartition;
 
-/// The least time between two recovery checkpoints or writes of leader epochs.
-pub(crate) const FLUSH_INTERVAL_MS: i64 = 1000;
 /// One load can run while another waits for the disk.
 const LOADS_MIN: usize = 2;
 /// Each load in progress needs several times the memory of its result. Further cores work within the partitions.
@@ -51,8 +44,6 @@ const LOADS_MAX: usize = 16;
 pub(crate) enum Job {
     /// Runs async commits and appends, and batches of waiting commits.
     Commit,
-    /// Group commit.
-    Sync,
     /// Switches journal files and syncs their logs.
     SwitchJournal,
     /// Appends the coordinator's records, and sends responses and markers.
@@ -64,14 +55,6 @@ pub(crate) enum Job {
     LoadIds,
     AbortTimedOut,
     ExpireIds,
-    /// Writes Kafka's files of recovery points, log start offsets and high watermarks.
-    CheckpointDirectory,
-    /// Runs [`checkpoint_longest_logs`](super::maintenance::checkpoint_longest_logs).
-    CheckpointLongestLogs,
-    /// Removes the directories of deleted topics.
-    RemoveTopics,
-    /// Frees the segments and indexes that readers no longer use, and the disk space of deleted files.
-    Free,
     /// Checks that the store's directory is still in place, once for all the `Follow` jobs of a tick.
     WatchDirectory,
     /// Fails everything that still waits, once the store has stopped.
@@ -79,6 +62,7 @@ pub(crate) enum Job {
     #[cfg(feature = "metrics")]
     PublishMetrics,
     Partition(Work, Arc<TopicPartition>),
+    Core(CoreJob),
 }
 
 /// The jobs that each partition can have.
@@ -106,125 +90,79 @@ pub(crate) enum Work {
     /// Finds out whether the keys of the tables are where the default partitioner puts them.
     CheckPlacement,
     CheckpointTables,
-    /// Estimates dead data, rolls and compacts.
-    Compact,
-    /// Deletes the segments that exceed the limits of size and age.
-    Retention,
-    /// Deletes the segments below the log start offset.
-    DeleteSegments,
-    /// Removes the files of deleted segments.
-    RemoveSegments,
-    ExpireProducers,
-    /// Writes a recovery checkpoint, and a deferred producer snapshot.
-    CheckpointLog,
-    WriteEpochs,
+}
+
+impl From<CoreJob> for Job {
+    fn from(job: CoreJob) -> Self {
+        Self::Core(job)
+    }
 }
 
 impl Job {
-    pub(crate) fn policy(&self, settings: &Settings) -> Policy {
+    pub(crate) fn policy(&self, settings: &Settings, core: &CoreSettings) -> Policy {
         let coordinator = &settings.coordinator;
         match self {
-            Self::Commit => policy("commit", Lane::Commit, Queue),
-            Self::Sync => {
-                Policy { threads: settings.sync_threads.get(), ..policy("sync", Lane::Sync, Queue) }
-            }
-            Self::SwitchJournal => policy("journal", Lane::Journal, Duty),
-            Self::Serve => policy("serve", Lane::Serve, Duty),
-            Self::WakeRequests => policy("waking requests", Lane::Serve, Duty),
-            Self::LoadIds => load_policy(policy("load", Lane::Load, Queue), settings),
+            Self::Commit => Policy::new("commit", "commit", Queue),
+            Self::SwitchJournal => Policy::new("journal", "journal", Duty),
+            Self::Serve => Policy::new("serve", "serve", Duty),
+            Self::WakeRequests => Policy::new("waking requests", "serve", Duty),
+            Self::LoadIds => Policy::new("load", "load", Queue).on_threads(load_threads(settings)),
             Self::AbortTimedOut => {
-                every(coordinator.abort_interval_ms, policy("timeouts", Lane::Abort, Duty))
+                Policy::new("timeouts", "abort", Duty).every(coordinator.abort_interval_ms)
             }
             Self::ExpireIds => {
-                every(coordinator.remove_interval_ms, policy("id expiration", Lane::Expire, Duty))
+                Policy::new("id expiration", "expire", Duty).every(coordinator.remove_interval_ms)
             }
-            Self::CheckpointDirectory => {
-                every(settings.checkpoint_interval_ms, policy("checkpointing offsets", Lane::Maintain, Duty))
-            }
-            Self::CheckpointLongestLogs => flush_policy("checkpointing the longest logs", settings),
-            Self::RemoveTopics => {
-                every(settings.retention_interval_ms, policy("removing deleted topics", Lane::Free, Duty))
-            }
-            Self::Free => policy("free", Lane::Free, Duty),
-            Self::WatchDirectory => policy("watching the directory", Lane::Follow, Duty),
-            Self::Stop => policy("stop", Lane::Stop, Duty),
+            Self::WatchDirectory => Policy::new("watching the directory", "follow", Duty),
+            Self::Stop => Policy::new("stop", "stop", Duty),
             #[cfg(feature = "metrics")]
-            Self::PublishMetrics => policy("metrics", Lane::Metrics, Cache),
-            Self::Partition(work, _) => work.policy(settings),
+            Self::PublishMetrics => Policy::new("metrics", "metrics", Cache),
+            Self::Partition(work, _) => work.policy(settings, core),
+            Self::Core(job) => core.policy(job),
         }
     }
 
     /// Whether a close needs the job, to finish the commits in flight.
     pub(crate) fn finishes_commits(&self) -> bool {
-        matches!(self, Self::Commit | Self::Sync)
+        matches!(self, Self::Commit | Self::Core(CoreJob::Sync))
     }
 
     /// Whether the job removes or replaces segments.
     pub(crate) fn frees_disk_space(&self) -> bool {
-        matches!(
-            self,
-            Self::Partition(Work::Compact | Work::Retention | Work::DeleteSegments | Work::RemoveSegments, _)
-        )
+        matches!(self, Self::Core(job) if job.frees_disk_space())
     }
 
     pub(crate) fn is_of_topic(&self, topic: &str) -> bool {
-        matches!(self, Self::Partition(_, partition) if partition.topic == topic)
-    }
-}
-
-impl Work {
-    fn policy(self, settings: &Settings) -> Policy {
         match self {
-            Self::Follow => policy("follow", Lane::Follow, Duty),
-            Self::RebuildIds => policy("rebuilding the index of ids", Lane::Ids, Duty),
-            Self::VerifyIds => policy("index maintenance", Lane::Standby, Duty),
-            Self::CheckpointIds => policy("index checkpoint", Lane::Standby, Cache),
-            // The job is throttled, so it would delay the recovery checkpoints if it shared their lane.
-            Self::CheckpointIdOffsets => {
-                Policy { lane: Lane::Runs.thread_name(), ..flush_policy("id offsets", settings) }
-            }
-            Self::LoadOffsets => load_policy(policy("offsets", Lane::Offsets, Duty), settings),
-            Self::RebuildOffsets => policy("rebuilding committed offsets", Lane::Merge, Cache),
-            Self::MergeOffsets => policy("merging committed offsets", Lane::Merge, Cache),
-            Self::CheckpointOffsets => policy("offsets checkpoint", Lane::Merge, Cache),
-            Self::RebuildTables => policy("rebuilding tables", Lane::Index, Cache),
-            Self::MergeTables => policy("merging tables", Lane::Index, Cache),
-            Self::CheckPlacement => policy("checking the placement of keys", Lane::Index, Cache),
-            Self::CheckpointTables => policy("table checkpoint", Lane::Index, Cache),
-            Self::Compact => {
-                Policy { threads: settings.cleaner.threads.max(1), ..policy("compaction", Lane::Clean, Duty) }
-            }
-            Self::Retention => {
-                every(settings.retention_interval_ms, policy("retention", Lane::Maintain, Duty))
-            }
-            Self::ExpireProducers => {
-                every(settings.retention_interval_ms, policy("producer expiration", Lane::Maintain, Duty))
-            }
-            Self::DeleteSegments => policy("deleting segments below the log start", Lane::Maintain, Duty),
-            Self::RemoveSegments => policy("removing deleted segments", Lane::Free, Duty),
-            Self::CheckpointLog => flush_policy("recovery checkpoint", settings),
-            Self::WriteEpochs => {
-                every(FLUSH_INTERVAL_MS, policy("writing leader epochs", Lane::Maintain, Duty))
-            }
+            Self::Partition(_, partition) => partition.topic == topic,
+            Self::Core(job) => job.partition().is_some_and(|partition| partition.topic == topic),
+            _ => false,
         }
     }
 }
 
-fn policy(name: &'static str, lane: Lane, role: Role) -> Policy {
-    Policy { name, lane: lane.thread_name(), threads: 1, role, interval_ms: None }
+impl Work {
+    fn policy(self, settings: &Settings, core: &CoreSettings) -> Policy {
+        match self {
+            Self::Follow => Policy::new("follow", "follow", Duty),
+            Self::RebuildIds => Policy::new("rebuilding the index of ids", "ids", Duty),
+            Self::VerifyIds => Policy::new("index maintenance", "standby", Duty),
+            Self::CheckpointIds => Policy::new("index checkpoint", "standby", Cache),
+            // The job is throttled, so it would delay the recovery checkpoints if it shared their lane.
+            Self::CheckpointIdOffsets => Policy { lane: "runs", ..core.flush_policy("id offsets") },
+            Self::LoadOffsets => Policy::new("offsets", "offsets", Duty).on_threads(load_threads(settings)),
+            Self::RebuildOffsets => Policy::new("rebuilding committed offsets", "merge", Cache),
+            Self::MergeOffsets => Policy::new("merging committed offsets", "merge", Cache),
+            Self::CheckpointOffsets => Policy::new("offsets checkpoint", "merge", Cache),
+            Self::RebuildTables => Policy::new("rebuilding tables", "index", Cache),
+            Self::MergeTables => Policy::new("merging tables", "index", Cache),
+            Self::CheckPlacement => Policy::new("checking the placement of keys", "index", Cache),
+            Self::CheckpointTables => Policy::new("table checkpoint", "index", Cache),
+        }
+    }
 }
 
 /// Lets the partitions of an election load side by side.
-fn load_policy(policy: Policy, settings: &Settings) -> Policy {
-    Policy { threads: settings.cores().get().clamp(LOADS_MIN, LOADS_MAX), ..policy }
-}
-
-/// The policy for the checkpoints that bound the work after a crash.
-fn flush_policy(name: &'static str, settings: &Settings) -> Policy {
-    every(FLUSH_INTERVAL_MS.min(settings.checkpoint_interval_ms), policy(name, Lane::Flush, Cache))
-}
-
-/// Limits a job to at most one run in each interval.
-fn every(interval_ms: i64, policy: Policy) -> Policy {
-    Policy { interval_ms: Some(interval_ms), ..policy }
+fn load_threads(settings: &Settings) -> usize {
+    settings.cores().get().clamp(LOADS_MIN, LOADS_MAX)
 }

@@ -1,34 +1,19 @@
-//! The upkeep that only a store has: its checkpoints and deleted topics. [`upkeep`](crate::upkeep) has the rest, and defines a job's result.
-//!
-//! Crash recovery has to scan each log's [tail](crate::checkpoint), so the recovery checkpoints bound its work. *The
-//! minimum* in the constants below is the setting `redrive.checkpoint.min.bytes`.
+//! What a store adds to the upkeep of its [core](crate::logs::core): the core's work on the directory must not overlap a change
+//! of a topic, and a close may have to expire ids.
 
-use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::context::Context;
 use super::error::Result;
-use super::job::Job;
 use super::topic::catalog::{Catalog, Directory, Reserve};
 use super::topic::partition::Partition;
-use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::log::Log;
-use crate::scheduler::{Due, Occasion};
+use crate::logs::core::CoreJob;
+use crate::scheduler::Due;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// A running store writes a recovery checkpoint only once the tail is this many times the minimum, because the
-/// checkpoint delays commits by several syncs.
-const RUNNING_TAIL_FACTOR: u64 = 4;
-/// The tails of all logs may add up to this many times the minimum. Beyond that, the logs with the longest tails get an
-/// *early* checkpoint.
-const ALL_TAILS_FACTOR: Threshold<u64> = Threshold::new(16, &[1]);
-/// A tail below the minimum divided by this gets no early checkpoint. Scanning it takes less time than opening its log.
-const SHORT_TAIL_DIVISOR: u64 = 4;
-/// The most early checkpoints that one run of `checkpoint_longest_logs` writes, which bounds the syncs that they add.
-const EARLY_CHECKPOINTS_MAX: usize = 32;
 /// Closing a store can expire transactional ids. It does so again only after a partition of `__transaction_state` has
 /// gained at least this many records.
 const EXPIRATION_RECORDS_MIN: Threshold<u64> = Threshold::new(1024, &[4]);
@@ -61,88 +46,14 @@ pub(crate) fn remove_deleted_topics(
     // The settings file lists the configured topics, so equal counts mean that every topic is configured.
     let may_belong_to_broker =
         !directory.has_deleted && directory.file.topics.len() != catalog.topics.read().len();
-    let freeing = &catalog.context.freeing;
-    let root = &directory.root;
-    let next_ms = if may_belong_to_broker {
-        root.logs().iter().try_for_each(|log| log.unlink_deleted(now_ms, freeing).map(drop)).map(|()| None)
-    } else {
-        root.unlink_deleted(now_ms, freeing).map(|_| root.next_removal_ms())
-    };
-    catalog.context.scheduler.schedule(&Job::Free, Due::Now);
-    Ok(next_ms?.map(Due::WallClock))
-}
-
-/// The growth of a log that justifies a recovery checkpoint.
-fn recovery_bytes_min(context: &Context, occasion: Occasion) -> u64 {
-    let factor = if occasion == Occasion::Closing { 1 } else { RUNNING_TAIL_FACTOR };
-    context.settings.standby.checkpoint_bytes_min.saturating_mul(factor)
-}
-
-/// Whether [`checkpoint_log`] may have work. It does no I/O.
-pub(crate) fn may_checkpoint_log(
-    context: &Context,
-    log: &Log,
-    has_many_producers: bool,
-    occasion: Occasion,
-) -> bool {
-    context.settings.has_checkpoints()
-        && (has_many_producers || log.appended_size() >= recovery_bytes_min(context, occasion))
-}
-
-/// Writes a recovery checkpoint if one is due, which bounds the bytes that crash recovery has to scan.
-pub(crate) fn checkpoint_log(context: &Context, log: &Log, occasion: Occasion) -> Result<(), Error> {
-    let bytes_min = context.settings.standby.checkpoint_bytes_min;
-    log.checkpoint_recovery_if_due(occasion, bytes_min, recovery_bytes_min(context, occasion)).map(drop)
-}
-
-/// The shortest tail for which [`checkpoint_longest_logs`] writes a checkpoint.
-fn long_tail_bytes(context: &Context) -> u64 {
-    context.settings.standby.checkpoint_bytes_min.div_ceil(SHORT_TAIL_DIVISOR)
-}
-
-/// Whether a log's growth may give [`checkpoint_longest_logs`] work. It does no I/O.
-pub(crate) fn may_have_long_tail(context: &Context, log: &Log) -> bool {
-    context.settings.has_checkpoints() && log.appended_size() >= long_tail_bytes(context)
-}
-
-/// Bounds the bytes that crash recovery has to scan in all logs together. It checkpoints the logs with the longest
-/// tails until the sum of all tails is within the limit.
-pub(crate) fn checkpoint_longest_logs(catalog: &Catalog) -> Result<Option<Due>, Error> {
-    let context = &catalog.context;
-    let bytes_min = long_tail_bytes(context);
-    let allowed_bytes = context.settings.standby.checkpoint_bytes_min.saturating_mul(ALL_TAILS_FACTOR.get());
-    let partitions = catalog.partitions();
-    let mut tails = Vec::from_iter(partitions.iter().map(|one| (one.log().recovery_tail_bytes(), one.log())));
-    let mut total_bytes: u64 = tails.iter().map(|(bytes, _)| bytes).sum();
-    tails.retain(|(bytes, _)| *bytes >= bytes_min);
-    tails.cold_sort_by_key(|(bytes, _)| Reverse(*bytes));
-
-    let mut written = 0;
-    // One log's failure must not keep the others from their checkpoints.
-    let mut failure = None;
-    for (bytes, log) in tails {
-        if total_bytes <= allowed_bytes || written == EARLY_CHECKPOINTS_MAX || context.check().is_err() {
-            break;
-        }
-        let cost_bytes = bytes_min;
-        match log.checkpoint_recovery_if_due(Occasion::Running, bytes_min, cost_bytes) {
-            Ok(is_written) => {
-                if is_written {
-                    written += 1;
-                    total_bytes -= bytes;
-                }
-            }
-            // Deleting a topic closes the compaction of its logs, so this log's topic was deleted.
-            Err(_) if log.compaction.is_closed() => {}
-            Err(error) => failure = failure.or(Some(error)),
-        }
+    let core = &catalog.context.core;
+    if !may_belong_to_broker {
+        return core.remove_partitions(now_ms);
     }
-
-    if let Some(error) = failure {
-        return Err(error);
-    }
-    // If this run has stopped at its limit of checkpoints, run again at once.
-    Ok((written == EARLY_CHECKPOINTS_MAX).then_some(Due::Now))
+    let unlinked =
+        directory.root.logs().iter().try_for_each(|log| log.unlink_deleted(now_ms, &core.freeing).map(drop));
+    core.schedule(CoreJob::Free, Due::Now);
+    unlinked.map(|()| None)
 }
 
 /// Writes Kafka's checkpoint files of the log directory. It writes nothing if no offset has changed.

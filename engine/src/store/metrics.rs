@@ -123,7 +123,7 @@ impl Metrics {
             load_queue_wait: load_times.queued,
             cleaner: cleaner.metrics(),
             cleaner_backlog_bytes: cleaner.backlog_bytes(),
-            pinned_bytes: context.files.unlinked_bytes(),
+            pinned_bytes: context.core.files.unlinked_bytes(),
             marker_append: context.marker_appends.lock().clone(),
             state_append: context.state_appends.lock().clone(),
             ..Self::default()

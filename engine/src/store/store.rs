@@ -173,7 +173,7 @@ impl Store {
         if self.0.context().process.is_forked() {
             return Metrics::default();
         }
-        Metrics::collect(&self.0.requests, &self.0.cleaner)
+        Metrics::collect(&self.0.requests, &self.0.context().core.cleaner)
     }
 
     /// The losses that the open has accepted, such as the end of a replica's log; see
@@ -245,8 +245,9 @@ impl Store {
     pub fn remove_deleted(&self) -> Result<()> {
         let after_all_delays_ms = i64::MAX;
         let context = self.0.context();
-        let unlinked = self.writable_directory()?.root.unlink_deleted(after_all_delays_ms, &context.freeing);
-        context.free_now();
+        let unlinked =
+            self.writable_directory()?.root.unlink_deleted(after_all_delays_ms, &context.core.freeing);
+        context.core.free_now();
         unlinked?;
         match &context.journal {
             // A store that has failed needs its journal for the next recovery.

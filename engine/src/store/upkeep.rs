@@ -2,50 +2,36 @@
 //!
 //! Each change of a log schedules the partition's `Follow` job. That job applies the new records to the state in memory
 //! that depends on them, and schedules any longer job that is now due. Such work is batched or retried at the next tick
-//! of the store's [context](super::context).
+//! of the store's [core](crate::logs::core).
 //!
 //! The coordinator keeps an index of transactional ids for each partition of `__transaction_state`, whether it leads
 //! that partition or not. A *standby task* keeps such an index up to date, verified and checkpointed.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+#[cfg(feature = "metrics")]
+use std::time::Duration;
 
 use super::broker::requests::Requests;
 use super::context::Context;
 use super::error::StoreError;
-use super::job::{FLUSH_INTERVAL_MS, Job, Work};
+use super::job::{Job, Work};
 use super::maintenance;
 use super::table::Tables;
 use super::topic::catalog::Catalog;
 use super::topic::partition::Partition;
-use crate::compaction::{Interest, StoreCleaner};
 use crate::coordinator::{Attempt, StandbyTask};
-use crate::durability::Syncer;
 use crate::error::Error;
-use crate::log::Log;
+use crate::logs::core::{CoreJob, JobResult, STARTUP_DELAY};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::scheduler::{Due, Failure, Occasion, Runner};
-use crate::segment::segment::Segment;
-use crate::upkeep;
 
-/// Heavy work that can wait does not start until this long after the store has opened, so that the coordinator's loads
-/// get the cores.
-pub(crate) const STARTUP_DELAY: Duration = Duration::from_secs(1);
-/// A new leader epoch is written this much later, by when the election's marker re-drive has usually ended. The syncs
-/// would compete with it.
-const EPOCHS_DELAY_MS: i64 = 2000;
 #[cfg(feature = "metrics")]
 const METRICS_INTERVAL: Duration = Duration::from_secs(10);
-
-/// The result of a job: when it should run again, if at all.
-type JobResult = Result<Option<Due>, Failure>;
 
 /// The parts of the store that its jobs work on.
 pub(crate) struct Upkeep {
     pub(crate) requests: Requests,
-    pub(crate) cleaner: Arc<StoreCleaner>,
     pub(crate) tables: Arc<Tables>,
-    pub(crate) syncer: Arc<Syncer>,
     #[cfg(feature = "metrics")]
     pub(crate) path: std::path::PathBuf,
 }
@@ -104,7 +90,7 @@ impl Upkeep {
 
         match job {
             Job::Commit => context.executor.run(),
-            Job::Sync => self.syncer.sync_due(),
+            Job::Core(job) => return self.run_core_job(job, occasion),
             Job::SwitchJournal => {
                 let journal = context.journal.as_ref().expect("only a journal schedules this job");
                 let is_forced = false;
@@ -131,30 +117,15 @@ impl Upkeep {
                     Err(reason) => Err(Failure { reason, is_disk_full: false }),
                 };
             }
-            Job::CheckpointDirectory => maintenance::checkpoint(catalog)?,
-            Job::CheckpointLongestLogs => return Ok(maintenance::checkpoint_longest_logs(catalog)?),
-            Job::RemoveTopics => {
-                return Ok(maintenance::remove_deleted_topics(
-                    catalog,
-                    &*catalog.directory()?,
-                    context.now_ms(),
-                )?);
-            }
-            Job::Free => {
-                // A segment's file is in use until the segment is dropped, so collect the garbage first.
-                let next_look = context.garbage.collect();
-                return Ok(next_look.into_iter().chain(context.freeing.work()).min().map(Due::At));
-            }
             Job::WatchDirectory => context.watch_directory(),
             Job::Stop => {
                 release_waiters(&self.requests);
                 self.requests.offsets.stop(context);
-                context.garbage.clear();
-                context.freeing.close();
+                context.core.stop_freeing();
             }
             #[cfg(feature = "metrics")]
             Job::PublishMetrics => {
-                super::metrics::publish(&self.requests, &self.cleaner, &self.path);
+                super::metrics::publish(&self.requests, &context.core.cleaner, &self.path);
                 return Ok(Some(Due::after(METRICS_INTERVAL)));
             }
             Job::Partition(work, name) => {
@@ -171,10 +142,8 @@ impl Upkeep {
     }
 
     fn run_partition_job(&self, work: Work, partition: &Partition, occasion: Occasion) -> JobResult {
-        let context = self.context();
         let catalog = self.catalog();
         let offsets = &self.requests.offsets;
-        let log = partition.log();
 
         Ok(match work {
             Work::Follow => {
@@ -203,40 +172,20 @@ impl Upkeep {
             Work::RebuildTables | Work::MergeTables | Work::CheckPlacement | Work::CheckpointTables => {
                 self.tables.work(work, partition, occasion)?
             }
-            Work::Compact => self.compact(partition),
-            Work::Retention | Work::DeleteSegments => self.apply_retention(work, partition)?,
-            Work::RemoveSegments => {
-                let retry = || context.next_tick();
-                let release = |segment: Arc<Segment>| context.free_later(segment);
-                upkeep::remove_segments(log, context.now_ms(), &retry, &context.freeing, &release)?
-            }
-            Work::ExpireProducers => upkeep::expire_producers(log, context.now_ms()),
-            Work::CheckpointLog => maintenance::checkpoint_log(context, log, occasion).map(|()| None)?,
-            Work::WriteEpochs => log.write_deferred_epochs().map(|()| None)?,
         })
     }
 
-    /// The `Retention` and `DeleteSegments` jobs. Both do the same work, but `Retention` has a minimum interval between
-    /// its runs.
-    fn apply_retention(&self, work: Work, partition: &Partition) -> Result<Option<Due>, Error> {
+    /// Runs a job of the core. Those that write the directory's files hold `directory`, as each change of a topic does.
+    fn run_core_job(&self, job: &CoreJob, occasion: Occasion) -> JobResult {
         let context = self.context();
-        let retry = || context.next_tick();
-        let next = upkeep::apply_retention(&self.cleaner, partition.log(), context.now_ms(), &retry)?;
-        // `Due::At` means that a compaction pass was using the log. Retry with the job that can run again that soon.
-        if let Some(retry @ Due::At(_)) = next {
-            partition.schedule(Work::DeleteSegments, retry);
+        let catalog = self.catalog();
+        match job {
+            CoreJob::CheckpointDirectory => Ok(maintenance::checkpoint(catalog).map(|()| None)?),
+            CoreJob::RemovePartitions => {
+                Ok(maintenance::remove_deleted_topics(catalog, &*catalog.directory()?, context.now_ms())?)
+            }
+            _ => context.core.run(job, occasion, &|| context.check().is_err()),
         }
-        // Only `Retention` is scheduled again for the time at which the next segment expires.
-        Ok(if work == Work::Retention { next } else { None })
-    }
-
-    fn compact(&self, partition: &Partition) -> Option<Due> {
-        let context = self.context();
-        let schedule = |log: &Log| {
-            let job = Job::Partition(Work::Compact, Arc::new(log.topic_partition().clone()));
-            context.scheduler.schedule(&job, Due::Now);
-        };
-        upkeep::compact(&self.cleaner, partition.log(), &|| context.next_tick(), &schedule)
     }
 
     // ---- following ----
@@ -260,7 +209,7 @@ impl Upkeep {
         }
         self.tables.follow(partition);
         if !context.options.is_read_only {
-            self.schedule_log_upkeep(partition);
+            context.core.schedule_upkeep(partition.log(), &partition.0.name);
         }
     }
 
@@ -287,10 +236,14 @@ impl Upkeep {
         let Ok(shard) = coordinator.states().shard_of(partition.log()) else { return };
         let config = &context.settings.coordinator;
         if shard.needs_timeout_check() {
-            context.scheduler.schedule(&Job::AbortTimedOut, context.after_opening(config.abort_interval_ms));
+            context
+                .scheduler
+                .schedule(&Job::AbortTimedOut, context.core.after_opening(config.abort_interval_ms));
         }
         if partition.log().log_end_offset().0 > 0 {
-            context.scheduler.schedule(&Job::ExpireIds, context.after_opening(config.remove_interval_ms));
+            context
+                .scheduler
+                .schedule(&Job::ExpireIds, context.core.after_opening(config.remove_interval_ms));
         }
     }
 
@@ -298,7 +251,7 @@ impl Upkeep {
         let Some(followed) = self.requests.coordinator.states().followed(partition.log()) else { return };
         if followed.is_due(StandbyTask::Verify) {
             // Delay the check, because it reads the whole log, and would compete with the first requests for the disk.
-            partition.schedule(Work::VerifyIds, Due::At(self.context().opened + STARTUP_DELAY));
+            partition.schedule(Work::VerifyIds, Due::At(self.context().core.opened + STARTUP_DELAY));
         }
         if followed.is_due(StandbyTask::Checkpoint) {
             partition.schedule(Work::CheckpointIds, Due::Now);
@@ -339,68 +292,8 @@ impl Upkeep {
         }
         match coordinator.run_standby_task(&followed, task)? {
             Attempt::Done => Ok(None),
-            Attempt::Blocked => Ok(Some(self.context().next_tick())),
+            Attempt::Blocked => Ok(Some(self.context().core.next_tick())),
         }
-    }
-
-    fn schedule_log_upkeep(&self, partition: &Partition) {
-        let context = self.context();
-        let log = partition.log();
-        let needs = log.needs();
-        let may_checkpoint =
-            maintenance::may_checkpoint_log(context, log, needs.has_many_producers, Occasion::Running);
-
-        if needs.has_segment_below_start {
-            partition.schedule(Work::DeleteSegments, Due::Now);
-        }
-        if needs.has_retention {
-            partition.schedule(Work::Retention, Due::Now);
-        }
-        if needs.has_producers {
-            partition.schedule(Work::ExpireProducers, Due::Now);
-        }
-        if may_checkpoint {
-            partition.schedule(Work::CheckpointLog, Due::Now);
-        }
-
-        if maintenance::may_have_long_tail(context, log) {
-            context.scheduler.schedule(&Job::CheckpointLongestLogs, context.after_opening(FLUSH_INTERVAL_MS));
-        }
-        if needs.has_deferred_epochs {
-            let due_ms = context.now_ms().saturating_add(EPOCHS_DELAY_MS);
-            partition.schedule(Work::WriteEpochs, Due::WallClock(due_ms));
-        }
-        if let Some(due) = upkeep::removal_due(log, needs.next_removal_ms) {
-            partition.schedule(Work::RemoveSegments, due);
-        }
-        if needs.is_compacted
-            && let Some(due) = self.compaction_due(partition)
-        {
-            partition.schedule(Work::Compact, due);
-        }
-
-        let due = context.after_opening(context.settings.checkpoint_interval_ms);
-        context.scheduler.schedule(&Job::CheckpointDirectory, due);
-    }
-
-    /// When the cleaner is to look at a compacted log that has changed.
-    fn compaction_due(&self, partition: &Partition) -> Option<Due> {
-        let context = self.context();
-        let settings = &context.settings;
-        let backoff = Duration::from_millis(settings.cleaner.backoff_ms);
-        let delay = match self.cleaner.interest(partition.log()) {
-            Interest::None => return None,
-            Interest::SealedSegments => backoff,
-            Interest::DeadData => Duration::from_millis(settings.dead_data_interval_ms),
-        };
-        let first_look = context.opened + STARTUP_DELAY.min(backoff);
-        let now = Instant::now();
-        let has_just_opened = now <= first_look + context.tick();
-        if has_just_opened {
-            return Some(Due::At(first_look));
-        }
-        // A tick of the delay has already passed between the change and this call.
-        Some(Due::At(now + delay.saturating_sub(context.tick())))
     }
 }
 

@@ -113,7 +113,7 @@ pub struct LogManager {
     /// The `-delete` logs that need crash recovery. It is postponed until the close, because most are removed by then.
     pub(super) unrecovered: Vec<InactiveLog>,
     /// The threads that open and close logs.
-    pub(super) threads: usize,
+    pub(crate) threads: usize,
     /// The process that opened the directory.
     process: Process,
 }

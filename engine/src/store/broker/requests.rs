@@ -184,7 +184,7 @@ impl Requests {
             if let Some(listener) = listener.take() {
                 // Have a job wake the request soon in any case. Some causes of an error end without a notification, and
                 // nothing notifies when the timeout has passed.
-                context.scheduler.schedule(&Job::WakeRequests, context.next_tick());
+                context.scheduler.schedule(&Job::WakeRequests, context.core.next_tick());
                 listener.await;
             }
             listener =

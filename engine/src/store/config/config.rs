@@ -15,12 +15,12 @@ use crate::log::core::Reclaim;
 use crate::log::{CleanupPolicy, Log, LogConfig};
 use crate::log_dir::DirectoryName;
 use crate::log_dir::files::Uuid;
+use crate::logs::core::may_compact_early;
 use crate::machine::sync::OnceLock;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::replay::Checkpoints;
 use crate::store::error::{Result, StoreError};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::upkeep::may_compact_early;
 
 pub(crate) type Properties = BTreeMap<String, String>;
 

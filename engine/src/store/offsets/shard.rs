@@ -124,7 +124,9 @@ impl OffsetsShard {
         if self.loaded.get().is_none() {
             let loaded = self.followed.current().map(drop);
             match &loaded {
-                Err(FollowError::Log(error)) if error.is_transient() => return Some(context.next_tick()),
+                Err(FollowError::Log(error)) if error.is_transient() => {
+                    return Some(context.core.next_tick());
+                }
                 Err(FollowError::Log(Error::Io { .. })) => {
                     let _ = self.failed_ms.set(context.now_ms());
                 }

@@ -3,7 +3,6 @@
 //! The new journal gets the [facts](crate::journal) with which recovery checks the small files. The
 //! [witness file](crate::log_dir::journal_recovery) tells the next open whether that journal is still up to date.
 
-use std::num::NonZero;
 use std::sync::Arc;
 
 use super::policies;
@@ -50,7 +49,7 @@ pub(crate) fn write_closed(
     start(&journal, root, settings)?;
 
     // Close the journal even after a failed sync, to release its files.
-    let one_thread = NonZero::<usize>::MIN;
+    let one_thread = 1;
     let synced = journal.sync_logs(one_thread);
     let closed = journal.close();
     synced.and(closed)

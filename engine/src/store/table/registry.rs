@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use super::options::TableOptions;
 use super::state::TableState;
 use super::tombstones::kept_tombstones;
+use crate::compaction::BeforePass;
 use crate::log::{KeptTombstones, Log};
 use crate::machine::sync::Mutex;
 use crate::scheduler::{Due, Occasion};
@@ -66,9 +67,14 @@ impl Tables {
         result.map(|()| None)
     }
 
-    /// Returns the function for the cleaner to call before each pass.
-    pub(crate) fn before_pass(self: Arc<Self>, catalog: Arc<Catalog>) -> impl Fn(&Log, i64) + Send + Sync {
-        move |log, now_ms| self.before_compaction(&catalog, log, now_ms)
+    /// Returns the function for the cleaner to call before each pass. Its references are weak, because the catalog has the cleaner.
+    pub(crate) fn before_pass(self: &Arc<Self>, catalog: &Arc<Catalog>) -> BeforePass {
+        let tables = Arc::downgrade(self);
+        let catalog = Arc::downgrade(catalog);
+        Box::new(move |log, now_ms| {
+            let (tables, catalog) = tables.upgrade().zip(catalog.upgrade()).expect("a close ends all passes");
+            tables.before_compaction(&catalog, log, now_ms);
+        })
     }
 
     /// Prepares for a compaction pass at `now_ms`, whose range has been chosen: brings the tables up to date, and tells

@@ -421,7 +421,7 @@ impl TableState {
             return Ok(None);
         };
         if occasion == Occasion::Running && indexed.is_being_indexed() {
-            return Ok(Some(self.context.next_tick()));
+            return Ok(Some(self.context.core.next_tick()));
         }
         match work {
             Work::RebuildTables => indexed.rebuild_or_load(),

@@ -65,7 +65,7 @@ impl TablePartition {
 
         // A version that a reader still uses is freed by a later job. The others are freed here.
         for old in outdated.into_iter().filter(|old| Arc::strong_count(old) > 1) {
-            self.partition.0.context.free_later(old);
+            self.partition.0.context.core.free_later(old);
         }
         self.schedule_long_work();
     }
@@ -119,7 +119,7 @@ impl TablePartition {
                 self.catch_up(&mut progress)?;
             }
         }
-        Ok(is_compacting.then(|| self.partition.0.context.next_tick()))
+        Ok(is_compacting.then(|| self.partition.0.context.core.next_tick()))
     }
 
     /// The job for long merges. If the merge exceeds the budget, the index is freed, so that a smaller one is loaded.

@@ -25,12 +25,12 @@ use parking_lot::{MappedMutexGuard, MutexGuard};
 use super::additions;
 use super::clock::TopicClock;
 use super::partition::Partition;
-use crate::durability::Syncer;
 use crate::journal::{Fact, JournalFiles, create_witness};
 use crate::log::{Log, LogConfig};
 use crate::log_dir::LogManager;
 use crate::log_dir::files::Uuid;
 use crate::log_dir::files::change_file::{self, Action, Change};
+use crate::logs::core::CoreJob;
 use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex, RwLock};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::scheduler::Due;
@@ -39,7 +39,7 @@ use crate::store::config::TopicConfig;
 use crate::store::config::file::ConfigFile;
 use crate::store::context::Context;
 use crate::store::error::{NAME_CHARS_MAX, Result, StoreError};
-use crate::store::job::{Job, Work};
+use crate::store::job::Work;
 use crate::store::recovery::{policies, reserve};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
@@ -70,7 +70,6 @@ pub(crate) struct Directory {
     pub(crate) file: ConfigFile,
     /// The topic changes that have begun and not ended.
     pub(crate) changes: Vec<Change>,
-    pub(crate) syncer: Arc<Syncer>,
     /// Whether a topic has been deleted since the store was opened.
     pub(crate) has_deleted: bool,
     pub(crate) reserve: Reserve,
@@ -134,7 +133,7 @@ impl Directory {
 
     /// Call this whenever the number of partitions has changed.
     pub(crate) fn fill_reserve(&mut self, context: &Context) -> Result<()> {
-        context.files.warn_if_outgrown(self.root.log_count());
+        context.core.files.warn_if_outgrown(self.root.log_count());
         if self.reserve == Reserve::Released {
             return Ok(());
         }
@@ -368,9 +367,9 @@ impl Catalog {
         // A broker may have left `-delete` directories. The store leaves them alone until every topic is in the
         // settings file. This topic may have been the last one missing, so run the job that removes them.
         if directory.root.next_removal_ms().is_some() {
-            context.scheduler.schedule(&Job::RemoveTopics, Due::Now);
+            context.core.schedule(CoreJob::RemovePartitions, Due::Now);
         }
-        let topic = self.publish(name, config, logs, &directory.syncer)?;
+        let topic = self.publish(name, config, logs)?;
         first_log.queue_fact(Fact::Policy(new_checksum));
         if has_grown {
             // Sync the journal's copy of the offsets at which the partitions were added. Nothing else could restore
@@ -440,7 +439,6 @@ impl Catalog {
         name: &str,
         config: TopicConfig,
         logs: Vec<Arc<Log>>,
-        syncer: &Arc<Syncer>,
     ) -> Result<Arc<TopicState>> {
         let topic = self.topic(name).unwrap_or_else(|| {
             Arc::new(TopicState {
@@ -482,7 +480,7 @@ impl Catalog {
             }
 
             // The log is new to the store.
-            self.prepare_log(&log, topic_id, syncer)?;
+            self.prepare_log(&log, topic_id)?;
             let partition =
                 Partition::new(Arc::clone(&self.context), log, topic.serial, Arc::clone(&topic.clock));
             *partition.0.topic_id.lock() = config.id;
@@ -513,9 +511,9 @@ impl Catalog {
     }
 
     /// Applies the store's settings to a log and attaches it to the journal, before a `Partition` takes it over.
-    fn prepare_log(&self, log: &Arc<Log>, topic_id: [u8; 16], syncer: &Arc<Syncer>) -> Result<()> {
+    fn prepare_log(&self, log: &Arc<Log>, topic_id: [u8; 16]) -> Result<()> {
         let options = &self.context.options;
-        log.set_durability(options.durability, Some(Arc::clone(syncer)))?;
+        log.set_durability(options.durability, Some(Arc::clone(&self.context.core.syncer)))?;
         log.set_transaction_verification(true);
         if let Some(count) = options.active_producers_min {
             log.set_active_producers_min(count);
@@ -585,7 +583,7 @@ impl Catalog {
         context.scheduler.forget(|job| job.is_of_topic(name));
         // Freeing large files is slow. A replica leaves that to the background, so that its caller can go on applying
         // its replication log.
-        let freeing = (!context.options.is_replicated).then_some(&context.freeing);
+        let freeing = (!context.options.is_replicated).then_some(&context.core.freeing);
         reserve::retry(storage, root.path(), || Ok(root.delete_all(&names, freeing, context.now_ms())?))?;
 
         // If the journal has failed, it still lists the deleted partitions. Stop the store, so that the record of this
@@ -602,13 +600,8 @@ impl Catalog {
             reserve::retry(storage, root.path(), || Ok(root.checkpoint()?))?;
         }
         directory.fill_reserve(context)?;
-        if let Some(due_ms) = root.next_removal_ms() {
-            context.scheduler.schedule(&Job::RemoveTopics, Due::WallClock(due_ms));
-        }
-        context.scheduler.schedule(
-            &Job::CheckpointDirectory,
-            context.after_opening(context.settings.checkpoint_interval_ms),
-        );
+        context.core.schedule_removal_of_partitions();
+        context.core.schedule_checkpoint();
         Ok(())
     }
 

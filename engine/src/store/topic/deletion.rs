@@ -51,7 +51,7 @@ impl Store {
         let changing = catalog.changing.lock();
         let topic = catalog.delete(name)?;
         self.0.tables.release(&topic);
-        self.0.cleaner.prune(name);
+        catalog.context.core.cleaner.prune(name);
         self.0.requests.offsets.forget_deleted(catalog);
         // Wait for the commits that are setting positions in the topic. A replica must not, because its commits can
         // finish only when its caller goes on replicating.
@@ -65,7 +65,7 @@ impl Store {
         }
         drop(changing);
         if !catalog.context.options.is_replicated {
-            catalog.context.free_now();
+            catalog.context.core.free_now();
         }
         Ok(())
     }

@@ -29,7 +29,6 @@ use crate::store::error::{Result, StoreError};
 use crate::store::job::{Job, Work};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
-use crate::upkeep::next_tick;
 
 /// A value of `announced` that equals no log end offset, so that the next `call_on_append` runs the callback.
 const NOT_ANNOUNCED: i64 = -1;
@@ -50,7 +49,7 @@ pub(crate) struct Replica {
     pub(crate) topic_serial: usize,
     log: Arc<Log>,
     /// The partition's name, which its jobs share.
-    name: Arc<TopicPartition>,
+    pub(crate) name: Arc<TopicPartition>,
     /// The log end offset when the store opened or created the log.
     opened_at: Offset,
     /// The topic's source of timestamps, which keeps them from going back after the topic has gained partitions.
@@ -314,13 +313,7 @@ impl Partition {
     /// Has each change of the log schedule [`Work::Follow`], the job that applies new records to the state that is
     /// derived from the log. The log reports changes only after that job has run once.
     fn listen(&self) {
-        let context = &self.0.context;
-        // The log must not keep the context, which has the log's journal.
-        let scheduler = context.scheduler.clone();
-        let opened = context.opened;
-        let tick = context.tick();
-        let job = self.job(Work::Follow);
-        self.log().listen(move || scheduler.schedule(&job, next_tick(opened, tick)));
+        self.0.context.core.listen(self.log(), self.job(Work::Follow));
     }
 
     pub(crate) fn job(&self, work: Work) -> Job {
@@ -333,7 +326,7 @@ impl Partition {
 
     /// Schedules [`Work::Follow`] as if the log had changed.
     pub(crate) fn follow_soon(&self) {
-        self.schedule(Work::Follow, self.0.context.next_tick());
+        self.schedule(Work::Follow, self.0.context.core.next_tick());
     }
 
     /// Whether the log was appended to since the store opened it.

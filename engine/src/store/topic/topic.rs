@@ -208,7 +208,7 @@ impl Topic {
 
         for (partition, end) in ends {
             context.check()?;
-            let compacted = self.engine.cleaner.clean_now(partition.log(), end, context.settings.cores());
+            let compacted = context.core.cleaner.clean_now(partition.log(), end, context.settings.cores());
             partition.check_write(compacted)?;
         }
         Ok(())
