@@ -176,8 +176,6 @@ pub mod log_dir;
 
 pub mod compaction;
 
-mod upkeep;
-
 mod pieces;
 
 mod key_index;

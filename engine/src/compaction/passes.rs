@@ -116,11 +116,7 @@ impl PassRunner {
         config: LogCleanerConfig,
         clock: Box<dyn Fn() -> i64 + Send + Sync>,
     ) -> Result<Self, Error> {
-        let is_valid = config.io_max_bytes_per_second > 0.0 && config.retry_ms >= 1;
-        if !is_valid {
-            let reason = "log.cleaner.io.max.bytes.per.second must be above 0, and retry_ms at least 1";
-            return Err(Error::Config { reason: reason.to_owned() });
-        }
+        config.check()?;
         Ok(Self {
             roots: Mutex::new(roots),
             states: States::default(),

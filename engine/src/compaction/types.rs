@@ -57,6 +57,14 @@ pub struct LogCleanerConfig {
     pub cleaner: CleanerConfig,
 }
 
+impl LogCleanerConfig {
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        let is_valid = self.io_max_bytes_per_second > 0.0 && self.retry_ms >= 1;
+        let reason = "log.cleaner.io.max.bytes.per.second must be above 0, and retry_ms at least 1";
+        is_valid.then_some(()).ok_or_else(|| Error::Config { reason: reason.to_owned() })
+    }
+}
+
 impl Default for LogCleanerConfig {
     fn default() -> Self {
         Self {

@@ -44,6 +44,9 @@ pub(crate) trait SyncTarget: Debug + Send + Sync {
 
     /// Syncs pending appends and notifies their waiters. The log handles any failure.
     fn sync_waiting(self: Arc<Self>);
+
+    /// The same, but also if the log is not queued, or is being synced by another thread.
+    fn sync_for_waiter(&self);
 }
 
 /// Syncs logs that use [`Durability::Group`](super::Durability::Group). One syncer is enough for a machine: each log
@@ -59,6 +62,8 @@ pub struct Syncer {
     queue: Arc<SyncQueue>,
     /// `None` if the caller or a store runs the syncs.
     scheduler: Option<Scheduler<SyncLogs>>,
+    /// Whether the owner has no threads, so that whoever waits for a ticket must sync.
+    pub(crate) is_manual: bool,
 }
 
 /// The only job of a syncer's own scheduler.
@@ -96,13 +101,14 @@ impl std::panic::RefUnwindSafe for Syncer {}
 impl Syncer {
     /// Creates a syncer with no threads. The caller drives it with [`sync_waiting`](Self::sync_waiting).
     pub fn without_threads() -> Arc<Self> {
-        Self::with_owner(|_| {})
+        let is_manual = false;
+        Self::with_owner(|_| {}, is_manual)
     }
 
     /// Creates a syncer without threads, which calls `wake` with the time at which [`sync_due`](Self::sync_due) must
     /// run. Several calls may run at once.
-    pub(crate) fn with_owner(wake: impl Fn(Due) + Send + Sync + 'static) -> Arc<Self> {
-        Arc::new(Self { queue: SyncQueue::new(wake), scheduler: None })
+    pub(crate) fn with_owner(wake: impl Fn(Due) + Send + Sync + 'static, is_manual: bool) -> Arc<Self> {
+        Arc::new(Self { queue: SyncQueue::new(wake), scheduler: None, is_manual })
     }
 
     /// Starts a syncer with up to `threads` threads, which run only while there is work. One log needs only one thread,
@@ -122,12 +128,19 @@ impl Syncer {
         let waker = scheduler.clone();
         let queue = SyncQueue::new(move |due| waker.schedule(&SyncLogs, due));
         scheduler.start(queue.clone())?;
-        Ok(Arc::new(Self { queue, scheduler: Some(scheduler) }))
+        Ok(Arc::new(Self { queue, scheduler: Some(scheduler), is_manual: false }))
     }
 
     /// Syncs the logs that are due, until none is left.
     pub(crate) fn sync_due(&self) {
-        self.queue.sync_due();
+        if !self.is_manual {
+            return self.queue.sync_due();
+        }
+        // This thread has other work too. A log that becomes due meanwhile asks for another call.
+        self.queue.release_scheduled(SyncSelection::Overdue);
+        for _ in 0..self.queue.due.len() {
+            self.queue.sync_next();
+        }
     }
 
     /// Syncs every waiting log on the calling thread, whether or not it is due.

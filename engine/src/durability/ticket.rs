@@ -8,12 +8,13 @@ use std::fmt;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
+use super::group_commit::SyncTarget;
 use crate::machine::sync::{AtomicI64, Mutex};
 use crate::types::{Offset, TopicPartition};
 
@@ -79,7 +80,8 @@ impl Ticket {
     }
 
     /// Blocks until the ticket is complete. With [`OnFlush`](super::Durability::OnFlush), or a
-    /// [`Syncer`](super::Syncer) without threads, another thread must sync the log.
+    /// [`Syncer`](super::Syncer) without threads, another thread must sync the log. In the
+    /// [manual mode](crate::LogsOptions::manual), this call syncs it.
     ///
     /// # Errors
     /// [`NotDurable`]
@@ -97,6 +99,7 @@ impl Ticket {
     /// Blocks until the ticket is complete, or returns `None` at the `deadline`.
     fn wait_until(&self, deadline: Option<Instant>) -> Option<Result<(), NotDurable>> {
         let Some(progress) = &self.progress else { return Some(Ok(())) };
+        progress.sync_if_manual(self.offset);
         if let Some(status) = progress.status(self.offset) {
             return Some(status);
         }
@@ -154,6 +157,7 @@ impl Future for Ticket {
         if let Some(id) = this.waiting.take() {
             progress.forget(this.offset, id);
         }
+        progress.sync_if_manual(this.offset);
         match progress.register(this.offset, Waiter::Waker(context.waker().clone())) {
             Registration::Waiting { id } => {
                 this.waiting = Some(id);
@@ -204,6 +208,8 @@ pub(crate) struct Progress {
     partition: TopicPartition,
     durable: AtomicI64,
     waiters: Mutex<Waiters>,
+    /// The log, if no thread of its own syncs it.
+    manual_log: OnceLock<Weak<dyn SyncTarget>>,
 }
 
 #[derive(Debug, Default)]
@@ -251,7 +257,25 @@ impl std::panic::RefUnwindSafe for Progress {}
 
 impl Progress {
     pub(crate) fn new(partition: TopicPartition, durable: Offset) -> Arc<Self> {
-        Arc::new(Self { partition, durable: AtomicI64::new(durable.0), waiters: Mutex::default() })
+        Arc::new(Self {
+            partition,
+            durable: AtomicI64::new(durable.0),
+            waiters: Mutex::default(),
+            manual_log: OnceLock::new(),
+        })
+    }
+
+    /// Has each later wait for a ticket sync `log`.
+    pub(crate) fn sync_when_awaited(&self, log: Weak<dyn SyncTarget>) {
+        let _ = self.manual_log.set(log);
+    }
+
+    fn sync_if_manual(&self, offset: Offset) {
+        if let Some(log) = self.manual_log.get().and_then(Weak::upgrade)
+            && self.status(offset).is_none()
+        {
+            log.sync_for_waiter();
+        }
     }
 
     fn not_durable(&self, offset: Offset, reason: &WhyNotDurable) -> NotDurable {

@@ -667,8 +667,12 @@ impl Core {
         if !self.is_in_synced_mode() {
             return Ticket::done(end);
         }
-        let ticket = Ticket::new(end, &self.progress.load());
+        let progress = self.progress.load();
+        let ticket = Ticket::new(end, &progress);
         let mut schedule = self.schedule.lock();
+        if schedule.syncer.as_ref().is_some_and(|syncer| syncer.is_manual) {
+            progress.sync_when_awaited(Arc::downgrade(self) as _);
+        }
         if matches!(schedule.durability, Durability::Group(_)) {
             schedule.appends = schedule.appends.saturating_add(1);
             schedule.bytes = schedule.bytes.saturating_add(bytes as u64);
@@ -744,6 +748,13 @@ impl SyncTarget for Core {
             let view = self.view.load_full();
             view.segments_from(self.durable_offset()).iter().for_each(|segment| segment.start_writeback());
         }
+    }
+
+    fn sync_for_waiter(&self) {
+        let has_rolled = false;
+        // A failure is recorded and reported through the tickets.
+        let _ = self.sync_scheduled(has_rolled);
+        self.notify();
     }
 
     fn sync_waiting(self: Arc<Self>) {

@@ -69,13 +69,14 @@ impl Log {
     /// segments are [flushed](Self::flush) in the background in any mode, which advances the recovery point and
     /// shortens crash recovery.
     ///
-    /// The default is [`Durability::PageCache`], in which a power loss can lose appends. A [`Store`](crate::Store)
-    /// syncs by default.
+    /// A log of [`Logs`](crate::Logs) starts with the [durability of the handle](crate::LogsOptions::durability), and keeps
+    /// the handle's syncer if you pass `None`. Any other starts with [`Durability::PageCache`].
     ///
     /// # Errors
     /// [`Error::Config`] for [`Durability::Group`] without a syncer; [`Error::Io`]; [`Error::Poisoned`]
     pub fn set_durability(&self, durability: Durability, syncer: Option<Arc<Syncer>>) -> Result<(), Error> {
         self.refuse_in_store("Log::set_durability", "StoreOptions::durability")?;
+        let syncer = syncer.or_else(|| self.core.syncer());
         if matches!(durability, Durability::Group(_)) && syncer.is_none() {
             return Err(Error::Config {
                 reason: "Durability::Group needs a Syncer; pass one to set_durability".to_owned(),
@@ -572,6 +573,11 @@ impl Log {
         drop(syncing);
         self.core.notify();
         flushed
+    }
+
+    /// Has the syncer flush the sealed segments.
+    pub(crate) fn flush_sealed_soon(&self) {
+        self.core.schedule_flush();
     }
 
     /// Flushes the log, trims the index files and writes a producer snapshot. It syncs only the files that have

@@ -10,7 +10,7 @@
 //! |---|---|---|
 //! | [retention](LogConfig::retention_ms) | **[`delete_old_segments`](Log::delete_old_segments) deletes records after 7 days** | unlimited |
 //! | a [timestamp](crate::batch::NewRecord::timestamp) of 0 | **1970, so retention deletes the record** | now |
-//! | [durability](Log::set_durability) | **appends are not synced** | group commit |
+//! | [durability](Log::set_durability) | group commit in [`Logs`](crate::Logs), and otherwise no sync | group commit |
 //! | [cleanup policy](LogConfig::cleanup_policy) of `__consumer_offsets` | `delete` | `compact` |
 //! | [transaction verification](Log::set_transaction_verification) | off | on |
 //! | lost segments | refused by a [`LogManager`](crate::log_dir::LogManager), but not by [`Log::open`] | refused |

@@ -2,6 +2,7 @@
 
 use super::log::{Log, check_offset};
 use super::writer::{Writer, can_rebuild_snapshot};
+use crate::durability::Durability;
 use crate::error::Error;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -22,16 +23,18 @@ impl Log {
     }
 
     /// Sets and returns the high watermark (`updateHighWatermark`). It is clamped between the log start offset and
-    /// the log end offset, or [`durable_offset`](Self::durable_offset) in the synced modes.
+    /// the log end offset. With group commit, the call first syncs the records below it. In the other synced modes, it is
+    /// limited to [`durable_offset`](Self::durable_offset).
     ///
     /// # Errors
-    /// [`Error::NegativeOffset`]
+    /// [`Error::NegativeOffset`]; with group commit, those of [`sync`](Self::sync).
     pub fn update_high_watermark(&self, offset: Offset) -> Result<Offset, Error> {
         self.refuse_in_store(
             "Log::update_high_watermark",
             "Partition::set_high_watermark in a replicated store",
         )?;
         check_offset(offset)?;
+        self.join_group_commit(offset)?;
         let mut writer = self.lock();
         let offset = offset.max(self.log_start_offset()).min(self.core.visible(self.log_end_offset()));
         self.store_high_watermark(&mut writer, offset);
@@ -39,17 +42,32 @@ impl Log {
     }
 
     /// Raises the high watermark as a leader does, and returns the old value if it changed
-    /// (`maybeIncrementHighWatermark`). In the synced modes it is limited to
-    /// [`durable_offset`](Self::durable_offset).
+    /// (`maybeIncrementHighWatermark`). With group commit, the call first syncs the records below it. In the other synced
+    /// modes, it is limited to [`durable_offset`](Self::durable_offset).
     ///
     /// # Errors
-    /// [`Error::NegativeOffset`], and [`Error::OffsetOutOfRange`] above the log end.
+    /// [`Error::NegativeOffset`]; [`Error::OffsetOutOfRange`] above the log end; with group commit, those of
+    /// [`sync`](Self::sync).
     pub fn increment_high_watermark(&self, offset: Offset) -> Result<Option<Offset>, Error> {
         self.refuse_in_store(
             "Log::increment_high_watermark",
             "Partition::set_high_watermark in a replicated store",
         )?;
+        self.join_group_commit(offset)?;
         self.increment_high_watermark_unguarded(offset)
+    }
+
+    /// With group commit, waits until the records below `offset` are durable. Their sync runs in the background, so a high
+    /// watermark that did not wait for it would stop at an offset that the caller cannot foresee.
+    fn join_group_commit(&self, offset: Offset) -> Result<(), Error> {
+        let offset = offset.min(self.log_end_offset());
+        if offset <= self.durable_offset() || !matches!(self.durability(), Durability::Group(_)) {
+            return Ok(());
+        }
+        self.check_process()?;
+        let synced = self.core.sync_to(offset);
+        self.core.notify();
+        synced
     }
 
     /// Like [`increment_high_watermark`](Self::increment_high_watermark), also on a store's log.

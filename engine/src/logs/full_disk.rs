@@ -5,16 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::jobs::{Jobs, Reserve};
-use crate::coordinator::{Clock, SystemClock};
+use super::upkeep::{Reserve, Upkeep};
 use crate::error::Error;
 use crate::log_dir::reserve;
-use crate::upkeep;
 
 /// The pause after the reserve was too small to recover a log. Each attempt writes the whole reserve again.
 const FAILED_RELEASE_PAUSE: Duration = Duration::from_secs(5);
 
-impl Jobs {
+impl Upkeep {
     /// Runs `call`. If the disk `was_full`, or turns out to be, it runs the call in the space of the reserve. It then frees
     /// all that it may, and fills the reserve again.
     pub(super) fn despite_full_disk<T>(
@@ -88,7 +86,7 @@ impl Jobs {
             // The full disk may have poisoned the very log that has expired, in its own retention.
             if log.is_disk_full() {
                 let name = log.topic_partition().clone();
-                let reopened = self.root.reopen(&name, SystemClock.now_ms());
+                let reopened = self.root.reopen(&name, self.core.now_ms());
                 let Some(new) = self.watch_successor(&name, Some(&Arc::downgrade(&log))) else { continue };
                 if let Err(loss @ Error::MissingRecords(_)) = reopened {
                     // No caller has asked for this log, so only `check` can tell of its loss.
@@ -97,12 +95,12 @@ impl Jobs {
                 }
                 log = new;
             }
-            let _ = upkeep::apply_retention(&self.cleaner, &log, SystemClock.now_ms(), &|| self.next_tick());
+            let _ = self.core.apply_retention(&log);
             // The reserve may be too small for all logs, so each frees its space before the next needs any.
             let _ = log.remove_deleted(i64::MAX);
         }
         let _ = self.root.remove_deleted(i64::MAX);
-        self.freeing.finish();
+        self.core.free_now();
     }
 
     /// Returns the new state.

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
-use super::jobs::{CHECKPOINT_INTERVAL_MS, Jobs, active_base_offset};
-use super::options::{LogsOptions, cores};
-use crate::coordinator::{Clock, SystemClock};
+use super::options::LogsOptions;
+use super::upkeep::{Upkeep, active_base_offset};
 use crate::error::{Error, MissingRecords};
 use crate::io::{FileCache, FileSystem};
 use crate::log::{Log, create_owed_markers};
@@ -19,7 +18,6 @@ use crate::types::{Offset, TopicPartition};
 
 /// How long [`Logs::compact`] waits for other threads to publish their records and end their transactions.
 const UNSTABLE_WAIT: Duration = Duration::from_secs(1);
-const NO_BROKER_EPOCH: i64 = -1;
 
 /// A directory of *bare logs*: partitions in Kafka's format, whose appends, transactions and high watermarks are yours.
 /// The handle checks the logs when it opens them, and keeps them in shape. Threads can share it.
@@ -54,6 +52,7 @@ const NO_BROKER_EPOCH: i64 = -1;
 ///
 /// | in the background | when |
 /// |---|---|
+/// | group commit | after each append, unless you choose another [durability](LogsOptions::durability) |
 /// | compaction | once most of a log is dead, and that is 1 MiB and its equal share of 16 MiB; or by Kafka's rules |
 /// | retention | within about a second of a segment exceeding a limit |
 /// | freeing the files that those two have replaced | at once, or when their last reader or [map](Self::replay) is dropped |
@@ -71,20 +70,18 @@ const NO_BROKER_EPOCH: i64 = -1;
 ///
 /// After a crash, the open compacts a log that earlier crashes have left to grow by half.
 ///
-/// A job that fails is retried, and [`check`](Self::check) reports it. An idle handle has
-/// one thread, which sleeps.
+/// A job that fails is retried, and [`check`](Self::check) reports it. An idle handle has one thread, which sleeps. In the
+/// [manual mode](LogsOptions::manual) it has none.
 pub struct Logs {
     /// `None` only during a close.
-    jobs: Option<Arc<Jobs>>,
+    upkeep: Option<Arc<Upkeep>>,
     options: LogsOptions,
-    /// The default storage. It is unused if the options have one.
-    files: FileCache,
     suspected_losses: Vec<MissingRecords>,
 }
 
 impl fmt::Debug for Logs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Logs").field("path", &self.jobs().root.path()).finish_non_exhaustive()
+        f.debug_struct("Logs").field("path", &self.upkeep().root.path()).finish_non_exhaustive()
     }
 }
 
@@ -108,7 +105,8 @@ impl Logs {
     }
 
     fn open_with(path: &Path, options: LogsOptions) -> Result<Self, Error> {
-        let cleaner = Jobs::new_cleaner(&options.cleaner)?;
+        options.check()?;
+        // It is unused if the options have a storage.
         let files = FileCache::shared(Arc::new(FileSystem));
         let storage = options.storage.clone().unwrap_or_else(|| Arc::new(files.clone()));
 
@@ -125,22 +123,22 @@ impl Logs {
         shortage::explain_each_if_full(&*storage, path, root.failed.values_mut());
         let is_full = was_full || reserve::fill(&root).is_err_and(|error| error.is_disk_full());
 
-        let jobs = Jobs::start(root, cleaner, &options.cleaner)?;
-        let logs = Self { jobs: Some(jobs), options, files, suspected_losses };
-        logs.jobs().despite_full_disk(is_full, || Ok(()))?;
-        logs.jobs().fill_reserve();
+        let upkeep = Upkeep::start(root, files, options.core_settings(), options.durability)?;
+        let logs = Self { upkeep: Some(upkeep), options, suspected_losses };
+        logs.upkeep().despite_full_disk(is_full, || Ok(()))?;
+        logs.upkeep().fill_reserve();
         logs.warn_of_small_cache();
         Ok(logs)
     }
 
     fn warn_of_small_cache(&self) {
         if self.options.storage.is_none() {
-            self.files.warn_if_outgrown(self.jobs().root.log_count());
+            self.upkeep().core.files.warn_if_outgrown(self.upkeep().root.log_count());
         }
     }
 
-    fn jobs(&self) -> &Jobs {
-        self.jobs.as_ref().expect("a close consumes the handle")
+    fn upkeep(&self) -> &Upkeep {
+        self.upkeep.as_ref().expect("a close consumes the handle")
     }
 
     /// Returns a partition's log, and creates it if it is new. If a failed write has [poisoned](Log::is_poisoned) the
@@ -157,10 +155,10 @@ impl Logs {
     /// [`Error::NotRead`] for an illegal name or a refused log; [`Error::Io`]; those of
     /// [`LogManager::reopen`](crate::log_dir::LogManager::reopen).
     pub fn log(&self, topic: &str, partition: i32) -> Result<Arc<Log>, Error> {
-        let jobs = self.jobs();
+        let upkeep = self.upkeep();
         let name = TopicPartition::new(topic, partition);
-        jobs.root.check_process()?;
-        let old = match jobs.root.log(&name) {
+        upkeep.root.check_process()?;
+        let old = match upkeep.root.log(&name) {
             Some(log) if !log.is_poisoned() => return Ok(log),
             old => old,
         };
@@ -171,16 +169,16 @@ impl Logs {
         let topic_id = None;
         let create = || {
             let created =
-                jobs.root.create(&name, topic_id, self.options.config_of(topic), SystemClock.now_ms());
+                upkeep.root.create(&name, topic_id, self.options.config_of(topic), upkeep.core.now_ms());
             // A reopen that reports a loss has replaced the log too.
-            jobs.watch_successor(&name, old.as_ref());
+            upkeep.watch_successor(&name, old.as_ref());
             created
         };
         let log = match was_full {
-            Some(was_full) => jobs
+            Some(was_full) => upkeep
                 .despite_full_disk(was_full, create)
-                .map_err(|error| shortage::explain_if_full(&*jobs.root.storage, jobs.root.path(), error)),
-            None => jobs.beside_reserve(create),
+                .map_err(|error| shortage::explain_if_full(&*upkeep.root.storage, upkeep.root.path(), error)),
+            None => upkeep.beside_reserve(create),
         };
         self.warn_of_small_cache();
         log
@@ -188,12 +186,12 @@ impl Logs {
 
     /// All open logs, by topic and partition.
     pub fn all(&self) -> Vec<Arc<Log>> {
-        self.jobs().root.logs()
+        self.upkeep().root.logs()
     }
 
     /// The logs that the open has [skipped](LogsOptions::skip_refused), and why. Their files are unchanged.
     pub fn refused(&self) -> &BTreeMap<TopicPartition, Error> {
-        self.jobs().root.failed()
+        self.upkeep().root.failed()
     }
 
     /// The losses that the open has accepted: unflushed records that are damaged or gone, as after a power loss, and offset gaps that
@@ -220,7 +218,7 @@ impl Logs {
     /// - [`Error::Incomplete`] if the open has skipped a partition of this topic.
     /// - [`Error::NoPartitions`], [`Error::Poisoned`].
     pub fn replay(&self) -> Result<Loaded, Error> {
-        let root = &self.jobs().root;
+        let root = &self.upkeep().root;
         root.check_process()?;
         let is_state = |name: &TopicPartition| name.topic == TRANSACTION_STATE_TOPIC;
         let name_of = |loss: &MissingRecords| DirectoryName::parse(loss.directory.file_name()?.to_str()?);
@@ -245,7 +243,10 @@ impl Logs {
     /// A load that overlaps a truncation may mix two versions of a log, and is repeated.
     fn replay_between_truncations(&self, logs: &[Arc<Log>]) -> Result<Loaded, Error> {
         let truncations = || logs.iter().map(|log| log.truncations()).collect::<Result<Vec<_>, _>>();
-        let replay = Replay::open(Arc::clone(&self.jobs().root.storage), Vec::<PathBuf>::new())?;
+        let mut replay = Replay::open(Arc::clone(&self.upkeep().root.storage), Vec::<PathBuf>::new())?;
+        if self.options.is_manual {
+            replay = replay.threads(self.options.threads());
+        }
         loop {
             let before = truncations()?;
             let loaded = replay.clone().limits(logs[0].limits()).of_logs(logs).run()?;
@@ -266,12 +267,13 @@ impl Logs {
     /// [`Error::Config`] if the log's policy is not `compact`, or it is not one of these logs; otherwise as
     /// [`Cleaner::clean`](crate::compaction::Cleaner::clean).
     pub fn compact(&self, log: &Arc<Log>) -> Result<Offset, Error> {
-        let jobs = self.jobs();
+        let upkeep = self.upkeep();
         let name = log.topic_partition();
-        jobs.root.check_process()?;
+        upkeep.root.check_process()?;
         log.check_not_poisoned()?;
-        if !jobs.root.log(name).is_some_and(|open| Arc::ptr_eq(&open, log)) {
-            let reason = format!("this {name} is not open in {}; use Logs::log", jobs.root.path().display());
+        if !upkeep.root.log(name).is_some_and(|open| Arc::ptr_eq(&open, log)) {
+            let reason =
+                format!("this {name} is not open in {}; use Logs::log", upkeep.root.path().display());
             return Err(Error::Config { reason });
         }
         if !log.config().cleanup_policy.compact {
@@ -279,15 +281,15 @@ impl Logs {
             return Err(Error::Config { reason });
         }
 
-        log.roll_in_background(SystemClock.now_ms())?;
+        log.roll_in_background(upkeep.core.now_ms())?;
         let end = active_base_offset(log);
         let started = Instant::now();
         while log.last_stable_offset() < end && started.elapsed() < UNSTABLE_WAIT {
             thread::sleep(Duration::from_millis(1));
         }
 
-        jobs.cleaner.clean_now(log, end, cores())?;
-        Ok(jobs.root.cleaner_offset(name).unwrap_or_default().max(log.log_start_offset()))
+        upkeep.core.cleaner.clean_now(log, end, self.options.threads())?;
+        Ok(upkeep.root.cleaner_offset(name).unwrap_or_default().max(log.log_start_offset()))
     }
 
     /// Durably deletes a partition, and returns whether it was open. Its files are removed after its
@@ -296,25 +298,40 @@ impl Logs {
     /// # Errors
     /// [`Error::Io`]
     pub fn delete(&self, topic: &str, partition: i32) -> Result<bool, Error> {
-        let jobs = self.jobs();
+        let upkeep = self.upkeep();
         let name = TopicPartition::new(topic, partition);
-        jobs.root.check_process()?;
-        jobs.forget(&name);
-        let was_full = jobs.root.log(&name).map(|log| log.is_disk_full());
-        let delete = || jobs.root.delete_after_recovery_point(&name, SystemClock.now_ms());
+        upkeep.root.check_process()?;
+        upkeep.forget(&name);
+        let was_full = upkeep.root.log(&name).map(|log| log.is_disk_full());
+        let delete = || upkeep.root.delete_after_recovery_point(&name, upkeep.core.now_ms());
         // A first attempt that meets a full disk may already have renamed the directory.
-        let deleted = jobs
+        let deleted = upkeep
             .despite_full_disk(was_full == Some(true), delete)
             .map(|existed| existed || was_full.is_some());
 
         // After an error, the log may still be open, or already renamed.
-        if let Some(log) = jobs.root.log(&name) {
-            jobs.watch(&log);
+        if let Some(log) = upkeep.root.log(&name) {
+            upkeep.watch(&log);
         }
-        jobs.cleaner.prune(topic);
-        jobs.schedule_removal_of_partitions();
-        jobs.schedule_checkpoint(CHECKPOINT_INTERVAL_MS);
+        upkeep.core.cleaner.prune(topic);
+        upkeep.core.schedule_removal_of_partitions();
+        upkeep.core.schedule_checkpoint();
         deleted
+    }
+
+    /// In the [manual mode](LogsOptions::manual), runs the upkeep that is due on this thread, which may include a whole compaction
+    /// pass. Call it about ten times a second. [`check`](Self::check) reports a job that has failed.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if the handle has its own threads.
+    pub fn run_due_jobs(&self) -> Result<(), Error> {
+        self.upkeep().root.check_process()?;
+        if !self.options.is_manual {
+            let reason = "these logs run their own upkeep; open them with LogsOptions::manual".to_owned();
+            return Err(Error::Config { reason });
+        }
+        self.upkeep().core.scheduler.run_due();
+        Ok(())
     }
 
     /// Checks the health of the logs and their upkeep. Cost: one `stat` for each log.
@@ -323,10 +340,10 @@ impl Logs {
     /// [`Error::Poisoned`]; [`Error::Io`] if a log's active segment was removed, or while a full disk stops appends; [`Error::Background`] until a job
     /// that has failed succeeds, and for good after a job has panicked, or a full disk has cost published records.
     pub fn check(&self) -> Result<(), Error> {
-        self.jobs().root.check_process()?;
-        create_owed_markers(&self.jobs().root.logs())?;
-        self.jobs().check()?;
-        self.jobs().check_reserve()
+        self.upkeep().root.check_process()?;
+        create_owed_markers(&self.upkeep().root.logs())?;
+        self.upkeep().check()?;
+        self.upkeep().check_reserve()
     }
 
     /// Runs retention and short compaction passes a last time, removes the replaced segments, and closes the logs. It also
@@ -341,16 +358,16 @@ impl Logs {
     }
 
     fn shut_down(&mut self) -> Result<(), Error> {
-        let Some(jobs) = self.jobs.take() else { return Ok(()) };
+        let Some(upkeep) = self.upkeep.take() else { return Ok(()) };
         // The child of a `fork` has none of the threads, and must leave the files to its parent.
-        jobs.root.check_process()?;
-        if !jobs.is_own_thread() {
-            return close(jobs);
+        upkeep.root.check_process()?;
+        if !upkeep.core.scheduler.is_own_thread() {
+            return upkeep.close();
         }
 
         // A job has run a ticket's callback, and that has dropped the handle. The close must wait for that job.
         let closing =
-            thread::Builder::new().name("redrive-close".to_owned()).spawn(|| log_error(close(jobs)));
+            thread::Builder::new().name("redrive-close".to_owned()).spawn(|| log_error(upkeep.close()));
         closing.map_err(|source| Error::Threads { threads: 1, source })?;
         Err(Error::Config {
             reason: "a callback cannot wait for the close; another thread finishes it".to_owned(),
@@ -362,20 +379,6 @@ impl Drop for Logs {
     fn drop(&mut self) {
         log_error(self.shut_down());
     }
-}
-
-fn close(jobs: Arc<Jobs>) -> Result<(), Error> {
-    let health = jobs.stop();
-
-    let jobs = Arc::into_inner(jobs).expect("the scheduler's threads have ended");
-    let root = Arc::into_inner(jobs.root).expect("the cleaner has stopped");
-    let logs = root.logs();
-    let closed = root.close(NO_BROKER_EPOCH);
-    if closed.is_err() {
-        // The caller may still hold a log, which must neither keep the directory locked nor write to it.
-        logs.iter().for_each(|log| log.retire());
-    }
-    create_owed_markers(&logs).and(closed).and(health)
 }
 
 fn log_error(closed: Result<(), Error>) {

@@ -1,13 +1,13 @@
-//! [`Logs`], the handle of a directory of bare logs. It is a [`LogManager`](crate::log_dir::LogManager) whose
-//! [upkeep](crate::upkeep) runs on a [scheduler](crate::scheduler), as a store's does.
+//! [`Logs`], the handle of a directory of bare logs, and the [`core`] that it shares with a store.
 //!
-//! Read `logs` for the calls, `options` for the open, and `jobs` for the background work.
+//! Read `logs` for the calls, `options` for the open, and `core` for the background work. `upkeep` has what bare logs add to that
+//! work, and `full_disk` their way out of a full disk.
 
 pub(crate) mod core;
 mod full_disk;
-mod jobs;
 mod logs;
 mod options;
+mod upkeep;
 
 pub use logs::Logs;
 pub use options::LogsOptions;

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
-use std::thread;
+use std::{fmt, thread};
 
-use crate::compaction::LogCleanerConfig;
+use super::core::CoreSettings;
+use crate::compaction::{Cleaner, LogCleanerConfig};
 use crate::coordinator::{Clock, SystemClock};
+use crate::durability::{Durability, GroupCommit};
 use crate::error::{Error, MissingRecords};
 use crate::io::Storage;
 use crate::log::{CleanupPolicy, Damage, LogConfig, Opener};
@@ -17,8 +19,17 @@ use crate::log_dir::{
     take_over,
 };
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::scheduler::WallClock;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
+
+// The least times between two runs of a job.
+const DEAD_DATA_INTERVAL_MS: u64 = 100;
+const RETENTION_INTERVAL_MS: i64 = 1000;
+const CHECKPOINT_INTERVAL_MS: i64 = 5000;
+const PRODUCER_EXPIRATION_INTERVAL_MS: i64 = 300_000;
+/// Syncing 50 logs gains nothing from more threads.
+const SYNC_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
 /// The settings of [`Logs`](crate::Logs). They are not stored, so pass the same ones to each open.
 ///
@@ -33,13 +44,29 @@ use crate::types::{Offset, TopicPartition};
 /// assert_eq!(logs.log("clicks", 0)?.config().retention_ms, 86_400_000);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct LogsOptions {
     config: LogConfig,
     topics: BTreeMap<String, LogConfig>,
-    pub(super) cleaner: LogCleanerConfig,
+    cleaner: LogCleanerConfig,
+    pub(super) durability: Durability,
+    /// `None` for the system's clock.
+    clock: Option<Arc<dyn Clock>>,
+    pub(super) is_manual: bool,
     pub(super) storage: Option<Arc<dyn Storage>>,
     pub(super) skips_refused: bool,
+}
+
+impl fmt::Debug for LogsOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { config, topics, cleaner, durability, .. } = self;
+        f.debug_struct("LogsOptions")
+            .field("config", config)
+            .field("topics", topics)
+            .field("cleaner", cleaner)
+            .field("durability", durability)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The same as [`LogsOptions::new`].
@@ -57,6 +84,9 @@ impl LogsOptions {
             config,
             topics: BTreeMap::new(),
             cleaner: LogCleanerConfig::default(),
+            durability: Durability::Group(GroupCommit::default()),
+            clock: None,
+            is_manual: false,
             storage: None,
             skips_refused: false,
         }
@@ -77,6 +107,30 @@ impl LogsOptions {
         self
     }
 
+    /// Sets when an append is synced. The default is group commit, in which a completed ticket survives a power loss. Kafka's mode
+    /// is [`Durability::PageCache`], which leaves that to the replicas.
+    #[must_use]
+    pub fn durability(mut self, durability: Durability) -> Self {
+        self.durability = durability;
+        self
+    }
+
+    /// Sets the clock for retention, compaction and the expiration of producers. While work is scheduled for a later time, the
+    /// handle reads such a clock ten times a second, because it cannot know when the clock moves.
+    #[must_use]
+    pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
+        self.clock = Some(clock);
+        self
+    }
+
+    /// Starts no thread, for a program that must own all of its threads. [`Logs::run_due_jobs`](crate::Logs::run_due_jobs)
+    /// then does the upkeep, and waiting for a ticket or polling its future syncs the log.
+    #[must_use]
+    pub fn manual(mut self) -> Self {
+        self.is_manual = true;
+        self
+    }
+
     /// Sets the storage. The default is the file system behind a [`FileCache`](crate::io::FileCache), which keeps the
     /// logs within half of the descriptor limit. Yours is used as it is.
     #[must_use]
@@ -91,6 +145,43 @@ impl LogsOptions {
     pub fn skip_refused(mut self) -> Self {
         self.skips_refused = true;
         self
+    }
+
+    /// Rejects bad settings before the directory is touched.
+    pub(super) fn check(&self) -> Result<(), Error> {
+        for config in self.topics.values().chain([&self.config]) {
+            config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
+        }
+        self.cleaner.check()?;
+        Cleaner::new(&self.cleaner.cleaner).map(drop)
+    }
+
+    pub(super) fn core_settings(&self) -> CoreSettings {
+        // A longer pause would overflow the monotonic clock.
+        let backoff_ms = self.cleaner.backoff_ms.min(u32::MAX.into());
+        CoreSettings {
+            clock: self.clock_or_default(),
+            clock_sleep_max: self.clock.is_none().then_some(WallClock::SYSTEM_SLEEP_MAX),
+            is_manual: self.is_manual,
+            cleaner: LogCleanerConfig { backoff_ms, ..self.cleaner.clone() },
+            dead_data_interval_ms: DEAD_DATA_INTERVAL_MS,
+            retention_interval_ms: RETENTION_INTERVAL_MS,
+            producer_expiration_interval_ms: PRODUCER_EXPIRATION_INTERVAL_MS,
+            checkpoint_interval_ms: CHECKPOINT_INTERVAL_MS,
+            // The open scans all that is not flushed, and would not use them.
+            recovery_checkpoint_bytes_min: None,
+            sync_threads: SYNC_THREADS,
+        }
+    }
+
+    fn clock_or_default(&self) -> Arc<dyn Clock> {
+        self.clock.clone().unwrap_or_else(|| Arc::new(SystemClock))
+    }
+
+    /// The threads of a call that works in parallel, including the caller's.
+    pub(super) fn threads(&self) -> NonZero<usize> {
+        let cores = if self.is_manual { None } else { thread::available_parallelism().ok() };
+        cores.unwrap_or(NonZero::<usize>::MIN)
     }
 
     pub(super) fn config_of(&self, topic: &str) -> LogConfig {
@@ -109,14 +200,11 @@ impl LogsOptions {
         path: &Path,
         losses: &mut Vec<MissingRecords>,
     ) -> Result<LogManager, Error> {
-        for config in self.topics.values().chain([&self.config]) {
-            config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
-        }
         let options = OpenOptions {
-            threads: cores(),
+            threads: self.threads(),
             config: &|name| self.config_of(&name.topic),
             may_reset: false,
-            now_ms: SystemClock.now_ms(),
+            now_ms: self.clock_or_default().now_ms(),
             progress: None,
         };
 
@@ -164,12 +252,13 @@ impl LogsOptions {
         // removed, they would look like a lost partition.
         let deleted = deleted_partitions(&root);
         root.forget_deleted(|name| deleted.contains(name) && !root.failed().contains_key(name))?;
+
+        // In these modes, readers see only durable records.
+        if self.durability.is_synced() {
+            root.sync_logs()?;
+        }
         Ok(root)
     }
-}
-
-pub(super) fn cores() -> NonZero<usize> {
-    thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN)
 }
 
 /// The partitions that have had flushed or published records, and whose whole directory is gone.

@@ -9,10 +9,10 @@
 //! once.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::mem;
 use std::sync::Arc;
 use std::thread::ThreadId;
 use std::time::Instant;
+use std::{iter, mem};
 
 use super::job::{Due, Failure, Job, Policy, Role, backoff_ms};
 use crate::machine::sync::Condvar;
@@ -292,6 +292,11 @@ impl<J: Job> JobQueue<J> {
     }
 
     // ---- running ----
+
+    /// The lane of each job that is ready.
+    pub(super) fn lanes_of_ready_jobs(&self) -> Vec<&'static str> {
+        self.lanes.iter().flat_map(|(&name, lane)| iter::repeat_n(name, lane.ready.len())).collect()
+    }
 
     /// Takes the next ready job of a lane. After the run, the caller must [`release`](Self::release) the lane and
     /// [`finish`](Self::finish) the job.

@@ -20,6 +20,8 @@ use crate::threshold::Threshold;
 
 /// How long a thread waits for another job before it ends. The value in brackets is an alternative for tests.
 const LINGER: Threshold<Duration> = Threshold::new(Duration::from_millis(500), &[Duration::from_millis(20)]);
+/// How often one call of `run_due` looks for jobs. Without a limit, the appends of other threads could keep it from returning.
+const ROUNDS_MAX: u32 = 16;
 
 /// A handle of a scheduler. Its lock is last in the lock order, so a caller may schedule jobs while holding any other.
 #[derive(Clone)]
@@ -91,6 +93,31 @@ impl<J: Job> Scheduler<J> {
         state.threads.push(dispatcher.map_err(|source| Error::Threads { threads: 1, source })?);
         state.runner = Some(runner);
         Ok(())
+    }
+
+    /// Like [`start`](Self::start), but jobs then run only in [`run_due`](Self::run_due).
+    pub(crate) fn start_without_threads(&self, runner: Arc<dyn Runner<J>>) {
+        let earlier = self.shared.state.lock().runner.replace(runner);
+        assert!(earlier.is_none(), "a scheduler starts once");
+    }
+
+    /// Runs the jobs that are due on this thread, and then those that they have made due.
+    pub(crate) fn run_due(&self) {
+        let mut state = self.shared.state.lock();
+        let Some(runner) = state.runner.clone() else { return };
+        for _ in 0..ROUNDS_MAX {
+            state.queue.advance_to(Instant::now());
+            self.advance_wall_clock(&mut state, &*runner);
+            let lanes = state.queue.lanes_of_ready_jobs();
+            if lanes.is_empty() {
+                break;
+            }
+            for lane in lanes {
+                self.run_next(&mut state, &*runner, lane);
+            }
+        }
+        // Release the lock first. `runner` may be the last reference, and must not be dropped under the lock.
+        drop(state);
     }
 
     /// Makes a job start at `due` or earlier, but not during its interval or backoff. It has no effect on a retired

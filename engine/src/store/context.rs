@@ -323,6 +323,7 @@ fn core_settings(options: &StoreOptions, settings: &Settings) -> CoreSettings {
     CoreSettings {
         clock: Arc::clone(&options.clock),
         clock_sleep_max: (!options.has_own_clock).then_some(sleep_max),
+        is_manual: false,
         cleaner: settings.cleaner.clone(),
         dead_data_interval_ms: settings.dead_data_interval_ms,
         retention_interval_ms: settings.retention_interval_ms,

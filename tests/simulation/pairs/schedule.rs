@@ -324,6 +324,10 @@ fn finish(session: &Arc<Session>, second_fault: &SecondFaultInjector) -> Checked
     second_fault.set_counting(true);
     require(session.run(&[Checkpoint]))?;
     session.syncer.sync_waiting();
+    if session.setting.owner == Owner::Logs {
+        // Time passes only once its threads have nothing left to sync.
+        thread::sleep(Duration::from_millis(1));
+    }
     let pending = session.ledger().writes.iter().position(|write| write.has_pending_ticket);
     Invariant::Progress.require(pending.is_none(), || format!("a ticket never completes: {pending:?}"))?;
 

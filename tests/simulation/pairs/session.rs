@@ -48,7 +48,7 @@ pub(super) struct Session {
     pub(super) setting: &'static Setting,
     pub(super) disk: Arc<Disk>,
     subject: RwLock<Option<Subject>>,
-    /// The syncer of the bare logs. It has no threads.
+    /// The syncer of a manager's logs. It has no threads.
     pub(super) syncer: Arc<Syncer>,
     handles: Mutex<Handles>,
     ledger: Mutex<Ledger>,
@@ -267,6 +267,8 @@ impl Session {
                     handle.log.keep_active_producers(0);
                 }
                 handle.log.set_write_coalescing(self.setting.has(Feature::Coalesces));
+            }
+            if self.setting.owner == Owner::Manager {
                 handle.log.set_durability(self.setting.durability, Some(Arc::clone(&self.syncer)))?;
             }
         }

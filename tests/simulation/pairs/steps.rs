@@ -187,7 +187,7 @@ impl Session {
             Step::SwitchDurability => {
                 let was_skipping = self.may_skip_syncs.swap(true, Relaxed);
                 let other = if was_skipping { Durability::OnFlush } else { Durability::PageCache };
-                Ok(log.set_durability(other, Some(Arc::clone(&self.syncer)))?)
+                Ok(log.set_durability(other, None)?)
             }
             Step::Read => {
                 let reading = Reading::of(&log.view())?;

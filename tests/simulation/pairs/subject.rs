@@ -144,6 +144,7 @@ impl Subject {
             Owner::Logs => {
                 let cleaner = cleaner_config(setting.cleaner_threads());
                 let options = LogsOptions::new(log_config(setting)).storage(storage).cleaner(cleaner);
+                let options = options.durability(setting.durability);
                 Ok(Self::Logs(Box::new(Logs::open(DIRECTORY, options)?)))
             }
             Owner::Store | Owner::Replica => store_options(setting, storage).open(DIRECTORY).map(Self::Store),

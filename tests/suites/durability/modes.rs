@@ -89,11 +89,14 @@ fn synced_modes_hide_unsynced_records_from_readers_and_the_high_watermark() {
         let seen = if mode == Durability::EachAppend { 2 } else { 0 };
         assert_eq!(bounds(&log).len(), seen, "{mode:?}");
         assert_eq!(log.log_end_offset(), Offset(2));
-        assert_eq!(log.update_high_watermark(Offset(2)).expect("an offset"), Offset(seen as i64));
-        log.increment_high_watermark(Offset(2)).expect("an offset");
-        assert_eq!(log.high_watermark(), Offset(seen as i64));
-
         let view = log.view();
+
+        // With group commit, the high watermark waits for the sync.
+        let published = if mode == Durability::OnFlush { Offset(0) } else { Offset(2) };
+        assert_eq!(log.update_high_watermark(Offset(2)).expect("an offset"), published);
+        log.increment_high_watermark(Offset(2)).expect("an offset");
+        assert_eq!((log.high_watermark(), log.durable_offset()), (published, published));
+
         log.sync().expect("synced");
         assert_eq!(bounds(&log).len(), 2);
         log.increment_high_watermark(Offset(2)).expect("an offset");

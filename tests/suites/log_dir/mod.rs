@@ -5,6 +5,7 @@ mod deletion;
 mod end_transactions;
 mod examples;
 mod handle;
+mod handle_modes;
 mod live_reads;
 mod manifest;
 mod offline_markers;

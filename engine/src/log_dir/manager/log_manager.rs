@@ -19,6 +19,7 @@ use super::inactive::InactiveLog;
 use super::offset_checkpoints::{
     CheckpointFile, CheckpointedOffsets, Entries, OffsetCheckpoints, read_checkpoint,
 };
+use crate::durability::{Durability, Syncer};
 use crate::error::{Error, MissingRecords};
 use crate::io::Storage;
 use crate::io::storage::{list_names, read_small, remove_if_there, replace_file};
@@ -32,7 +33,7 @@ use crate::log_dir::files::layout::{
 use crate::log_dir::files::{PartitionMetadata, Uuid};
 use crate::log_dir::view::{LogDir, Notice, NoticeKind, PartitionDir, RootOwner, lock_root, refuse_symlink};
 use crate::machine::fork::Process;
-use crate::machine::sync::{AtomicUsize, Mutex, ReentrantMutex, RwLock};
+use crate::machine::sync::{AtomicUsize, Mutex, OnceLock, ReentrantMutex, RwLock};
 use crate::pool::map_on_threads;
 use crate::types::{Offset, TopicPartition};
 
@@ -114,6 +115,8 @@ pub struct LogManager {
     pub(super) unrecovered: Vec<InactiveLog>,
     /// The threads that open and close logs.
     pub(crate) threads: usize,
+    /// The durability of each log that is created, and its syncer.
+    durability: OnceLock<(Durability, Arc<Syncer>)>,
     /// The process that opened the directory.
     process: Process,
 }
@@ -243,6 +246,7 @@ impl LogManager {
             checkpoints: Arc::new(checkpoints),
             unrecovered,
             threads: options.threads.get(),
+            durability: OnceLock::new(),
             process: Process::current(),
         };
 
@@ -318,6 +322,19 @@ impl LogManager {
     /// All open logs.
     pub fn logs(&self) -> Vec<Arc<Log>> {
         self.logs.read().values().cloned().collect()
+    }
+
+    /// Syncs the logs in parallel. After a process crash, their last records may be only in the page cache.
+    pub(crate) fn sync_logs(&self) -> Result<(), Error> {
+        let mut logs = self.logs();
+        logs.retain(|log| log.durable_offset() < log.log_end_offset());
+        map_on_threads(&logs, self.threads, |log| log.sync()).into_iter().collect()
+    }
+
+    /// Sets the durability of all logs, also of those that are created later.
+    pub(crate) fn set_durability(&self, durability: Durability, syncer: &Arc<Syncer>) -> Result<(), Error> {
+        assert!(self.durability.set((durability, Arc::clone(syncer))).is_ok(), "the owner sets it once");
+        self.logs().iter().try_for_each(|log| log.set_durability(durability, Some(Arc::clone(syncer))))
     }
 
     /// The number of open logs.
@@ -396,6 +413,10 @@ impl LogManager {
             self.keep_topic_id(&log, topic_id)?;
         }
 
+        // This precedes the listing of the log, because another thread may then append to it.
+        if let Some((durability, syncer)) = self.durability.get() {
+            log.set_durability(*durability, Some(Arc::clone(syncer)))?;
+        }
         log.set_checkpoint_owner(Arc::clone(&self.checkpoints) as _);
         let log = Arc::new(log);
         self.logs.write().insert(partition.clone(), Arc::clone(&log));

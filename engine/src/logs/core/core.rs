@@ -50,7 +50,8 @@ impl<J: OwnerJob> LogsCore<J> {
         let job_settings = settings.clone();
         let scheduler = Scheduler::new(move |job: &J| policy(job, &job_settings), settings.wall_clock());
         let waker = scheduler.clone();
-        let syncer = Syncer::with_owner(move |due| waker.schedule(&CoreJob::Sync.into(), due));
+        let syncer =
+            Syncer::with_owner(move |due| waker.schedule(&CoreJob::Sync.into(), due), settings.is_manual);
 
         let clock = Arc::clone(&settings.clock);
         let now_ms = Box::new(move || clock.now_ms());
@@ -74,6 +75,10 @@ impl<J: OwnerJob> LogsCore<J> {
     /// The cleaner keeps `before_pass` for good, so that must not keep the core alive.
     pub(crate) fn start(&self, runner: Arc<dyn Runner<J>>, before_pass: BeforePass) -> Result<(), Error> {
         self.cleaner.start(self.root().expect("the start precedes the close"), before_pass);
+        if self.settings.is_manual {
+            self.scheduler.start_without_threads(runner);
+            return Ok(());
+        }
         self.scheduler.start(runner)
     }
 
@@ -97,8 +102,8 @@ impl<J: OwnerJob> LogsCore<J> {
         // The log must not keep the core, which has the log.
         let scheduler = self.scheduler.clone();
         let opened = self.opened;
-        let tick = self.settings.tick();
-        log.listen(move || scheduler.schedule(&follow, next_tick(opened, tick)));
+        let tick = self.settings.tick_of_changes();
+        log.listen(move || scheduler.schedule(&follow, after_change(opened, tick)));
     }
 
     pub(crate) fn schedule(&self, job: CoreJob, due: Due) {
@@ -127,8 +132,12 @@ impl<J: OwnerJob> LogsCore<J> {
         self.settings.clock.now_ms()
     }
 
-    /// The time of the next tick. Work that follows from a change starts then, and so does the retry of a job that has
-    /// found its partition busy.
+    /// When to start the work that follows from a change.
+    pub(crate) fn after_change(&self) -> Due {
+        after_change(self.opened, self.settings.tick_of_changes())
+    }
+
+    /// The time of the next tick, which is when a job that has found its partition busy tries again.
     pub(crate) fn next_tick(&self) -> Due {
         next_tick(self.opened, self.settings.tick())
     }
@@ -167,6 +176,10 @@ impl<J: OwnerJob> LogsCore<J> {
         self.garbage.clear();
         self.freeing.close();
     }
+}
+
+fn after_change(opened: Instant, tick: Option<Duration>) -> Due {
+    tick.map_or(Due::Now, |tick| next_tick(opened, tick))
 }
 
 /// The next multiple of `tick` after `opened`, so that the changes of all partitions share one wake-up.

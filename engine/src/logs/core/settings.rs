@@ -23,6 +23,8 @@ pub(crate) struct CoreSettings {
     /// The longest time until a jump of the clock is noticed. It is `None` for a user's clock, which may run at any speed,
     /// and so is read at every tick.
     pub(crate) clock_sleep_max: Option<Duration>,
+    /// Whether the owner's user runs the jobs, so that the core starts no thread.
+    pub(crate) is_manual: bool,
     pub(crate) cleaner: LogCleanerConfig,
     /// The pause between the cleaner's checks for logs that consist mostly of superseded records.
     pub(crate) dead_data_interval_ms: u64,
@@ -43,6 +45,11 @@ impl CoreSettings {
             .min(self.checkpoint_interval_ms.unsigned_abs())
             .min(self.dead_data_interval_ms);
         Duration::from_millis(tick_ms)
+    }
+
+    /// The tick that a change of a log waits for. It saves the threads wake-ups, so the manual mode has none.
+    pub(super) fn tick_of_changes(&self) -> Option<Duration> {
+        (!self.is_manual).then(|| self.tick())
     }
 
     pub(super) fn wall_clock(&self) -> WallClock {

@@ -74,7 +74,9 @@ impl<J: OwnerJob> LogsCore<J> {
             Interest::SealedSegments => backoff,
             Interest::DeadData => Duration::from_millis(settings.dead_data_interval_ms),
         };
-        let first_look = self.opened + STARTUP_DELAY.min(backoff);
+        // In the manual mode, the caller decides when there is time for a pass.
+        let startup = if settings.is_manual { Duration::ZERO } else { STARTUP_DELAY };
+        let first_look = self.opened + startup.min(backoff);
         let now = Instant::now();
         let has_just_opened = now <= first_look + settings.tick();
         if has_just_opened {

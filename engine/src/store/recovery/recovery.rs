@@ -53,14 +53,13 @@ use crate::error::Error;
 use crate::io::storage::exists;
 use crate::io::{FileCache, Storage};
 use crate::journal::Journal;
-use crate::log::{Keeps, Log, LogConfig, LogRecovery, Opener};
+use crate::log::{Keeps, LogConfig, LogRecovery, Opener};
 use crate::log_dir::files::change_file::Change;
 use crate::log_dir::{
     self, AcknowledgedEnds, Admission, JournalRecovery, LogDir, LogManager, OpenOptions, OpenPlan,
     PartitionDir,
 };
 use crate::machine::descriptors::reserve_descriptors;
-use crate::pool::map_on_threads;
 use crate::store::broker::services::{PRODUCER_IDS, producer_id_file};
 use crate::store::config::Settings;
 use crate::store::config::file::ConfigFile;
@@ -241,7 +240,7 @@ fn attempt(
 
     // The new journal will start from the logs' ends, and will overwrite the old one. So the logs must be durable.
     if options.durability.is_synced() || !options.is_replicated {
-        sync_recovered(root.logs(), settings.recovery_threads)?;
+        root.sync_logs()?;
     }
     phases.finish("sync");
 
@@ -528,10 +527,4 @@ fn check_copied_partitions(
         }
     }
     Ok(())
-}
-
-/// Syncs the recovered logs in parallel. After a process crash, their last records may be only in the page cache.
-fn sync_recovered(mut logs: Vec<Arc<Log>>, threads: NonZero<usize>) -> Result<(), Error> {
-    logs.retain(|log| log.durable_offset() < log.log_end_offset());
-    map_on_threads(&logs, threads.get(), |log| log.sync()).into_iter().collect()
 }

@@ -326,7 +326,7 @@ impl Partition {
 
     /// Schedules [`Work::Follow`] as if the log had changed.
     pub(crate) fn follow_soon(&self) {
-        self.schedule(Work::Follow, self.0.context.core.next_tick());
+        self.schedule(Work::Follow, self.0.context.core.after_change());
     }
 
     /// Whether the log was appended to since the store opened it.

@@ -99,7 +99,7 @@ fn violated_by(plant: Plant, (fault, ending): Failure, wanted: Invariant) -> BTr
     let totals = &mut Totals::default();
 
     // Seed 4 does not sync, so most bugs show there soonest.
-    for seed in [4, 1, 2, 3, 5, 6, 7, 8] {
+    for seed in [4, 1, 2, 3].into_iter().chain(5..=32) {
         let baseline = Scenario { plant: Some(plant), ..Scenario::new(seed, Mix::Ordinary, STEPS) };
         let operations = run(baseline, totals).unwrap_or_else(|failure| {
             found.insert(failure.violation.invariant);
