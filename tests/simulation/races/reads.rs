@@ -209,8 +209,10 @@ impl<'a> Client<'a> {
                 WaitMethod::Blocking => _ = waited.wait(partition, offset, Duration::MAX)?,
                 WaitMethod::Async => block_on(waited.wait_async(partition, offset))?,
                 WaitMethod::AnyOfSeveral => {
-                    let never_ready = (&waited, 0, i64::MAX);
-                    store.wait_any(&[never_ready, (&waited, partition, offset)], Duration::MAX)?;
+                    // The other position is at the end of partition 0, and may become ready first.
+                    let own = (&waited, partition, offset);
+                    let other = || waited.offsets(0).map(|offsets| (&waited, 0, offsets.end));
+                    while !store.wait_any(&[other()?, own], Duration::MAX)?.contains(&1) {}
                 }
             }
             let record = waited.read_committed(partition, offset..)?.next().transpose()?;

@@ -218,8 +218,8 @@ fn waits_end_on_a_record_a_timeout_or_a_failure() -> Outcome {
     };
 
     let first = wait(0);
-    let second = wait(1);
     commit(&producer, &orders, "kept")?;
+    let second = wait(1);
     assert!(first.join().expect("no panic")?);
     assert!(!orders.wait(0, 1, Duration::from_millis(5))?, "a marker is not a record");
 
