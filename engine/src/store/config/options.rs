@@ -1,5 +1,6 @@
 //! Options for opening a store.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use super::verification_sender::VerificationSender;
 use crate::coordinator::{Authorizer, Clock, CoordinatorObserver, MarkerSender, ProducerIds, SystemClock};
 use crate::durability::{Durability, GroupCommit};
 use crate::io::{FileSystem, Storage};
-use crate::types::TopicPartition;
+use crate::types::{Offset, TopicPartition};
 
 type OnAppend = dyn Fn(&TopicPartition) + Send + Sync;
 
@@ -28,6 +29,8 @@ pub struct StoreOptions {
     pub(crate) durability: Durability,
     pub(crate) keeps_open_transactions: bool,
     pub(crate) is_replicated: bool,
+    /// The offset below which a replica cannot get a partition's records back, if there is one.
+    pub(crate) durable_ends: BTreeMap<TopicPartition, Offset>,
     pub(crate) is_read_only: bool,
     pub(crate) accepts_data_loss: bool,
     /// Overrides how many producers a log always keeps decoded in memory. The others may be kept in an encoded form. A
@@ -52,6 +55,7 @@ impl Default for StoreOptions {
             durability: Durability::Group(GroupCommit::default()),
             keeps_open_transactions: false,
             is_replicated: false,
+            durable_ends: BTreeMap::new(),
             is_read_only: false,
             accepts_data_loss: false,
             active_producers_min: None,
@@ -118,6 +122,14 @@ impl StoreOptions {
     pub fn replicated(mut self) -> Self {
         self.is_replicated = true;
         self.keep_open_transactions()
+    }
+
+    /// Makes the open of a [replicated](Self::replicated) store fail instead of truncating a damaged partition below its
+    /// offset in `ends`. Without this, a replica expects to fetch the end of any log again.
+    #[doc(hidden)]
+    pub fn durable_ends(mut self, ends: BTreeMap<TopicPartition, Offset>) -> Self {
+        self.durable_ends = ends;
+        self
     }
 
     /// Calls `callback` after a leader appends records, markers or transaction state. One call may cover several

@@ -53,7 +53,7 @@ use crate::error::Error;
 use crate::io::storage::exists;
 use crate::io::{FileCache, Storage};
 use crate::journal::Journal;
-use crate::log::{Keeps, LogConfig, LogRecovery, Opener};
+use crate::log::{Damage, Keeps, LogConfig, LogRecovery, Opener};
 use crate::log_dir::files::change_file::Change;
 use crate::log_dir::{
     self, AcknowledgedEnds, Admission, JournalRecovery, LogDir, LogManager, OpenOptions, OpenPlan,
@@ -66,7 +66,7 @@ use crate::store::config::file::ConfigFile;
 use crate::store::config::options::StoreOptions;
 use crate::store::error::Result;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::{ProducerId, TopicPartition};
+use crate::types::{Offset, ProducerId, TopicPartition};
 
 /// Checking fewer partitions does not pay for a thread.
 const PARTITIONS_PER_CHECKING_THREAD: usize = 8;
@@ -391,7 +391,8 @@ fn prepare(
         open.require_all().map(|()| open)
     };
     if options.is_replicated {
-        let open = admit_all(&locked, Opener::Replica)?;
+        let mut open = admit_all(&locked, Opener::Replica)?;
+        keep_durable_records(&mut open, &options.durable_ends)?;
         phases.finish("check");
         JournalRecovery::take_over_replica(dir, &interrupted.partitions, options.accepts_data_loss)?;
         interrupted.remove(dir)?;
@@ -451,6 +452,21 @@ fn prepare(
         open.admitted.entry(name.clone()).or_default().keeps = Keeps::Acknowledged(*end);
     }
     Ok(Prepared { interrupted, plan: Some(plan), unused_from, repairs, open, acknowledged })
+}
+
+/// Keeps a replica's recovery from truncating a log below its offset in `ends`. As in `Logs`, those records may have no
+/// other copy.
+fn keep_durable_records(open: &mut OpenPlan, ends: &BTreeMap<TopicPartition, Offset>) -> Result<(), Error> {
+    for (name, end) in ends {
+        let Some(admitted) = open.admitted.get_mut(name) else { continue };
+        admitted.keeps = Keeps::Flushed(*end);
+
+        let Some(cut) = admitted.end_at.filter(|cut| cut < end) else { continue };
+        let loss = admitted.reports.iter().find(|loss| loss.offsets.start == cut);
+        let loss = loss.expect("the admission reports each loss at which it cuts").clone();
+        return Err(Error::MissingRecords(Box::new(Opener::Logs.advise(Damage::LostEnd, loss))));
+    }
+    Ok(())
 }
 
 fn is_transaction_state(partition: &TopicPartition) -> bool {

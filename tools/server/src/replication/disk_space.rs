@@ -29,13 +29,13 @@ use super::files::Volume;
 use super::types::NodeId;
 
 /// Below this much free space, the coordinators refuse writes too, and a starting node releases the store's reserve.
-const FULL_BYTES: u64 = 1 << 20;
+pub(super) const FULL_BYTES: u64 = 1 << 20;
 /// Records and new partitions leave a sixteenth of the volume free, within these bounds. The maximum covers the largest
 /// entry and batch, in both the Raft log and a partition.
 const MARGIN_BYTES_MIN: u64 = 2 << 20;
 const MARGIN_BYTES_MAX: u64 = 64 << 20;
 /// An empty partition's files, and its share of the store's reserve.
-const PARTITION_BYTES: u64 = 48 << 10;
+pub(super) const PARTITION_BYTES: u64 = 48 << 10;
 const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 /// The time that a follower is allowed to apply an entry, and then to measure its disk.
 const SETTLE_TIME: Duration = MEASURE_INTERVAL.saturating_mul(2);

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use redrive::StoreError;
 
@@ -20,8 +21,11 @@ pub(crate) enum Error {
     File { path: PathBuf, source: io::Error },
     #[error(transparent)]
     Io(#[from] io::Error),
+    /// The cause of a [`StoreError::DiskFull`], whose own advice is for a program that embeds the store.
+    #[error("the disk is full: {0}")]
+    DiskFull(Arc<redrive::Error>),
     #[error(transparent)]
-    Store(#[from] StoreError),
+    Store(StoreError),
     #[error(transparent)]
     Log(#[from] redrive::Error),
 }
@@ -33,6 +37,15 @@ impl Error {
 
     pub(super) fn stopped(reason: impl ToString) -> Self {
         Self::Stopped(reason.to_string())
+    }
+}
+
+impl From<StoreError> for Error {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::DiskFull(cause) => Self::DiskFull(cause),
+            error => Self::Store(error),
+        }
     }
 }
 

@@ -9,9 +9,9 @@
 //! Integers are big-endian and bodies are postcard. `header_crc` is the CRC-32C of the two fields before it, seeded
 //! with the frame's position, so that a frame inside a user's record is not mistaken for a real one.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use crc32c::{crc32c, crc32c_append};
@@ -40,22 +40,24 @@ const HEADER_BYTES: usize = 12;
 /// An optional write leaves this much disk space, because the store stops if one of its own writes finds none.
 const HEADROOM_BYTES: u64 = 128 << 10;
 
-/// The bytes of a file system.
+/// The bytes and inodes of a file system.
 pub(super) struct Volume {
     pub size: u64,
     /// The free bytes that a user without privileges can use.
     pub available: u64,
+    pub available_inodes: u64,
 }
 
 impl Volume {
-    /// A file system that does not report its size counts as unlimited.
+    /// A file system that does not report its size, or its number of inodes, counts as unlimited.
     pub(super) fn of(path: &Path) -> Self {
         match statvfs(path) {
             Ok(stats) if stats.blocks() > 0 => Self {
                 size: stats.blocks().saturating_mul(stats.fragment_size()),
                 available: stats.blocks_available().saturating_mul(stats.fragment_size()),
+                available_inodes: if stats.files() > 0 { stats.files_available() } else { u64::MAX },
             },
-            _ => Self { size: u64::MAX, available: u64::MAX },
+            _ => Self { size: u64::MAX, available: u64::MAX, available_inodes: u64::MAX },
         }
     }
 
@@ -220,6 +222,20 @@ pub(super) fn read<T>(
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         file => file.and_then(|file| read(&mut FrameReader::new(file)?)).map(Some).map_err(Error::file(path)),
     }
+}
+
+/// Durably creates a directory with mode 0700, unless it exists. Its missing parents get the usual mode.
+pub(super) fn create_private_directory(path: &Path) -> io::Result<()> {
+    let path = std::path::absolute(path)?;
+    let is_missing = |ancestor: &&Path| !ancestor.exists() && !ancestor.is_symlink();
+    let missing: Vec<_> = path.ancestors().take_while(is_missing).collect();
+    for directory in missing.into_iter().rev() {
+        let mode = if directory == path { 0o700 } else { 0o777 };
+        // With `recursive`, it is no error if another node has just created the same parent.
+        DirBuilder::new().recursive(true).mode(mode).create(directory)?;
+        sync_parent(directory)?;
+    }
+    Ok(())
 }
 
 pub(super) fn sync_parent(path: &Path) -> io::Result<()> {

@@ -6,8 +6,8 @@
 //!
 //! Start with `types`, the replicated commands and state, and `node`, which starts the tasks. `leader` proposes
 //! entries, `replica` applies them, and `state_machine` and `raft_log` store them. `transport` and `service` are the
-//! two ends of the peer protocol. `preflight` and `seed` check the directory at startup, and `join` makes a new or
-//! replaced node a voter.
+//! two ends of the peer protocol. `preflight` and `seed` check the directory at startup, `shortage` explains a start that
+//! fails on a full disk, and `join` makes a new or replaced node a voter.
 //!
 //! # Metadata
 //!
@@ -59,6 +59,7 @@ mod raft_log;
 mod replica;
 mod seed;
 mod service;
+mod shortage;
 mod snapshot;
 mod state_machine;
 #[cfg(test)]

@@ -5,9 +5,7 @@
 //! reused.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, Permissions};
 use std::hash::{BuildHasher, RandomState};
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -21,6 +19,7 @@ use redrive::durability::Durability;
 use redrive::log_dir::files::Uuid;
 use redrive::store::{Partition, StoreOptions};
 use redrive::{Store, StoreError};
+use tokio::net::TcpListener;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{sleep, timeout};
@@ -37,7 +36,7 @@ use super::service::Service;
 use super::state_machine::{Raft, StateMachine, Status};
 use super::transport::{Peers, Request, Standing};
 use super::types::{Command, PRODUCER_ID_BLOCK, Reply, SlotId, TopicSpec};
-use super::{files, join, preflight};
+use super::{files, join, preflight, shortage};
 
 /// The most commands that are forwarded to the leader at once. Each takes a connection.
 const FORWARDS_MAX: usize = 4;
@@ -87,7 +86,8 @@ impl Node {
         advertised: (String, u16),
         allow_remote: bool,
     ) -> Result<Self> {
-        let voters = options.voters()?;
+        // Refuse bad flags before anything is created.
+        options.voters()?;
         let own_entry = options.peers.iter().find(|(id, _)| *id == options.node_id);
         let listener = match own_entry {
             Some((_, address)) => Some(crate::listener::bind(*address, allow_remote).await?),
@@ -106,6 +106,22 @@ impl Node {
             .producer_ids(Arc::new(producer_ids));
 
         let store = block_in_place(|| open_store(log_dir, options, store))?;
+        let started = Self::start_on(store, options, log_dir, listener, advertised, appended, block_requests);
+        started.await.map_err(|error| shortage::explain(log_dir, error))
+    }
+
+    /// Replays the Raft log into the open store, and starts the tasks. The store notifies `appended`, and sends
+    /// `block_requests`.
+    async fn start_on(
+        store: Store,
+        options: &Options,
+        log_dir: &Path,
+        listener: Option<TcpListener>,
+        advertised: (String, u16),
+        appended: Arc<Notify>,
+        block_requests: mpsc::UnboundedReceiver<BlockResponse>,
+    ) -> Result<Self> {
+        let voters = options.voters()?;
         let disk = block_in_place(|| {
             DiskSpace::open(store.clone(), log_dir, voters.len(), options.election_timeout())
         })?;
@@ -468,14 +484,23 @@ impl Node {
 }
 
 fn open_store(log_dir: &Path, options: &Options, store: StoreOptions) -> Result<Store> {
-    preflight::check(log_dir, options, &store)?;
-    let is_new = !log_dir.exists();
-    let store = store.open(log_dir)?;
-    if is_new {
-        // The node may be about to receive a copy of its peers' private directories.
-        fs::set_permissions(log_dir, Permissions::from_mode(0o700)).map_err(Error::file(log_dir))?;
-    }
-    Ok(store)
+    let store = preflight::check(log_dir, options, store)?;
+    // The node may be about to receive a copy of its peers' private directories.
+    files::create_private_directory(log_dir)
+        .map_err(|error| shortage::explain(log_dir, Error::file(log_dir)(error)))?;
+
+    store.open(log_dir).map_err(|error| match &error {
+        // This error already says what is lacking.
+        StoreError::DiskFull(cause) => Error::Invalid(cause.to_string()),
+        StoreError::Storage(cause) if is_damage(cause) && options.peers.len() > 1 => Error::Invalid(format!(
+            "{error}; in a cluster, see \"Replacing a node\" in docs/embedding/server.md"
+        )),
+        _ => error.into(),
+    })
+}
+
+fn is_damage(error: &redrive::Error) -> bool {
+    matches!(error, redrive::Error::Inconsistent { .. } | redrive::Error::MissingRecords(_))
 }
 
 /// The memory address of a partition's log. It tells the partition from that of a recreated topic with the same name.

@@ -2,6 +2,7 @@
 //!
 //! The only files that this module writes are the copies of the batches that `--accept-data-loss` gives up.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::path::Path;
@@ -15,28 +16,35 @@ use redrive::internals::{FileUsers, StoreFileKind, has_intact_batch, is_open_els
 use redrive::io::{FileSystem, Overlay, Storage};
 use redrive::log_dir::LogDir;
 use redrive::log_dir::files::MetaProperties;
-use redrive::log_dir::files::layout::META_PROPERTIES;
+use redrive::log_dir::files::layout::{META_PROPERTIES, RECOVERY_POINTS};
 use redrive::store::StoreOptions;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
+use redrive::types::{Offset, TopicPartition};
 use tracing::subscriber::{NoSubscriber, with_default};
 
 use super::batches::{self, CHUNK_BYTES};
 use super::error::{Error, Result};
 use super::options::Options;
-use super::types::State;
+use super::types::{Slot, State};
 use super::{files, seed};
 
 /// How long another process gets to close a file. A child process has its parent's files until it starts its program.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 const META_PROPERTIES_BYTES_MAX: usize = 1 << 20;
 
-/// Fails unless the server may open the directory. `store` has the options with which it is going to do so.
-pub(super) fn check(path: &Path, options: &Options, store: &StoreOptions) -> Result {
+/// Fails unless the server may open the directory with the options `store`. Returns the options with which to do so.
+pub(super) fn check(path: &Path, options: &Options, store: StoreOptions) -> Result<StoreOptions> {
     let dir = match LogDir::open(Arc::new(FileSystem), path) {
         Ok(dir) if !dir.is_single_partition() => dir,
-        // The store creates a missing or empty directory, and refuses any other.
-        Ok(_) | Err(redrive::Error::NotALogDirectory { .. }) => return refuse_nested(path),
-        Err(_) if !path.exists() => return refuse_nested(path),
+        // An empty directory with a name such as `data-1` counts as a partition too.
+        Ok(_) if fs::read_dir(path).map_err(Error::file(path))?.next().is_some() => {
+            return Err(Error::Invalid(format!(
+                "{path:?} is a partition's directory; pass the log directory that contains it"
+            )));
+        }
+        // The store creates its files in a missing or empty directory.
+        Ok(_) | Err(redrive::Error::NotALogDirectory { .. }) => return refuse_nested(path).map(|()| store),
+        Err(_) if !path.exists() => return refuse_nested(path).map(|()| store),
         Err(error) => return Err(error.into()),
     };
 
@@ -51,8 +59,10 @@ pub(super) fn check(path: &Path, options: &Options, store: &StoreOptions) -> Res
         refuse_writers(&dir)?;
     }
     let saved = seed::read(path)?;
-    if saved.is_some() && !was_opened_by_store(&dir)? {
-        return Ok(());
+    if let Some(saved) = &saved
+        && !was_opened_by_store(&dir)?
+    {
+        return Ok(store.durable_ends(durable_ends(path, &saved.state)));
     }
 
     // Another program has written last. Recover its files in memory first, to see what would be lost.
@@ -65,7 +75,19 @@ pub(super) fn check(path: &Path, options: &Options, store: &StoreOptions) -> Res
             Some(saved) if !saved.is_clean => save_later_batches(&trial, path, &saved.state, options),
             _ => Ok(()),
         }
-    })
+    })?;
+    Ok(store)
+}
+
+/// The offsets below which the store's recovery must keep the partitions. The Raft log restores only the records after the
+/// snapshot `state`, and a single node has no other copy of the earlier ones.
+fn durable_ends(dir: &Path, state: &State) -> BTreeMap<TopicPartition, Offset> {
+    // A received snapshot replaces partitions without a sync, and its installation is repeated after a crash.
+    if dir.join(files::SNAPSHOT).exists() {
+        return BTreeMap::new();
+    }
+    let end_of = |slot: &Slot| (TopicPartition::new(&*slot.topic, slot.index), Offset(slot.end));
+    state.slots.values().map(end_of).collect()
 }
 
 /// Refuses a new log directory inside another, whose owner does not start if it finds an unknown subdirectory.
@@ -74,7 +96,7 @@ fn refuse_nested(path: &Path) -> Result {
     let Some(existing) = absolute.ancestors().find_map(|ancestor| ancestor.canonicalize().ok()) else {
         return Ok(());
     };
-    let marks = [META_PROPERTIES, StoreFileKind::Settings.facts().name];
+    let marks = [META_PROPERTIES, RECOVERY_POINTS, StoreFileKind::Settings.facts().name];
     let mut parents = existing.ancestors().skip(usize::from(path.exists()));
     match parents.find(|parent| marks.iter().any(|name| parent.join(name).exists())) {
         Some(outer) => Err(Error::Invalid(format!(

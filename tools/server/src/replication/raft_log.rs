@@ -316,6 +316,12 @@ impl RaftLogContents {
     }
 }
 
+/// Reads the entries of a journal without changing it.
+pub(super) fn read_entries(path: &Path) -> io::Result<Vec<Entry>> {
+    let (contents, _) = parse(&fs::read(path)?)?;
+    Ok(contents.entries.into_values().collect())
+}
+
 fn size(entry: &Entry) -> u64 {
     (size_of::<Entry>() + postcard::serialize_with_flavor(entry, Size::default()).unwrap_or(0)) as u64
 }

@@ -1,19 +1,16 @@
 //! The directories that the executable refuses, and the permissions of the files that it creates.
 
 use std::fs::{self, File, Permissions};
-use std::io::{BufRead, BufReader, read_to_string};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::Stdio;
 
 use redrive::{Store, TopicConfig};
-use redrive_kafka::Process;
 use redrive_tests::files::{files_in, read_tree};
 use redrive_tests::scale::scratch_dir;
 use redrive_wire::Client;
 
 use crate::harness::Socket;
-use crate::program::{command, start, start_command, stop_and_verify};
+use crate::program::{command, fail_to_start, start, start_command, stop_and_verify};
 use crate::requests::produce;
 
 const SEGMENT: &str = "orders-0/00000000000000000000.log";
@@ -41,15 +38,7 @@ fn as_kafka(dir: &Path) {
 
 /// Returns the error of a start that must fail.
 fn refusal(dir: &Path, flags: &[&str]) -> String {
-    let mut command = command(dir);
-    command.arg("--listen=127.0.0.1:0").args(flags).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut process = Process(command.spawn().unwrap());
-    let first_line = BufReader::new(process.0.stdout.take().unwrap()).lines().next();
-    assert!(first_line.is_none(), "the server has started");
-
-    let error = read_to_string(process.0.stderr.take().unwrap()).unwrap();
-    assert_eq!(process.0.wait().unwrap().code(), Some(1), "{error}");
-    error
+    fail_to_start(command(dir).args(flags))
 }
 
 /// The bytes of the `.log` files in a directory.
@@ -79,6 +68,12 @@ fn a_brokers_directory_is_unchanged_until_it_is_stopped_intact_and_adopted() {
 
     refuse(dir, &[], "pass --adopt");
     refuse(&dir.join("new/data"), &["--adopt"], "is inside the log directory");
+    refuse(&dir.join("orders-0"), &["--adopt"], "is a partition's directory");
+
+    // A mirror and a generated directory have no `meta.properties`.
+    fs::rename(dir.join("meta.properties"), dir.join("aside")).unwrap();
+    refuse(&dir.join("data"), &[], "is inside the log directory");
+    fs::rename(dir.join("aside"), dir.join("meta.properties")).unwrap();
 
     // The broker is running, and its lock file was deleted.
     fs::remove_file(dir.join(".lock")).unwrap();
@@ -135,9 +130,39 @@ fn a_single_node_refuses_records_that_were_lost_while_it_was_stopped() {
 }
 
 #[test]
+fn a_damaged_batch_that_the_raft_log_cannot_restore_is_refused_without_a_truncation() {
+    let root = scratch_dir().unwrap();
+    let dir = root.path();
+    let segment = dir.join(SEGMENT);
+
+    // The snapshot covers two records, and the Raft log has the third.
+    fill(dir, true);
+    fill(dir, true);
+    fill(dir, false);
+    let intact = fs::read(&segment).unwrap();
+    let batch_bytes = intact.len() / 3;
+    let damage = |batch: usize| {
+        let mut bytes = intact.clone();
+        bytes[(batch + 1) * batch_bytes - 2] ^= 1;
+        fs::write(&segment, &bytes).unwrap();
+        bytes
+    };
+
+    for batch in [0, 1] {
+        let damaged = damage(batch);
+        let error = refusal(dir, &[]);
+        assert!(fs::read(&segment).unwrap() == damaged, "the segment has changed before {error}");
+        assert!(error.contains("redrive recover --in-place --accept-data-loss"), "{error}");
+    }
+
+    damage(2);
+    assert_eq!(served(dir, None), ["apples"; 3]);
+}
+
+#[test]
 fn a_new_directory_and_the_raft_log_are_private_and_no_mode_is_widened() {
     let root = scratch_dir().unwrap();
-    let dir = root.path().join("data");
+    let dir = root.path().join("parent/data");
     let mode = |name: &str| fs::metadata(dir.join(name)).unwrap().permissions().mode() & 0o777;
     fill(&dir, true);
     assert_eq!(mode("."), 0o700);

@@ -10,13 +10,14 @@ use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::process::Command;
 
 use kafka_protocol::ResponseError::{CoordinatorNotAvailable, KafkaStorageError};
 use redrive_kafka::Process;
 
 use crate::harness::{Socket, eventually, require_kcat};
 use crate::outcome::HasOutcome;
-use crate::program::{start, start_command};
+use crate::program::{fail_to_start, start, start_command};
 use crate::programs::{Program, SERVER, produce_mib};
 use crate::requests::groups::Member;
 use crate::requests::{KEEP_FOREVER, LATEST, create_topic, delete_topics, init};
@@ -25,10 +26,14 @@ use crate::volume::Volume;
 
 const RAFT_LOG: &str = "redrive-raft-log";
 
-fn start_in(volume: &Volume, dir: &Path) -> (Process, SocketAddr) {
+fn command_in(volume: &Volume, dir: &Path) -> Command {
     let mut command = volume.command(SERVER);
     command.args(["--log-level=error", "--set=transaction.state.log.num.partitions=1", "--log-dir"]).arg(dir);
-    let (process, [address, _]) = start_command(command);
+    command
+}
+
+fn start_in(volume: &Volume, dir: &Path) -> (Process, SocketAddr) {
+    let (process, [address, _]) = start_command(command_in(volume, dir));
     (process, address)
 }
 
@@ -92,6 +97,48 @@ fn a_node_starts_on_a_full_disk_and_deletes_a_topic() {
 
     delete_and_write_again(address);
     eventually("a new reserve", || volume.run(dir.path(), "test -s redrive-reserve").is_ok());
+}
+
+/// After a power loss, the partitions and their records can be only in the Raft log.
+#[test]
+#[ignore = "needs kcat and user namespaces; run by .ci/run external"]
+fn a_start_that_cannot_replay_the_raft_log_names_what_it_needs() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    require_kcat();
+    let volume = Volume::tmpfs(dir, 64);
+    let (process, address) = start_in(&volume, dir);
+    produce_mib(&[address], "orders", 8).unwrap();
+    volume.run(dir, "cp redrive-store.conf earlier").unwrap();
+    let wide = create_topic("wide", 200, 1, KEEP_FOREVER);
+    assert_eq!(Socket::connect(address).call(&wide, CREATE_TOPICS_WITHOUT_IDS).outcome(), Ok(()));
+    drop(process);
+
+    let number_before = |error: &str, unit: &str| -> u64 {
+        let (before, _) = error.split_once(unit).expect(error);
+        before.rsplit(' ').next().unwrap().parse().expect(error)
+    };
+    let leave_inodes = |count: u64| {
+        let script = format!("mount -o remount,nr_inodes=$(($(stat -f -c '%c - %d' .) + {count})) \"$0\"");
+        volume.run(dir, &script).unwrap();
+    };
+
+    // The store has not created the wide topic yet, and there are inodes for only a few of its partitions.
+    volume.run(dir, "mv earlier redrive-store.conf && rm -r wide-*").unwrap();
+    leave_inodes(100);
+    let error = fail_to_start(&mut command_in(&volume, dir));
+    assert!(error.contains("lacks inodes, and the start needs"), "{error}");
+    leave_inodes(number_before(&error, " inodes;"));
+    drop(start_in(&volume, dir));
+
+    // The records are lost, and another program takes all space.
+    volume.run(dir, "truncate -s 0 orders-0/*.log").unwrap();
+    volume.fill(dir);
+    let error = fail_to_start(&mut command_in(&volume, dir));
+    assert!(error.contains("lacks space") && !error.contains("delete_topic"), "{error}");
+    volume.run(dir, &format!("truncate -s -{}K filler", number_before(&error, " KiB and"))).unwrap();
+    let (_process, address) = start_in(&volume, dir);
+    assert_eq!(Socket::connect(address).offset_for(LATEST), 128, "8 MiB in records of 64 KiB");
 }
 
 /// The last entry is larger than the reserve. It is not known to be committed, so a purge has to keep it.

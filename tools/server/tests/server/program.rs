@@ -45,6 +45,19 @@ pub(crate) fn start_command(mut command: Command) -> (Process, [SocketAddr; 2]) 
     (process, addresses)
 }
 
+/// Returns the error of a command that names a directory on which the server must not start.
+pub(crate) fn fail_to_start(command: &mut Command) -> String {
+    command.arg("--listen=127.0.0.1:0").stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut process = Process(command.spawn().unwrap());
+    let first_line = BufReader::new(process.0.stdout.take().unwrap()).lines().next();
+    assert!(first_line.is_none(), "the server has started");
+
+    // The error follows the log.
+    let printed = read_to_string(process.0.stderr.take().unwrap()).unwrap();
+    assert_eq!(process.0.wait().unwrap().code(), Some(1), "{printed}");
+    printed.lines().last().unwrap().to_owned()
+}
+
 /// Shuts the server down cleanly, and requires that `verify` finds no error in its directory.
 pub(crate) fn stop_and_verify(mut process: Process, dir: &Path) {
     send_signal(&process, Signal::SIGINT);
