@@ -158,7 +158,7 @@ impl Assignments {
         if let Some(partition) = metadata_dir.partitions().first() {
             let copy = metadata_dir.open_log(partition)?;
             // A torn tail is normal after a crash. Any other range that recovery would truncate is corruption.
-            let is_corrupt = truncations(&copy).any(|(_, is_torn)| !is_torn);
+            let is_corrupt = truncations(&metadata_dir, &copy).any(|(_, is_torn)| !is_torn);
             let lost = metadata_dir.missing_records(partition)?;
             let has_loss = lost.is_some_and(|lost| lost.offsets.end > snapshot_end);
             assignments.is_partial |= is_corrupt || has_loss || snapshot_end < copy.log.log_start_offset();

@@ -69,7 +69,7 @@ impl ReplicaRead for Producers<'_> {
 pub(super) fn open_log(dir: &LogDir, partition: &PartitionDir) -> Result<(LogCopy, Option<String>), Error> {
     let copy = dir.open_log(partition)?;
     // A torn tail is normal after a crash, so it does not count as damage.
-    let corruption = truncations(&copy).find(|(_, is_torn)| !is_torn);
+    let corruption = truncations(dir, &copy).find(|(_, is_torn)| !is_torn);
     let damage = match corruption {
         Some((message, _)) => Some(message),
         None => match dir.check_complete(partition) {

@@ -1,12 +1,17 @@
 //! The parts of a log that recovery would truncate. A log that is opened only for reading leaves them out.
 
+use std::io;
+use std::path::Path;
+
 use crate::batch::FrameError;
 use crate::log::LogRecovery;
-use crate::log_dir::LogCopy;
-use crate::segment::TruncationReason;
+use crate::log_dir::{LogCopy, LogDir};
+use crate::segment::torn_tail::has_intact_batch;
+use crate::segment::{Survivor, TruncationReason, find_survivor, search_budget};
 
-/// Describes each range that log recovery would truncate, and tells whether it is only a torn tail.
-pub fn truncations(copy: &LogCopy) -> impl Iterator<Item = (String, bool)> {
+/// Describes each range that log recovery would truncate, and tells whether it is only a torn tail. `copy` is a log
+/// of `dir`.
+pub fn truncations(dir: &LogDir, copy: &LogCopy) -> impl Iterator<Item = (String, bool)> {
     let LogRecovery { segments, dropped, .. } = &copy.recovery;
     segments.iter().filter_map(|segment| {
         let truncation = segment.cut.as_ref()?;
@@ -18,11 +23,11 @@ pub fn truncations(copy: &LogCopy) -> impl Iterator<Item = (String, bool)> {
             1 => " and 1 later segment".to_owned(),
             count => format!(" and {count} later segments"),
         };
+        let path = copy.log.directory().join(format!("{:020}.log", segment.base_offset.0));
         let message = format!(
-            "{directory}/{base_offset:020}.log at offset {offset}, byte {position}: {reason}; ignoring the last \
+            "{path} at offset {offset}, byte {position}: {reason}; ignoring the last \
              {bytes} bytes of this segment{and_later_segments}, which a broker would truncate at startup",
-            directory = copy.log.directory().display(),
-            base_offset = segment.base_offset.0,
+            path = path.display(),
             position = truncation.position,
             reason = truncation.reason,
             bytes = truncation.bytes,
@@ -34,6 +39,25 @@ pub fn truncations(copy: &LogCopy) -> impl Iterator<Item = (String, bool)> {
             TruncationReason::Frame(FrameError::Incomplete { .. } | FrameError::Length { length: 0, .. })
         );
         let is_tail = dropped.is_empty() && !segment.leaves_gap;
-        Some((message, is_torn && is_tail))
+        // A corrupt length looks the same, but for the batches after it. A running broker may have deleted the file.
+        let hides_batches = || has_batch_after(dir, &path, truncation.position).unwrap_or(false);
+        Some((message, is_torn && is_tail && !hides_batches()))
     })
+}
+
+/// Whether a segment has an intact batch after the bad bytes at `position`.
+fn has_batch_after(dir: &LogDir, segment: &Path, position: u64) -> io::Result<bool> {
+    let file = dir.storage().open(segment)?;
+    if !dir.is_held() {
+        return has_intact_batch(&*file, position);
+    }
+
+    // A running broker may have finished an append at `position`, which is then the first intact batch. That can also
+    // happen during a search, so a second one must confirm the first.
+    let search = || -> io::Result<bool> {
+        let len = file.size()?;
+        let survivor = find_survivor(&*file, position, len, &mut search_budget(len), &|| false)?;
+        Ok(matches!(survivor, Survivor::At(found) if found > position))
+    };
+    Ok(search()? && search()?)
 }

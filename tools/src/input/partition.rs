@@ -21,7 +21,7 @@ use super::segment::storage_for;
 use super::values::parse_topic_partition;
 use crate::failure::Failure;
 use crate::input::load::{warn_about_replicas, warn_about_running_broker};
-use crate::output::console::{Console, Style};
+use crate::output::console::Console;
 use crate::output::json::write_json;
 
 /// The arguments that select a partition.
@@ -162,7 +162,7 @@ impl PartitionArgs {
     /// and [`Failure::Input`] or [`Failure::Engine`] if it is missing or unreadable.
     pub fn open(&self, console: &mut Console) -> Result<OpenPartition, Failure> {
         let (partition, coverage) = self.open_checked(console)?;
-        // Truncations are left out here, because the caller reports them with `tell_cuts`.
+        // Truncations are left out here, because the caller reports them.
         coverage.report_if(|reason| matches!(reason, Reason::Lost | Reason::Remote), console);
         Ok(partition)
     }
@@ -246,19 +246,6 @@ impl OpenPartition {
         write_json(out, &self.copy.checkpointed_high_watermark.map(|offset| offset.0))?;
         write!(out, ",\"logEndOffset\":{}", offsets.log_end_offset)
     }
-
-    /// Reports the ranges that recovery would truncate. Returns whether any is corruption, as opposed to a torn
-    /// tail or a running broker's append in flight.
-    pub fn tell_cuts(&self, console: &mut Console) -> bool {
-        let cuts = cuts(&self.copy);
-        for cut in &cuts {
-            let is_append_in_flight = cut.is_torn && self.is_moving;
-            if !is_append_in_flight {
-                console.say(if cut.is_torn { Style::Warning } else { Style::Bad }, &cut.sentence);
-            }
-        }
-        cuts.iter().any(|cut| !cut.is_torn)
-    }
 }
 
 /// A range of a log that is ignored because recovery would truncate it.
@@ -271,47 +258,14 @@ pub struct LeftOut {
 }
 
 /// Returns the parts of a log that are omitted when it is read.
-pub fn cuts(copy: &LogCopy) -> Vec<LeftOut> {
-    redrive::internals::truncations(copy).map(|(sentence, is_torn)| LeftOut { sentence, is_torn }).collect()
+pub fn cuts(dir: &LogDir, copy: &LogCopy) -> Vec<LeftOut> {
+    redrive::internals::truncations(dir, copy)
+        .map(|(sentence, is_torn)| LeftOut { sentence, is_torn })
+        .collect()
 }
 
 /// Returns the path of one of a segment's files.
 pub fn segment_path(dir: &Path, base_offset: Offset, kind: SegmentFileKind) -> PathBuf {
     let name = SegmentFileName { offset: base_offset, kind, state: SegmentFileState::Live };
     dir.join(name.to_string())
-}
-
-#[cfg(test)]
-mod tests {
-    use redrive_tests::logs::BatchSpec;
-
-    use super::*;
-    use crate::output::console::ColorChoice;
-
-    /// Returns the result of `tell_cuts` for a partition with this segment.
-    fn has_corruption(segment: &[u8]) -> bool {
-        let root = tempfile::tempdir().unwrap();
-        let directory = root.path().join("orders-0");
-        fs::create_dir(&directory).unwrap();
-        fs::write(segment_path(&directory, Offset(0), SegmentFileKind::Log), segment).unwrap();
-        let is_quiet = true;
-        let mut console = Console::new(ColorChoice::Never, is_quiet);
-        console.err = Box::new(io::sink());
-
-        let partition = PartitionArgs { directory, partition: None }.open(&mut console).unwrap();
-
-        assert_eq!(cuts(&partition.copy).len(), 1);
-        partition.tell_cuts(&mut console)
-    }
-
-    #[test]
-    fn a_wrong_crc_is_corruption_but_a_torn_tail_is_not() {
-        let batch = |offset| BatchSpec::single(offset, b"key".to_vec(), None);
-        let corrupt = BatchSpec { crc_flip: 1, ..batch(0) };
-        let mut torn = batch(1).encode();
-        torn.pop();
-
-        assert!(has_corruption(&[corrupt.encode(), batch(1).encode()].concat()));
-        assert!(!has_corruption(&[batch(0).encode(), torn].concat()));
-    }
 }

@@ -22,8 +22,8 @@ use redrive_tests::scale::scratch_dir;
 use tempfile::TempDir;
 
 use crate::common::{
-    ABORT, EMPTY, assert_contains, batches, command, finish, handles_interrupt, redrive, value, wait_for,
-    write_log, write_topic,
+    ABORT, EMPTY, assert_contains, batches, command, finish, handles_interrupt, hold, redrive, value,
+    wait_for, write_log, write_topic,
 };
 use crate::offsets_log::OffsetsLog;
 use crate::read_latest::batch;
@@ -169,6 +169,33 @@ fn a_command_succeeds_only_if_the_input_lacks_nothing_that_it_needs() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn a_corrupt_length_before_intact_batches_is_no_torn_tail() {
+    let log = [batch(0, None, "a=1"), batch(1, None, "a=2"), batch(2, None, "a=3")];
+    // The length of a batch follows its base offset.
+    let second_length = log[0].encode().len() + 8;
+    for (length, is_held) in [(0, false), (i32::MAX / 2, false), (i32::MAX / 2, true)] {
+        let dir = whole();
+        let segment = write_topic(&dir.path().join("data"), "orders-0", &log);
+        let mut bytes = fs::read(&segment).unwrap();
+        bytes[second_length..][..4].copy_from_slice(&length.to_be_bytes());
+        fs::write(&segment, bytes).unwrap();
+        let _broker = is_held.then(|| hold(&dir.path().join("data")));
+
+        for line in [
+            "read data orders-0",
+            "read data --topic=orders --latest",
+            "describe-producers data orders-0",
+            "find-hanging data",
+            "compact data --topic=orders --dry-run",
+            "verify data",
+        ] {
+            let run = finish(&mut command_in(&dir, line));
+            assert_eq!(run.code, Some(1), "{line}, {length}, {is_held}: {}{}", run.text(), run.stderr);
+        }
+    }
 }
 
 /// Runs the first row of each command whose help has `phrase`, with further options.

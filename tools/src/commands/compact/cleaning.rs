@@ -77,7 +77,7 @@ impl Cleaning {
     ) -> Result<(Cleaned, Vec<String>), Error> {
         // This recovers a copy of the log in memory. A torn tail is tolerated, but any other truncation means damage.
         let copy = dir.open_log_as_left(partition)?;
-        let truncations = cuts(&copy);
+        let truncations = cuts(dir, &copy);
         if let Some(damage) = truncations.iter().find(|truncation| !truncation.is_torn) {
             let path = partition.path.clone();
             let reason = damage.sentence.clone();

@@ -195,8 +195,8 @@ impl TombstoneSearch<'_> {
                 restart::try_on_one_thread();
             }
         })?;
-        let is_whole =
-            table.offset() == copy.log.log_end_offset() && cuts(&copy).iter().all(|cut| cut.is_torn);
+        let is_whole = table.offset() == copy.log.log_end_offset()
+            && cuts(self.dir, &copy).iter().all(|cut| cut.is_torn);
         Ok(KeyedPartition { table, is_whole })
     }
 }

@@ -253,7 +253,8 @@ fn check_earlier_mirror(path: &Path, manifests: &Manifests) -> Result<(), Failur
         let TopicPartition { topic, partition: number } = &partition.topic_partition;
         let saved = manifests.get(topic).and_then(|manifest| manifest.partitions.get(*number as usize));
         let (Some(saved), Ok(copy)) = (saved, dir.open_log(partition)) else { continue };
-        if copy.log.log_end_offset().0 < saved.end_offset && cuts(&copy).iter().any(|cut| !cut.is_torn) {
+        if copy.log.log_end_offset().0 < saved.end_offset && cuts(&dir, &copy).iter().any(|cut| !cut.is_torn)
+        {
             let recover = CommandLine::new("recover").path(path);
             return Err(Failure::Input(format!(
                 "{} has a corrupt batch, and an update would remove the records after it; choose another --out, or first \

@@ -25,6 +25,7 @@ use crate::failure::Status;
 use crate::input::coordinator::Coordinator;
 use crate::input::journal::Unapplied;
 use crate::input::manifest::{Manifests, MissedCause, read_manifests};
+use crate::input::resume::offset_after_damage;
 use crate::output::text::numbered;
 
 /// Builds every [`Coverage`]. It caches the files that the partitions of one log directory share.
@@ -62,11 +63,18 @@ impl Evidence {
 
         // Add a gap for each segment that recovery would truncate. `truncations` describes them in the same order.
         let truncated = copy.recovery.segments.iter().filter(|segment| segment.cut.is_some());
-        for (segment, (message, is_torn)) in truncated.zip(truncations(copy)) {
+        for (segment, (mut message, is_torn)) in truncated.zip(truncations(dir, copy)) {
             // Under a running broker, a torn tail is only an append in flight.
             if is_torn && dir.is_held() {
                 continue;
             }
+            // A running broker truncates nothing, so its consumers can skip the damage.
+            let path = partition.path.join(format!("{:020}.log", segment.base_offset.0));
+            let cut = segment.cut.as_ref().filter(|_| dir.is_held());
+            if let Some(next) = cut.and_then(|cut| offset_after_damage(&path, cut.position)) {
+                message += &format!("; until then, a consumer can continue at offset {next}");
+            }
+
             // The gap starts where the kept part of the segment ends, and ends at the next segment.
             let mut rest = view.segments().iter().skip_while(|one| one.base_offset() != segment.base_offset);
             let start = rest.next().and_then(|kept| kept.next_offset().ok());
