@@ -170,6 +170,7 @@ fn a_prepared_id_shows_its_missing_markers() {
     let table = redrive(["list", "--markers", "--state", "preparecommit", first, second]).expect(0);
     assert!(table.text().lines().next().is_some_and(|line| line.ends_with("MARKERS")), "{}", table.text());
     assert_contains(table.text(), "missing orders-0 orders-2\n");
+    assert_contains(&redrive(["list", "--markers", first]).expect(3).stderr, "such as orders-0");
     assert!(!redrive(["list", first]).expect(0).text().contains("MARKERS"));
 
     let summary = redrive(["replay", "--markers", first, second]).expect(0);

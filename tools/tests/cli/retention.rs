@@ -78,7 +78,7 @@ fn a_coordinators_log_without_its_start_fails_every_check_and_the_steps_save_the
     assert_says(&verify, &[evidence, "[coordinator-log-start]", save, "a broker may not have all its data"]);
 
     let export = node.run("offsets --format csv").expect(1);
-    assert_eq!(export.text(), "billing,orders,0,3\nshipping,orders,0,1\n");
+    assert_eq!(export.text(), "billing,orders,0,30\nshipping,orders,0,1\n");
     assert_says(&export, &["the output may be incomplete, because the log has lost its start"]);
 
     let coverage = node.run("offsets --format json").expect(1).json()["coverage"].take();

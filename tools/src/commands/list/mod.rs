@@ -102,7 +102,7 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
         )?,
         false => Markers::default(),
     };
-    let status = status.worst(markers.report_unreadable(console));
+    let status = status.worst(markers.report_unreadable(console)).or(markers.report_absent(console));
 
     let pool = load.pool()?;
     let write_rows = |out: &mut dyn Write| {

@@ -3,7 +3,7 @@
 //! A transaction in PrepareCommit or PrepareAbort is decided, but completes only when each of its partitions has a
 //! marker.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use redrive::inspect::{Inspector, MarkerState};
 use redrive::internals::ColdCollect;
@@ -11,9 +11,11 @@ use redrive::replay::TransactionEntry;
 use redrive::transaction_log::TransactionState;
 
 use crate::failure::{Failure, Status};
+use crate::input::journal;
 use crate::input::load::{Load, warn_about_running_broker};
 use crate::output::console::{Console, Style};
 use crate::output::markers::{Marker, PartitionMarkers, count_by_partition};
+use crate::output::text::counted;
 use crate::progress::Bar;
 
 /// The `--markers` option.
@@ -35,6 +37,8 @@ type Record = (i32, i64);
 pub struct Markers {
     /// The markers of each id, by the id's newest record.
     by_record: HashMap<Record, Vec<Marker>>,
+    /// Whether a marker that looks missing may be [unapplied](journal).
+    may_be_unapplied: bool,
 }
 
 impl Markers {
@@ -66,7 +70,8 @@ impl Markers {
             return Ok(Self::default());
         }
 
-        let inspector = Inspector::new(load.replay.directories()?).cancel(load.cancel.clone());
+        let dirs = load.replay.directories()?;
+        let inspector = Inspector::new(dirs.clone()).cancel(load.cancel.clone());
         if inspector.is_live() {
             warn_about_running_broker(console);
         }
@@ -75,6 +80,8 @@ impl Markers {
             .threads(load.replay.threads_max())
             .progress(move |done, total| bar.partitions(done, total))
             .markers(&pending)?;
+        let names = || found.iter().flat_map(BTreeMap::keys);
+        let may_be_unapplied = dirs.iter().any(|dir| journal::status_of(dir, names()) != Status::Fine);
 
         let markers = found.into_iter().zip(pending).map(|(by_partition, metadata)| {
             let is_commit = metadata.state == TransactionState::PrepareCommit;
@@ -83,7 +90,7 @@ impl Markers {
                 .map(|(partition, found)| Marker { partition, found, is_commit })
                 .collect()
         });
-        Ok(Self { by_record: records.into_iter().zip(markers).collect() })
+        Ok(Self { by_record: records.into_iter().zip(markers).collect(), may_be_unapplied })
     }
 
     /// The former name of [`Self::find`].
@@ -129,9 +136,23 @@ impl Markers {
         for (partition, reason, _) in &unreadable {
             console.say(Style::Bad, format!("cannot check the markers in {partition}: {reason}"));
         }
-        unreadable
-            .iter()
-            .map(|(.., is_data_error)| Status::of_cause(*is_data_error))
-            .fold(Status::Fine, Status::worst)
+        let statuses = unreadable.iter().map(|(.., is_data_error)| Status::of_cause(*is_data_error));
+        // The unapplied records were reported when the directories were resolved.
+        let unapplied_status = if self.may_be_unapplied { Status::Unreadable } else { Status::Fine };
+        statuses.fold(Status::Fine, Status::worst).or(unapplied_status)
+    }
+
+    /// Reports the partitions that wait for a marker but are not in the input, and returns the exit status of an answer
+    /// about all markers.
+    pub(crate) fn report_absent(&self, console: &mut Console) -> Status {
+        let absent = self.all().filter(|marker| marker.found == MarkerState::Absent);
+        let absent: BTreeSet<_> = absent.map(|marker| &marker.partition).cold_collect();
+        let Some(first) = absent.first() else { return Status::Fine };
+        let sentence = format!(
+            "cannot check the markers in {} that the input lacks, such as {first}; add the directories of the other brokers",
+            counted(absent.len() as u64, "partition")
+        );
+        console.say(Style::Bad, sentence);
+        Status::Unreadable
     }
 }
