@@ -89,7 +89,7 @@ fn a_non_root_broker_starts_after_each_command() {
     assert_eq!((aborted[&hang].ends, &aborted[&hang].records), (ENDS_AFTER_ABORT, &original[&hang].records));
     broker.stop();
 
-    redrive("redrive generate flink --ids 100 --tombstones 0 --into DIR", Status::Fine);
+    redrive("redrive generate flink --ids 100 --tombstones 0 --into DIR --accept-data-loss", Status::Fine);
     let backup = home.join("data.redrive-backup.1");
     // A backup can also be inside a partition's directory, where it must not disturb the broker either.
     copy_tree(&backup, &state.join("redrive-backup.1")).expect("a copy");

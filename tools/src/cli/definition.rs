@@ -142,7 +142,8 @@ pub(super) enum AddedCommand {
     ///
     /// Fetches the raw batches of __transaction_state, __consumer_offsets or --topic from each leader into a log directory
     /// that the other commands can read. Run it again to resume or update the copy; records that an update removes are
-    /// kept in DIR.redrive-backup.N. It needs READ on those topics, and never changes the cluster.
+    /// kept in DIR.redrive-backup.N, unless the topic's retention has expired them. It needs READ on those topics, and never
+    /// changes the cluster.
     #[command(after_help = help::CLUSTER_EXIT_STATUS)]
     Mirror(mirror::MirrorArgs),
     /// Record when a live cluster's coordinators are unavailable

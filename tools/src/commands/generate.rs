@@ -8,9 +8,12 @@ use std::io::{self, Write};
 use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use redrive::internals::ColdCollect;
+use redrive::io::FileSystem;
+use redrive::log_dir::LogDir;
 use redrive::replay::{self, Cancel, Observer as _};
 use redrive::transaction_log::TransactionState;
 use serde::Serialize;
@@ -21,9 +24,10 @@ pub use crate::generator::{
     Scenario, Spec, Summary, ValueVersions, Volume, generate, generate_into, generate_offsets,
     generate_offsets_into,
 };
-use crate::generator::{SEGMENT_BYTES, partitions_of};
+use crate::generator::{SEGMENT_BYTES, log_bytes, partitions_of};
 use crate::input::coordinator::{Coordinator, Coordinators};
-use crate::input::load::Format;
+use crate::input::load::{Format, shown_path};
+use crate::input::preflight::Consent;
 use crate::input::values::parse_size;
 use crate::output::console::{Console, Paint, Style};
 use crate::output::json::write_line;
@@ -46,7 +50,7 @@ pub struct GenerateArgs {
     /// Replace a stopped broker's transaction or offsets log, keeping a backup
     ///
     /// BROKER_DIR is an entry of log.dirs that has all partitions of that topic. The topic id and the latest
-    /// leader epochs are kept. The path of the backup is printed.
+    /// leader epochs are kept. A log with records needs --accept-data-loss. The path of the backup is printed.
     #[arg(long, value_name = "BROKER_DIR", conflicts_with = "out")]
     pub into: Option<PathBuf>,
 
@@ -151,9 +155,13 @@ pub struct ContentArgs {
     pub empty: Option<f64>,
 }
 
-/// The options for `__consumer_offsets`.
+/// The consent for `--into`, and the options for `__consumer_offsets`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct GenerateFlags {
+    /// Let --into replace a log that has records
+    #[arg(long)]
+    accept_data_loss: bool,
+
     /// The coordinator whose log is written: transaction or group
     ///
     /// With group, the log is __consumer_offsets. --ids then counts keys (group, topic and partition)
@@ -311,6 +319,12 @@ pub(crate) fn run_with(
     let coordinator = flags.coordinator(&args.content)?;
     let spec = args.spec(coordinator.topic())?;
     let offsets_spec = (coordinator == Coordinator::Group).then(|| args.offsets_spec(flags, &spec));
+    if let Some(broker_dir) = &args.into
+        && let Some(loss) = loss_in(broker_dir, coordinator.topic())?
+    {
+        let consent = Consent { is_given: flags.accept_data_loss, is_dry_run: false };
+        consent.require(&loss, "do that on a test broker, and keep a backup", console)?;
+    }
 
     let started = Instant::now();
     let mut watch =
@@ -342,6 +356,26 @@ pub(crate) fn run_with(
             .try_for_each(|part| write_line(out, &GeneratedPartitionJson::new(coordinator, part))),
     };
     console.finish(written, Status::Fine)
+}
+
+/// Says what `--into` would remove from a log directory, if anything.
+fn loss_in(broker_dir: &Path, topic: &str) -> Result<Option<String>, Failure> {
+    let dir = LogDir::open(Arc::new(FileSystem), broker_dir)?;
+    // No consent helps while the broker runs, as the generator will say.
+    if dir.is_held() {
+        return Ok(None);
+    }
+
+    // The files are listed directly, because a damaged log can be replaced too.
+    let partitions = dir.partitions().iter().filter(|one| one.topic_partition.topic == topic);
+    let mut bytes = 0;
+    for partition in partitions {
+        bytes += log_bytes(&partition.path)?;
+    }
+    Ok((bytes > 0).then(|| {
+        let path = shown_path(broker_dir);
+        format!("--into would replace {} of {topic} in {path} with made-up records", size(bytes))
+    }))
 }
 
 /// Draws the generator's progress, and cancels it after Ctrl-C.

@@ -128,6 +128,12 @@ pub(crate) fn partitions_of(broker_dir: &Path, topic: &str) -> Result<usize, Gen
     Ok(dir.partitions().iter().filter(|directory| directory.topic_partition.topic == topic).count())
 }
 
+/// The size of a partition's `.log` files.
+pub(crate) fn log_bytes(partition: &Path) -> Result<u64, GenerateError> {
+    let logs = segment_files(partition)?.into_iter().filter(|(name, _)| name.kind == SegmentFileKind::Log);
+    Ok(logs.filter_map(|(_, path)| fs::metadata(path).ok()).map(|file| file.len()).sum())
+}
+
 /// The directories of the topic, in the order of their partitions. Fails unless it has exactly the planned partitions.
 fn find_partitions(dir: &LogDir, layout: LogLayout) -> Result<Vec<&Path>, GenerateError> {
     let topic = layout.topic;

@@ -40,4 +40,7 @@ pub use run::{Observer, Progress};
 pub use spec::{EndShares, IdShape, PARTITIONS_MAX, Scenario, Spec, ValueVersions, Volume};
 pub use summary::{PartitionSummary, Summary};
 
-pub(crate) use {into::partitions_of, spec::SEGMENT_BYTES};
+pub(crate) use {
+    into::{log_bytes, partitions_of},
+    spec::SEGMENT_BYTES,
+};

@@ -88,10 +88,15 @@ fn check_place(out: &Path, inputs: &[&Path], allows_log_directory: bool) -> Resu
     let settings = StoreFileKind::Settings.facts().name;
     let signs =
         [META_PROPERTIES, CLEAN_SHUTDOWN, RECOVERY_POINTS, settings, PARTITION_METADATA, LEADER_EPOCHS];
+    // Users copy single files of a log into a directory such as `/tmp`, which does not make it a log directory.
+    let has_sign = |directory: &Path| {
+        let names = if is_shared(directory) { &[META_PROPERTIES][..] } else { &signs };
+        names.iter().any(|name| directory.join(name).exists())
+    };
     let holds_logs = |directory: &&Path| {
         let is_input = identity(directory).is_some_and(|id| input_ids.contains(&id));
         let is_allowed = allows_log_directory && *directory == resolved;
-        is_input || (!is_allowed && signs.iter().any(|name| directory.join(name).exists()))
+        is_input || (!is_allowed && has_sign(directory))
     };
     match resolved.ancestors().filter(holds_logs).last() {
         Some(log_dir) => Err(OutputError::InLogDirectory { path: out.into(), log_dir: log_dir.into() }),
@@ -137,11 +142,14 @@ pub(crate) fn make_private(directory: &Path) -> Result<(), OutputError> {
 
 /// Refuses to take over a directory such as `/tmp`, by replacing it or by changing its mode.
 pub(super) fn check_not_shared(directory: &Path) -> Result<(), OutputError> {
-    let resolved = resolve(directory)?;
-    if SHARED.iter().any(|shared| resolved == Path::new(shared)) {
+    if is_shared(&resolve(directory)?) {
         return Err(OutputError::Shared { path: directory.into() });
     }
     Ok(())
+}
+
+fn is_shared(resolved: &Path) -> bool {
+    SHARED.iter().any(|shared| resolved == Path::new(shared))
 }
 
 /// Runs `write`, during which every new file of the process is private. This is for output in a directory that may have

@@ -47,11 +47,14 @@ fn the_summary_equals_the_counts_of_a_replay() {
     }
 
     // `--into` detects the partition count.
-    let into = ["generate", "flink", "--into", out, "--ids", "50", "--seed", "9", "--format", "ndjson"];
-    let lines = redrive(into).expect(0).lines();
+    let into = |options: &str| {
+        let start = ["generate", "--accept-data-loss", "--into", out];
+        redrive(start.into_iter().chain(options.split(' '))).expect(0)
+    };
+    let lines = into("flink --ids 50 --seed 9 --format ndjson").lines();
     assert_eq!(lines.len(), 4);
 
-    let text = redrive(["generate", "streams", "--into", out, "--ids", "5", "--transactions", "3"]).expect(0);
+    let text = into("streams --ids 5 --transactions 3");
     assert_contains(text.text(), "streams · seed 1 · 4 partitions");
 }
 
@@ -175,7 +178,7 @@ fn generating_offsets_into_a_broker_replaces_its_groups_and_keeps_a_backup() {
         let loaded = redrive::replay(dir).unwrap().run_offsets().unwrap();
         loaded.maps().map(|map| map.counts().offsets).sum()
     };
-    generate_offsets("streams --ids=500", ["--into", data.to_str().unwrap()]);
+    generate_offsets("streams --ids=500 --accept-data-loss", ["--into", data.to_str().unwrap()]);
 
     // The backup has the 286 offsets of the corpus case.
     assert_eq!([data, root.path().join("data.redrive-backup.1")].map(offsets), [500, 286]);

@@ -16,7 +16,7 @@ const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
 // Command lines, in which `DIR` stands for the log directory.
 const RECOVER: &str = "recover --in-place DIR";
 const ABORT: &str = "abort --in-place DIR hang-0 --producer-id 8 --accept-data-loss";
-const GENERATE: &str = "generate flink --ids 10 --into DIR";
+const GENERATE: &str = "generate flink --ids 10 --accept-data-loss --into DIR";
 
 // Arbitrary user and group ids.
 const OWNER: u32 = 4711;

@@ -199,6 +199,28 @@ fn a_profile_that_lacks_memory_does_not_blame_the_log() {
 }
 
 #[test]
+fn the_trial_of_a_recovery_in_place_does_not_hold_the_index_files() {
+    let dir = tempfile::tempdir().unwrap();
+    // Each batch gets index entries. Those of 12 open logs fit, but not beside a dry run's copies of their files.
+    let batch = |offset: i64| BatchSpec {
+        base_timestamp: offset,
+        max_timestamp: Some(offset),
+        ..BatchSpec::single(offset, Vec::new(), None)
+    };
+    let segment = write_topic(dir.path(), "orders-0", &Vec::from_iter((0..50_000).map(batch)));
+    for number in 1..12 {
+        let partition = dir.path().join(format!("orders-{number}"));
+        fs::create_dir(&partition).unwrap();
+        fs::hard_link(&segment, partition.join(segment.file_name().unwrap())).unwrap();
+    }
+
+    let recover =
+        |mode| bounded(dir.path(), &format!("recover . {mode} --index-interval-bytes 0 --threads 1"));
+    assert_refused(recover("--dry-run"));
+    recover("--in-place").expect(0);
+}
+
+#[test]
 fn a_recovery_that_stops_at_the_bound_can_be_run_again() {
     let dir = tempfile::tempdir().unwrap();
     write_topic(dir.path(), "orders-0", &[data(0, 7, &[&"x".repeat(48 << 20)])]);

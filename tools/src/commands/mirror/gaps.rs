@@ -23,11 +23,12 @@ use std::ops::Range;
 use redrive::batch::BatchFrame;
 use redrive::batch::legacy::LegacyMessage;
 
+use super::retention::Retention;
 use crate::cluster::Configs;
 
 pub(super) const DEFAULT_DELETE_RETENTION_MS: i64 = 86_400_000;
 
-/// What is known of a topic's compaction.
+/// What is known of a topic's compaction and retention.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Compaction {
     /// Whether `cleanup.policy` is known to include `compact`.
@@ -36,6 +37,7 @@ pub(super) struct Compaction {
     /// Whether the retention comes from `--delete-retention-ms`. With that option, the user also states that the
     /// retention was never lower between two runs, when the mirror could not observe it.
     pub(super) is_declared: bool,
+    pub(super) retention: Option<Retention>,
 }
 
 impl Compaction {
@@ -44,6 +46,7 @@ impl Compaction {
             is_enabled: configs.get("cleanup.policy").is_some_and(|policy| policy.contains("compact")),
             delete_retention_ms: declared_ms.or_else(|| configs.get("delete.retention.ms")?.parse().ok()),
             is_declared: declared_ms.is_some(),
+            retention: Retention::of(configs),
         }
     }
 
@@ -52,6 +55,7 @@ impl Compaction {
         self.is_enabled |= other.is_enabled;
         self.delete_retention_ms =
             self.delete_retention_ms.into_iter().chain(other.delete_retention_ms).min();
+        self.retention = self.retention.into_iter().chain(other.retention).min();
     }
 }
 

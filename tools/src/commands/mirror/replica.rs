@@ -19,6 +19,7 @@ use redrive::segment::SegmentFileKind;
 use redrive::types::Offset;
 
 use super::gaps::{Compaction, DEFAULT_DELETE_RETENTION_MS, Gaps, Tally, may_expire};
+use super::retention::Retention;
 use crate::cluster::{ClusterError, Leader};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
@@ -57,6 +58,8 @@ pub(super) struct PartitionCopy {
     /// again, such records may come from the new topic.
     pub(super) needs_topic_id_check: bool,
     pub(super) fetched_bytes: u64,
+    /// The records that [`trim`](Self::trim) may delete without a backup.
+    pub(super) retention: Retention,
     /// Whether the log has records from an earlier run, or has been complete. The user may then rely on its records, so
     /// they are backed up before they are removed.
     is_saved: bool,
@@ -125,6 +128,7 @@ impl PartitionCopy {
             failing: None,
             needs_topic_id_check: false,
             fetched_bytes: 0,
+            retention: Retention::Nothing,
             restarts: 0,
             tally: None,
             earlier_tally: None,
@@ -289,22 +293,24 @@ impl PartitionCopy {
     /// The saved `.log` files that [`restart`](Self::restart) would delete.
     pub(super) fn lost_by_restart(&self) -> Vec<PathBuf> {
         let count = if self.invalid.is_some() { self.log.segments_count() } else { 0 };
-        self.saved_segments(count)
+        self.saved_segments(count, Retention::Nothing)
     }
 
-    /// The saved `.log` files that [`trim`](Self::trim) would delete.
+    /// The saved `.log` files that [`trim`](Self::trim) would delete, although they have not expired.
     pub(super) fn lost_by_trim(&self) -> Vec<PathBuf> {
         // A segment is below the log start offset if the next one starts at or below it.
         let start = self.log.log_start_offset();
         let successors = self.log.segment_base_offsets().into_iter().skip(1);
-        self.saved_segments(successors.take_while(|base| *base <= start).count())
+        self.saved_segments(successors.take_while(|base| *base <= start).count(), self.retention)
     }
 
-    /// The files of those of the first `count` segments that have saved records.
-    fn saved_segments(&self, count: usize) -> Vec<PathBuf> {
+    /// The files of those of the first `count` segments that have saved records which `retention` cannot have deleted.
+    fn saved_segments(&self, count: usize, retention: Retention) -> Vec<PathBuf> {
+        let has_expired = |newest_ms: i64| retention.may_delete(now_ms().saturating_sub(newest_ms));
         let view = self.log.view();
         let saved = view.segments().iter().take(count).filter(|segment| self.is_saved && segment.size() > 0);
         saved
+            .filter(|segment| !segment.largest_timestamp().is_ok_and(has_expired))
             .map(|segment| segment_path(&self.log.directory(), segment.base_offset(), SegmentFileKind::Log))
             .collect()
     }

@@ -19,6 +19,7 @@ use super::directory::MirrorDirectory;
 use super::fetcher::{FETCH_BYTES_MAX, Fetcher, test_read};
 use super::gaps::Compaction;
 use super::replica::PartitionCopy;
+use super::retention::Retention;
 use super::space::TemporarySpace;
 use super::topic_ids::TopicIdRecorder;
 use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Configs, Leader, NamedTopic, Topology};
@@ -389,8 +390,10 @@ impl<'a> Mirror<'a> {
                 Err(error) => result = Err(error),
             }
 
+            let retention = Retention::followed(&topic, known.retention, self.flags.follow);
             for copy in self.directory.copies.iter_mut().filter(|copy| copy.topic() == topic) {
                 copy.set_compaction(*known);
+                copy.retention = retention;
             }
         }
         result

@@ -72,7 +72,8 @@ pub(crate) fn run_with(
 ) -> Result<Status, Failure> {
     let selected = selection(args, flags)?;
     if let Some(path) = &flags.metrics_file {
-        check_outside_logs(path, &Vec::from_iter(args.directories.iter().map(|input| input.as_path())))?;
+        // An input may be a volume that has the metrics beside its log directories.
+        check_outside_logs(path, &[])?;
     }
     let out = match &args.out {
         Some(dir) => Some(Out::prepare(dir, &args.directories)?),

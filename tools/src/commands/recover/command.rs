@@ -97,6 +97,9 @@ pub(crate) struct RecoverFlags {
 const SETTING_MAX: i64 = i32::MAX as i64;
 /// The smallest size of an index file. A time index needs two entries of 12 bytes, as one is reserved for closing it.
 const INDEX_BYTES_MIN: i64 = 24;
+/// The index interval of a trial whose report is not shown. A trial also keeps the rebuilt index files in memory, which at
+/// Kafka's interval takes 5 GB for each TB that it scans. The interval has no effect on what recovery removes.
+const TRIAL_INDEX_INTERVAL_BYTES: u32 = 4 << 20;
 
 /// Runs the command. Partitions that cannot be recovered are reported in the status.
 ///
@@ -176,16 +179,17 @@ fn recover(directory: &Path, settings: &Settings, console: &mut Console) -> Resu
     let storage = preflight(&found, &paths, settings.is_dry_run)?;
     let is_store = can_salvage(&found)?;
     let shows_progress = console.shows_progress;
-    let run = |storage: &Arc<dyn Storage>, phase| {
+    let run = |storage: &Arc<dyn Storage>, settings: &Settings, phase| {
         recover_through(storage, &found, is_store, settings, &Bar::new(phase, shows_progress))
     };
     // A store's own recovery asks for consent and keeps what it removes, except in a reset.
     if is_store && !settings.may_reset {
-        return run(&storage, "recovering");
+        return run(&storage, settings, "recovering");
     }
 
     let trial_storage = in_memory();
-    let trial = run(&trial_storage, "checking")?;
+    let sparse = Settings { index_interval_bytes: TRIAL_INDEX_INTERVAL_BYTES, ..*settings };
+    let trial = run(&trial_storage, if settings.is_dry_run { settings } else { &sparse }, "checking")?;
     let removals = Removals::find(&found, &trial_storage, &trial.0, settings, is_store)?;
     drop(trial_storage);
     if let Some(loss) = removals.loss() {
@@ -198,7 +202,7 @@ fn recover(directory: &Path, settings: &Settings, console: &mut Console) -> Resu
     } else {
         drop(trial);
         removals.keep(&*storage)?;
-        run(&storage, "recovering")?
+        run(&storage, settings, "recovering")?
     };
     report.files.extend(removals.kept_files().map(|path| (path.to_owned(), FileChange::Created)));
     Ok((report, closed))

@@ -167,7 +167,11 @@ fn a_real_load_is_reported_while_it_runs_and_ends_within_the_range() {
     // Few ids with many records each make the load long, and need little heap.
     let spec = "update-heavy --ids 200000 --transactions 14 --prepare-commit 0 --prepare-abort 0";
     let mut generate = command();
-    generate.arg("generate").args(spec.split(' ')).arg("--into").arg(broker.log_dir());
+    generate
+        .arg("generate")
+        .args(spec.split(' '))
+        .args(["--accept-data-loss", "--into"])
+        .arg(broker.log_dir());
     finish_within(LIMIT, &mut generate).expect(0);
     broker.restart().unwrap();
 

@@ -427,6 +427,41 @@ fn deleted_records_are_hidden_also_inside_a_batch() {
 }
 
 #[test]
+fn segments_that_the_topics_retention_has_expired_get_no_backup() {
+    const FOR_AGES: &str = "9000000000000";
+    // The topic's cleanup.policy, retention.ms and retention.bytes, whether the mirror follows, and whether it keeps a backup.
+    for (settings, follows, is_kept) in [
+        (&["delete", "1000", "-1"][..], false, false),
+        (&["compact,delete", FOR_AGES, "1000"], false, false),
+        (&["delete", FOR_AGES, "-1"], true, true),
+        (&["delete", "-1", "-1"], false, true),
+        (&["compact", "1000", "1000"], false, true),
+        (&[], true, false),
+    ] {
+        let (mock, session) = start(&["a=1", "b=1"]);
+        session.run(MIRROR).expect(0);
+        // Rolls the copy's log.
+        fs::write(session.path("copy/orders-0/00000000000000000002.log"), "").unwrap();
+        let names = ["cleanup.policy", "retention.ms", "retention.bytes"];
+        mock.state().settings = names.into_iter().zip(settings.iter().copied()).collect();
+        with_orders(&mock, |partitions| {
+            partitions[0].write("c=1");
+            partitions[0].start = 2;
+        });
+
+        if follows {
+            let mut following = session.spawn(&format!("{MIRROR} --follow"));
+            following.wait_for("caught up");
+            following.stop(Signal::SIGTERM).expect(0);
+        } else {
+            session.run(MIRROR).expect(0);
+        }
+        assert!(!session.path("copy/orders-0/00000000000000000000.log").exists(), "{settings:?}");
+        assert_eq!(session.path("copy.redrive-backup.1").exists(), is_kept, "{settings:?}");
+    }
+}
+
+#[test]
 fn segments_below_the_log_start_offset_move_to_a_backup_and_old_ones_stay() {
     let (mock, session) = start(&["a=1", "b=1"]);
     session.run(MIRROR).expect(0);

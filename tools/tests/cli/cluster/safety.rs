@@ -40,7 +40,7 @@ const COMMANDS: [(&str, Effect); 25] = [
     ("describe-producers data hang-0", Reads),
     ("dump data", Reads),
     ("find-hanging data", Reads),
-    ("generate flink --ids 10 --into data", Changes(STATE_SEGMENT)),
+    ("generate flink --ids 10 --into data --accept-data-loss", Changes(STATE_SEGMENT)),
     ("generate flink --ids 10 --partitions 1 --out OUT", WritesPublic),
     ("list data", Reads),
     ("man --out OUT", WritesPublic),
@@ -112,12 +112,12 @@ fn only_the_commands_that_change_a_log_directory_touch_it() {
 
 #[test]
 fn a_loss_needs_consent_and_leaves_a_copy() {
-    // The line, its flag of consent, a part of its refusal, and the exit status with the flag.
-    for (line, flag, loss, code) in [
-        ("recover data --in-place", "--accept-data-loss", "bytes of hang-0, from offset 0", 1),
-        ("abort data hang-0 --producer-id 8 --in-place", "--accept-data-loss", "has other replicas", 0),
-        ("compact data --topic keyed --out copy", "--accept-data-loss", "the settings of keyed", 0),
-        ("generate flink --ids 10", "--into data", "--out", 0),
+    // The line, a part of its refusal, and the exit status with consent.
+    for (line, loss, code) in [
+        ("recover data --in-place", "bytes of hang-0, from offset 0", 1),
+        ("abort data hang-0 --producer-id 8 --in-place", "has other replicas", 0),
+        ("compact data --topic keyed --out copy", "the settings of keyed", 0),
+        ("generate flink --ids 10 --into data", "of __transaction_state in data", 0),
     ] {
         let (_mock, session) = start();
         write_topic(&session.path("data"), "keyed-0", &batches(&[(b"a", None)]));
@@ -126,11 +126,11 @@ fn a_loss_needs_consent_and_leaves_a_copy() {
         }
         let before = files(&session.path(""));
         let refused = session.run(line);
-        assert!(matches!(refused.code, Some(2 | 3)) && before == files(&session.path("")), "{line}");
+        assert!(refused.code == Some(3) && before == files(&session.path("")), "{line}");
         assert_contains(&refused.stderr, loss);
-        assert!(flag.starts_with("--into") || refused.stderr.contains(flag), "{}", refused.stderr);
+        assert_contains(&refused.stderr, "--accept-data-loss");
 
-        session.run(&format!("{line} {flag}")).expect(code);
+        session.run(&format!("{line} --accept-data-loss")).expect(code);
         for segment in [SEGMENT, STATE_SEGMENT] {
             assert!(is_stored(&session, &before[&session.path(segment)]), "{line}: {segment}");
         }
@@ -194,6 +194,13 @@ fn output_is_never_inside_a_log_directory() {
         }
         assert_eq!(listing(&session.path("")), before, "{line}");
     }
+}
+
+#[test]
+fn metrics_may_lie_beside_the_log_directories_of_a_volume() {
+    let (_mock, session) = start();
+    session.run("profile . --runs 0 --metrics-file beside.prom");
+    assert!(session.path("beside.prom").exists());
 }
 
 /// The files below `out` that a user can read who is not their owner.
