@@ -77,6 +77,8 @@ pub enum StoreFileKind {
     Manifest,
     /// Keeps the manifest beside it valid. It is named like a [`Witness`](Self::Witness), but any managed log has one.
     ManifestWitness,
+    /// Shows by its presence that a bare log has no replicas. A store keeps it, but never creates it.
+    Unreplicated,
 }
 
 /// The meaning of damage to a file, or of its loss.
@@ -139,6 +141,7 @@ impl StoreFileKind {
         // This comes first, because the pattern of the other witness files matches it too.
         Self::ManifestWitness,
         Self::Witness,
+        Self::Unreplicated,
         Self::CleanShutdown,
         Self::SyncFailed,
         Self::Compacting,
@@ -226,6 +229,7 @@ impl StoreFileKind {
             Self::TopicChanges => FileFacts::new("redrive-topic-change", LosesFacts).tied_by("the topic ids"),
 
             Self::Witness => FileFacts::new("0922337203685477580#.index.deleted", LosesEvidence),
+            Self::Unreplicated => FileFacts::new("09223372036854775799.index.deleted", LosesEvidence),
             Self::CleanShutdown => FileFacts::new(".kafka_cleanshutdown", LosesEvidence),
             Self::SyncFailed => FileFacts::new("redrive-sync-failed", LosesEvidence),
             Self::Compacting => {

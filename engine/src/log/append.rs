@@ -350,6 +350,7 @@ impl Log {
             "Log::append_as_follower",
             "Partition::append_as_follower in a replicated store",
         )?;
+        self.allow_replicas()?;
         let bytes_max = None;
         self.append_as_follower_unguarded(bytes_max, bytes, leader_epoch, now_ms)
     }

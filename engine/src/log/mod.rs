@@ -98,6 +98,7 @@ mod store_guard;
 #[cfg(test)]
 mod tests;
 mod truncate;
+mod unreplicated;
 mod upkeep;
 pub mod validate;
 mod view;
@@ -115,6 +116,7 @@ pub(crate) use recovery::{
 };
 pub(crate) use replace::LastRecords;
 pub(crate) use state_files::{list_snapshots, read_epochs};
+pub(crate) use unreplicated::UNREPLICATED;
 pub(crate) use view::OffsetsWatch;
 
 pub use append::{AppendInfo, Appended, LeaderRequest};

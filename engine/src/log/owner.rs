@@ -41,6 +41,15 @@ pub trait LogOwner: Debug + Send + Sync {
         Ok(())
     }
 
+    /// Durably sets the checkpointed log start offset. The log is flushed up to `offset`. The default does nothing.
+    ///
+    /// # Errors
+    /// Any error fails the call that needs the offset.
+    fn store_log_start(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
+        let _ = (partition, offset);
+        Ok(())
+    }
+
     /// Returns the checkpointed log start offset, which is 0 without an entry. The default is `None`, for an owner that
     /// does not know it.
     ///

@@ -10,30 +10,75 @@ use crate::types::Offset;
 
 impl Log {
     /// Makes all appends so far durable, and then visible to consumers, by raising the high watermark. This is for a log
-    /// without replicas. Several threads may call it at once.
+    /// without replicas. It also makes a [raised log start offset](Self::increment_log_start_offset) durable. Several
+    /// threads may call it at once.
+    ///
+    /// The first call records that the log has no replicas. After a crash, the open then publishes all records that it
+    /// recovers. Setting the high watermark, or appending as a follower, withdraws that record.
+    ///
+    /// Cost: one sync, and another in the first call. A raised log start offset adds a flush, and a write of its
+    /// checkpoint file.
     ///
     /// # Errors
-    /// As [`sync`](Self::sync).
+    /// As [`sync`](Self::sync). If it must create or replace a file, also [`Error::Io`] for a full disk, and
+    /// [`Error::Poisoned`] or [`Error::Closed`] for such a log.
     pub fn sync_and_publish(&self) -> Result<(), Error> {
         self.refuse_in_store("Log::sync_and_publish", "the ticket of each append")?;
         // Another thread may append during the sync, so read the end first.
         let end = self.log_end_offset();
         self.sync()?;
-        self.increment_high_watermark_unguarded(end).map(drop)
+        self.record_no_replicas()?;
+        self.increment_high_watermark_unguarded(end)?;
+        self.store_log_start()
+    }
+
+    /// Makes the log start offset durable, if a caller has raised it. Retention needs no such step, because it removes the
+    /// records again after a crash.
+    fn store_log_start(&self) -> Result<(), Error> {
+        let writer = self.lock();
+        let requests = writer.start_requests;
+        if writer.stored_start_requests == requests {
+            return Ok(());
+        }
+        drop(writer);
+
+        // A checkpoint stores no start offset beyond the flushed part of its log.
+        self.flush(self.log_start_offset())?;
+        // Under this lock, no truncation lowers the offset, and no other log takes the partition's name.
+        self.with_segment_files(|| {
+            self.check_writable(&self.lock())?;
+            let start = self.log_start_offset().min(self.recovery_point());
+            let owner = self.core.owner.lock().clone();
+            match owner {
+                Some(owner) if start > self.first_stored_offset() => {
+                    owner.store_log_start(self.topic_partition(), start)
+                }
+                // The first segment's name tells the offset, or the caller keeps the checkpoints itself.
+                _ => Ok(()),
+            }
+        })?;
+
+        let mut writer = self.lock();
+        writer.stored_start_requests = writer.stored_start_requests.max(requests);
+        Ok(())
     }
 
     /// Sets and returns the high watermark (`updateHighWatermark`). It is clamped between the log start offset and
     /// the log end offset. With group commit, the call first syncs the records below it. In the other synced modes, it is
     /// limited to [`durable_offset`](Self::durable_offset).
     ///
+    /// This is for a log with replicas. After a crash, its high watermark is that of the last checkpoint.
+    ///
     /// # Errors
-    /// [`Error::NegativeOffset`]; with group commit, those of [`sync`](Self::sync).
+    /// [`Error::NegativeOffset`]; with group commit, those of [`sync`](Self::sync). The first call after
+    /// [`sync_and_publish`](Self::sync_and_publish) syncs the directory, and can fail as an append does.
     pub fn update_high_watermark(&self, offset: Offset) -> Result<Offset, Error> {
         self.refuse_in_store(
             "Log::update_high_watermark",
             "Partition::set_high_watermark in a replicated store",
         )?;
         check_offset(offset)?;
+        self.allow_replicas()?;
         self.join_group_commit(offset)?;
         let mut writer = self.lock();
         let offset = offset.max(self.log_start_offset()).min(self.core.visible(self.log_end_offset()));
@@ -46,13 +91,13 @@ impl Log {
     /// modes, it is limited to [`durable_offset`](Self::durable_offset).
     ///
     /// # Errors
-    /// [`Error::NegativeOffset`]; [`Error::OffsetOutOfRange`] above the log end; with group commit, those of
-    /// [`sync`](Self::sync).
+    /// As [`update_high_watermark`](Self::update_high_watermark), and [`Error::OffsetOutOfRange`] above the log end.
     pub fn increment_high_watermark(&self, offset: Offset) -> Result<Option<Offset>, Error> {
         self.refuse_in_store(
             "Log::increment_high_watermark",
             "Partition::set_high_watermark in a replicated store",
         )?;
+        self.allow_replicas()?;
         self.join_group_commit(offset)?;
         self.increment_high_watermark_unguarded(offset)
     }
@@ -102,7 +147,7 @@ impl Log {
 
     /// Raises the log start offset and returns whether it changed (`maybeIncrementLogStartOffset`). Earlier records
     /// become unreadable, and [`delete_segments_below_start`](Self::delete_segments_below_start) frees their segments.
-    /// The new offset is persisted by the log directory's checkpoint, not by this call.
+    /// The new offset is durable after [`sync_and_publish`](Self::sync_and_publish), or the directory's next checkpoint.
     ///
     /// # Errors
     /// [`Error::OffsetOutOfRange`] above the high watermark; [`Error::Io`] if the leader epochs cannot be written;
@@ -125,6 +170,8 @@ impl Log {
             if offset > self.high_watermark() {
                 return Err(self.out_of_range(offset));
             }
+            // This counts even if the offset stays, because retention may have raised it only in memory.
+            writer.start_requests += 1;
             self.raise_log_start(writer, offset)
         })
     }

@@ -55,6 +55,17 @@ pub(super) fn can_rebuild_snapshot(base_offset: Offset, log_start: Offset) -> bo
     base_offset > log_start || log_start == Offset(0)
 }
 
+/// The state of the file which records that the log [has no replicas](super::unreplicated).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum UnreplicatedFile {
+    /// No crash can bring it back.
+    Absent,
+    /// It is durable once the directory needs no sync.
+    Present,
+    /// A removal has failed, so a crash may leave either state.
+    Unknown,
+}
+
 /// State that only the writing thread uses.
 #[derive(Debug)]
 pub(super) struct Writer {
@@ -64,6 +75,11 @@ pub(super) struct Writer {
     pub(super) active: Option<SegmentWriter>,
     /// Whether small appends wait in a buffer, so that they share one write.
     pub(super) coalesces: bool,
+    pub(super) unreplicated: UnreplicatedFile,
+    /// How often a caller has asked for a higher log start offset.
+    pub(super) start_requests: u64,
+    /// How many of those requests `sync_and_publish` has made durable.
+    pub(super) stored_start_requests: u64,
     pub(super) producers: ProducerStateManager,
     /// Recent copies of `producers`, for truncations.
     pub(super) savepoints: Savepoints,

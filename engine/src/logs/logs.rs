@@ -144,8 +144,8 @@ impl Logs {
     /// Returns a partition's log, and creates it if it is new. If a failed write has [poisoned](Log::is_poisoned) the
     /// log, this recovers it from its files, and returns a new one.
     ///
-    /// After a crash, the high watermark is that of the last checkpoint. Without replicas, raise it with
-    /// [`Log::sync_and_publish`].
+    /// After a crash, a log that uses [`Log::sync_and_publish`] shows all its records. The high watermark of a log with
+    /// replicas is that of the last checkpoint.
     ///
     /// After a full disk, this also recovers the other logs that it has poisoned, applies retention, and removes all deleted
     /// files. It refuses new logs, and appends other than markers, until `redrive-reserve` fits on the disk again. Drop each old handle,

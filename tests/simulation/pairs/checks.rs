@@ -6,7 +6,7 @@ use redrive::batch::{BatchFrame, Decompressor, Limits};
 use redrive::log::{Log, LogView};
 use redrive::{Isolation, Offset, ReadUpTo, StoreError};
 
-use super::ledger::{Content, Ledger, PARTITIONS, Removal, Write, serial_of};
+use super::ledger::{Content, Ledger, PARTITIONS, Place, Removal, Write, serial_of};
 use crate::rules::{Checked, Invariant, Violation};
 
 /// A record or a marker in a log.
@@ -131,6 +131,24 @@ pub(super) fn check_logs(
             .require(!(is_partial && are_commits_whole), || missing("a commit is partial"))?;
     }
     Ok(present)
+}
+
+/// Checks the high watermark and the log start offset with which a partition was opened after a crash.
+pub(super) fn check_places(partition: usize, log: &Log, ledger: &Ledger) -> Checked {
+    let offsets = log.offsets();
+    for write in ledger.writes.iter().filter(|write| write.partition == partition) {
+        let Some(last) = write.last_offset().map(Offset) else { continue };
+        let (holds, what) = match write.place {
+            Place::Anywhere => continue,
+            Place::BelowHighWatermark => (last < offsets.high_watermark, "a published record is hidden"),
+            Place::AboveHighWatermark => {
+                (last >= offsets.high_watermark, "an unreplicated record is visible")
+            }
+            Place::BelowLogStart => (last < offsets.log_start_offset, "a deleted record is back"),
+        };
+        Invariant::Durability.require(holds, || format!("{what}: {write:?} in {offsets:?}"))?;
+    }
+    Ok(())
 }
 
 fn failed_read(error: impl Into<StoreError>) -> Violation {

@@ -9,6 +9,7 @@ use redrive::io::Storage;
 use redrive::testing::CrashStorage;
 use redrive_tests::logs::Rng;
 
+use super::checks::check_places;
 use super::ledger::{Ledger, PARTITIONS, Survives};
 use super::operations::Step::{Checkpoint, Flush, On, Open};
 use super::session::{Moment, Scrutiny, Session};
@@ -146,6 +147,11 @@ fn open_and_check(session: &Arc<Session>, crash: Survives) -> Checked<Option<(Cr
         }
         Err(error) => return Err(refused(error)),
     }
+    for partition in 0..PARTITIONS {
+        if let Ok((_, handle)) = session.handle(partition) {
+            check_places(partition, &handle.log, &ledger)?;
+        }
+    }
     let present = session.check(&|write| write.survives >= crash, !may_lose_commits)?;
 
     if !is_flushed_again(&ledger, crash) {
@@ -156,7 +162,11 @@ fn open_and_check(session: &Arc<Session>, crash: Survives) -> Checked<Option<(Cr
     }
     session.run(&[Checkpoint]).map_err(refused)?;
 
+    // The check has set the high watermarks, which the session's ledger knows.
     let mut ledger = ledger;
+    for (write, now) in ledger.writes.iter_mut().zip(&session.ledger().writes) {
+        write.place = now.place;
+    }
     present.into_iter().for_each(|serial| ledger.writes[serial].promise(Survives::PowerLoss));
     Ok(Some((crashed_copy(&session.disk.storage, Crash::LosesAll), ledger)))
 }

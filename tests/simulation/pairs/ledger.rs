@@ -37,6 +37,37 @@ pub(super) struct Ledger {
     pub(super) was_full: bool,
     /// Whether a sync has failed. The page cache may then have bytes that no later sync writes.
     pub(super) has_failed_sync: bool,
+    pub(super) publishing: [Publishing; PARTITIONS],
+}
+
+/// The calls that decide which records of a bare log are visible after a crash.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Publishing {
+    /// The calls that have begun, and those of them that have ended. A call promises something only if none overlaps it.
+    begun: usize,
+    ended: usize,
+    /// Whether `sync_and_publish` was ever called.
+    was_unreplicated: bool,
+    /// Whether the log has got replicas since, so that new records must wait for them.
+    hides_new_writes: bool,
+}
+
+/// The kinds of those calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Publisher {
+    SyncAndPublish,
+    /// It sets the high watermark, or appends as a follower.
+    Replicas,
+    Removal,
+}
+
+/// Where a write must be after a crash, if the log has it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Place {
+    Anywhere,
+    BelowHighWatermark,
+    AboveHighWatermark,
+    BelowLogStart,
 }
 
 #[derive(Clone, Debug)]
@@ -51,6 +82,9 @@ pub(super) struct Write {
     pub(super) has_pending_ticket: bool,
     pub(super) survives: Survives,
     pub(super) removal: Removal,
+    pub(super) place: Place,
+    /// Whether a call that has raised the log start offset past it has succeeded.
+    pub(super) is_deleted: bool,
     /// The lowest offset of the removals that have run during its call or since.
     overlapped: i64,
 }
@@ -132,6 +166,7 @@ impl Ledger {
     /// Adds a write before its call, and returns its serial number.
     pub(super) fn begin_write(&mut self, partition: usize, handle: usize, content: Content) -> usize {
         let removals = self.removals.iter().filter(|(other, _)| *other == partition);
+        let is_hidden = self.publishing[partition].hides_new_writes;
         self.writes.push(Write {
             partition,
             content,
@@ -141,6 +176,8 @@ impl Ledger {
             has_pending_ticket: false,
             survives: Survives::Nothing,
             removal: Removal::None,
+            place: if is_hidden { Place::AboveHighWatermark } else { Place::Anywhere },
+            is_deleted: false,
             overlapped: removals.map(|(_, from)| *from).min().unwrap_or(i64::MAX),
         });
         self.writes.len() - 1
@@ -204,6 +241,43 @@ impl Ledger {
         removed.iter().for_each(|serial| self.writes[*serial].removal = Removal::Certain);
     }
 
+    /// Notes the start of a call, and withdraws the promises that it may break. Returns the value for
+    /// [`end_publishing`](Self::end_publishing).
+    pub(super) fn begin_publishing(&mut self, partition: usize, call: Publisher) -> usize {
+        for write in self.writes.iter_mut().filter(|write| write.partition == partition) {
+            let stays = match write.place {
+                Place::BelowHighWatermark => call == Publisher::SyncAndPublish,
+                Place::BelowLogStart => call != Publisher::Removal,
+                Place::Anywhere | Place::AboveHighWatermark => false,
+            };
+            if !stays {
+                write.place = Place::Anywhere;
+            }
+            write.is_deleted &= call != Publisher::Removal;
+        }
+
+        let calls = &mut self.publishing[partition];
+        calls.was_unreplicated |= call == Publisher::SyncAndPublish;
+        calls.hides_new_writes = false;
+        calls.begun += 1;
+        calls.ended
+    }
+
+    /// Notes the end of that call. Returns whether it has succeeded alone, and so has made its promise.
+    pub(super) fn end_publishing(
+        &mut self,
+        partition: usize,
+        call: Publisher,
+        ended_before: usize,
+        is_ok: bool,
+    ) -> bool {
+        let calls = &mut self.publishing[partition];
+        calls.ended += 1;
+        let has_promised = is_ok && calls.begun == ended_before + 1;
+        calls.hides_new_writes = has_promised && call == Publisher::Replicas && calls.was_unreplicated;
+        has_promised
+    }
+
     /// A hash of what the ledger demands after a crash of this kind.
     pub(super) fn demands(&self, crash: Survives) -> u64 {
         let mut hasher = DefaultHasher::new();
@@ -211,6 +285,9 @@ impl Ledger {
             let is_needed = write.survives >= crash && write.removal == Removal::None;
             if is_needed || write.removal == Removal::Certain {
                 (serial, write.last_offset(), write.removal).hash(&mut hasher);
+            }
+            if write.place != Place::Anywhere {
+                (serial, write.last_offset(), write.place).hash(&mut hasher);
             }
         }
         (self.start_max, self.has_stale_epoch, self.unfinished_deletions, self.was_full).hash(&mut hasher);

@@ -15,7 +15,7 @@ use self::Step::{
     Append, AppendAfterGap, AppendThree, Background, Begin, CheckIndexes, Checkpoint, CheckpointRecovery,
     Close, CloseLog, Commit, Compact, Create, Delete, DeleteSegments, End, Expire, FailWrite, Flush,
     NewEpoch, On, Open, Publish, Put, RaiseStart, Read, RemoveDeleted, Reset, Roll, SwitchDurability, Sync,
-    Truncate,
+    SyncAndPublish, Truncate,
 };
 use super::settings::Owner::{self, Logs, Manager, Replica, Store};
 use super::settings::{Feature, Setting};
@@ -49,6 +49,8 @@ pub(super) enum Step {
     Roll,
     /// Raises the high watermark to this offset, or as far as it can go.
     Publish(i64),
+    /// Publishes all records as a log without replicas, which no crash may then hide.
+    SyncAndPublish,
     Truncate(i64),
     Reset(i64),
     /// Raises the log start offset to this offset, or to the high watermark.
@@ -156,6 +158,10 @@ static OPERATIONS: &[Operation] = &[
     Operation::new("reset-inside-rest", &[Logs], &[RaiseStart(10), DeleteSegments, Reset(12)]),
     Operation::new("delete-prefix", ALL, &[RaiseStart(10), DeleteSegments, RemoveDeleted]),
     Operation::new("expire", BARE, &[Publish(ALL_OFFSETS), Expire]),
+    Operation::new("publish", &[Logs], &[SyncAndPublish, Append(SHORT), SyncAndPublish]),
+    Operation::new("publish-start", &[Logs], &[RaiseStart(10), SyncAndPublish]),
+    // The log gets replicas, which do not have its last record.
+    Operation::new("get-replicas", &[Logs], &[SyncAndPublish, Publish(PREPARED_END), Append(SHORT), Sync]),
     Operation::new("compact", ALL, &[Compact, RemoveDeleted]),
     Operation::new("truncate-other", &[Manager], &[On(1), Truncate(1)]),
     Operation::new("close-log", &[Manager], &[CloseLog]),

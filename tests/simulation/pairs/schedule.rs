@@ -378,6 +378,8 @@ fn use_old_handles(session: &Session) {
         log.size();
         let _ = Reading::of(&log.view());
         let _ = log.sync();
+        let _ = log.sync_and_publish();
+        let _ = log.update_high_watermark(log.high_watermark());
         let _ = log.flush(log.log_end_offset());
         let _ = log.roll(NOW_MS);
         let _ = log.checkpoint_recovery(0);

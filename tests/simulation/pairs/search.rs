@@ -78,6 +78,9 @@ const REGRESSIONS: &[(&str, &str)] = &[
         "an abort count is dropped before the deletion of its segment is durable",
         "manager-page-cache/expire/flush/SyncDirectory/TooManyFiles",
     ),
+    ("a crash hides published records", "logs-page-cache/read/publish/end/ok"),
+    ("a crash undoes a published log start offset", "logs-page-cache/read/publish-start/end/ok"),
+    ("a crash publishes records that no replica has", "logs-page-cache/read/get-replicas/end/ok"),
 ];
 
 /// The search in one setting.

@@ -297,8 +297,9 @@ impl Session {
     ) -> Checked<BTreeSet<usize>> {
         let handles = self.with_subject(|subject| Ok([0, 1].map(|partition| subject.handle(partition))));
         let handles = handles.expect("an open directory");
-        for handle in handles.iter().flatten() {
-            let published = handle.publish(ALL_OFFSETS, self.setting.owner);
+        for (partition, handle) in handles.iter().enumerate() {
+            let Some(handle) = handle else { continue };
+            let published = self.publish(partition, handle, ALL_OFFSETS);
             published.map_err(|error| Invariant::Availability.violated(format!("a log fails: {error}")))?;
         }
         let logs = handles.each_ref().map(|handle| handle.as_ref().map(|handle| &*handle.log));

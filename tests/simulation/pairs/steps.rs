@@ -15,7 +15,7 @@ use redrive::{
 };
 
 use super::checks::Reading;
-use super::ledger::{Content, NOW_MS, PARTITIONS, RETENTION_MS, Survives, Write, commits};
+use super::ledger::{Content, NOW_MS, PARTITIONS, Place, Publisher, RETENTION_MS, Survives, Write, commits};
 use super::operations::{PREPARED_END, ROLLING, SHORT, Step};
 use super::session::Session;
 use super::settings::{Feature, Owner};
@@ -98,7 +98,8 @@ impl Session {
             Step::Put(key) => self.append(partition, NewBatch::of(Content::Plain { key })),
             Step::AppendThree => self.append(partition, NewBatch { records: 3, ..new_record }),
             Step::AppendAfterGap => {
-                self.append(partition, NewBatch { value_len: ROLLING, gap: 3, ..new_record })
+                let append = || self.append(partition, NewBatch { value_len: ROLLING, gap: 3, ..new_record });
+                self.publishing(partition, Publisher::Replicas, append).map(drop)
             }
             Step::NewEpoch => {
                 self.ledger().start_epoch();
@@ -152,7 +153,8 @@ impl Session {
                 Ok(log.close()?)
             }
             Step::Roll => Ok(log.roll(NOW_MS).map(drop)?),
-            Step::Publish(offset) => handle.publish(offset, self.setting.owner),
+            Step::Publish(offset) => self.publish(partition, &handle, offset),
+            Step::SyncAndPublish => self.sync_and_publish(partition, &handle, &is_own),
             Step::Truncate(offset) => self.remove(&[partition], offset, || match &handle.in_store {
                 Some((_, follower)) => follower.truncate_to(Offset(offset)).map(|()| true),
                 None => Ok(log.truncate_to(Offset(offset), NOW_MS)?),
@@ -166,7 +168,15 @@ impl Session {
                 self.allow_start(partition, offset);
                 match &handle.in_store {
                     Some((topic, _)) => topic.delete_records(partition as i32, offset).map(drop),
-                    None => Ok(log.increment_log_start_offset(Offset(offset)).map(drop)?),
+                    None => {
+                        log.increment_log_start_offset(Offset(offset))?;
+                        let is_below = |write: &Write| write.last_offset() < Some(offset);
+                        let mut ledger = self.ledger();
+                        for serial in ledger.appended(|write| is_own(write) && is_below(write)) {
+                            ledger.writes[serial].is_deleted = true;
+                        }
+                        Ok(())
+                    }
                 }
             }
             Step::DeleteSegments => Ok(log.delete_segments_below_start(NOW_MS).map(drop)?),
@@ -386,6 +396,43 @@ impl Session {
         Ok(())
     }
 
+    /// Runs a call that changes which records are visible, and returns whether its promise holds.
+    fn publishing(
+        &self,
+        partition: usize,
+        kind: Publisher,
+        call: impl FnOnce() -> Result<(), StoreError>,
+    ) -> Result<bool, StoreError> {
+        let ended_before = self.ledger().begin_publishing(partition, kind);
+        let result = call();
+        let has_promised = self.ledger().end_publishing(partition, kind, ended_before, result.is_ok());
+        result.map(|()| has_promised)
+    }
+
+    pub(super) fn publish(&self, partition: usize, handle: &Handle, offset: i64) -> Result<(), StoreError> {
+        let publish = || handle.publish(offset, self.setting.owner);
+        self.publishing(partition, Publisher::Replicas, publish).map(drop)
+    }
+
+    fn sync_and_publish(
+        &self,
+        partition: usize,
+        handle: &Handle,
+        is_own: &dyn Fn(&Write) -> bool,
+    ) -> Result<(), StoreError> {
+        let is_covered = |write: &Write| is_own(write) && !write.has_met_removal();
+        let published = self.ledger().appended(is_covered);
+        let deleted = self.ledger().appended(|write| is_covered(write) && write.is_deleted);
+
+        let call = || self.make_durable(is_own, || Ok(handle.log.sync_and_publish()?));
+        if self.publishing(partition, Publisher::SyncAndPublish, call)? {
+            let writes = &mut self.ledger().writes;
+            published.into_iter().for_each(|serial| writes[serial].place = Place::BelowHighWatermark);
+            deleted.into_iter().for_each(|serial| writes[serial].place = Place::BelowLogStart);
+        }
+        Ok(())
+    }
+
     fn allow_start(&self, partition: usize, offset: i64) {
         let start_max = &mut self.ledger().start_max[partition];
         *start_max = offset.max(*start_max);
@@ -400,8 +447,11 @@ impl Session {
     ) -> Result<(), StoreError> {
         let doomed =
             Vec::from_iter(partitions.iter().map(|partition| self.ledger().begin_removal(*partition, from)));
+        let begin = |partition: &usize| self.ledger().begin_publishing(*partition, Publisher::Removal);
+        let ended_before = Vec::from_iter(partitions.iter().map(begin));
         let result = call();
-        for (partition, doomed) in partitions.iter().zip(doomed) {
+        for ((partition, doomed), ended_before) in partitions.iter().zip(doomed).zip(ended_before) {
+            self.ledger().end_publishing(*partition, Publisher::Removal, ended_before, result.is_ok());
             let removed = if matches!(result, Ok(true)) { &doomed[..] } else { &[] };
             self.ledger().end_removal(*partition, from, removed);
         }

@@ -24,7 +24,7 @@ use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{bases, log_name};
 use redrive_tests::scale::scaled;
 
-type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
+pub(super) type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
 const PRODUCER: ProducerId = ProducerId(7);
 
@@ -32,7 +32,7 @@ fn compacted() -> LogConfig {
     LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() }
 }
 
-fn put(log: &Log, key: &str, value: &[u8]) -> Outcome {
+pub(super) fn put(log: &Log, key: &str, value: &[u8]) -> Outcome {
     let now_ms = SystemClock.now_ms();
     let record = NewRecord { timestamp: now_ms, key: Some(key.as_bytes()), value: Some(value), headers: &[] };
     log.append_batch(BatchBuilder::new(Offset(0)).push(&record)?, 0, now_ms)?;
@@ -49,7 +49,7 @@ fn epoch_of(loaded: &Loaded, id: &str) -> Option<i16> {
     Some(loaded.get(id).unwrap()?.metadata().unwrap().producer_epoch)
 }
 
-fn values(log: &Log) -> Outcome<Vec<Vec<u8>>> {
+pub(super) fn values(log: &Log) -> Outcome<Vec<Vec<u8>>> {
     let mut values = Vec::new();
     let mut records = log.records(log.log_start_offset(), Isolation::ReadCommitted);
     while let Some(record) = records.next()? {
@@ -451,7 +451,7 @@ fn a_state_that_needs_version_1_is_stored_whole_and_an_id_that_is_too_long_is_re
     Ok(())
 }
 
-fn open_on(disk: &CrashStorage) -> Result<Logs, Error> {
+pub(super) fn open_on(disk: &CrashStorage) -> Result<Logs, Error> {
     // The simulated disk has no sparse files, and would fill 20 MB of indexes for each segment.
     let small = LogConfig { segment_index_bytes: 1024, ..compacted() };
     let clicks = LogConfig { cleanup_policy: CleanupPolicy::DELETE, retention_bytes: 1, ..small.clone() };

@@ -9,6 +9,7 @@ mod handle_modes;
 mod live_reads;
 mod manifest;
 mod offline_markers;
+mod published;
 mod readers;
 mod reopen;
 mod retention;

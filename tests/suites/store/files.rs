@@ -145,6 +145,8 @@ fn answers(image: &Image) -> Outcome<Vec<String>> {
 #[test]
 fn a_store_writes_all_listed_files_and_no_others() {
     let mut kinds = BTreeSet::from_iter(AFTER_FAILURES.iter().copied());
+    // Only a bare log creates this one.
+    kinds.insert(StoreFileKind::Unreplicated);
     for path in &HISTORY.paths {
         kinds.insert(kind_of(path).unwrap_or_else(|| panic!("add {} to StoreFileKind", path.display())));
     }

@@ -28,6 +28,7 @@ use crate::io::storage::file_exists;
 use crate::io::storage::read_small;
 use crate::io::{EntryKind, Storage};
 use crate::journal::WITNESS;
+use crate::log::UNREPLICATED;
 use crate::log::manifest::{MANIFEST, MANIFEST_WITNESS, Manifest};
 use crate::log::{
     LeaderEpochCheckpoint, LeaderEpochFileCache, LogListing, RecoveryPoint, RecoveryState, SegmentInfo,
@@ -306,9 +307,11 @@ fn check_names(
     let mut swaps = BTreeMap::new();
     let mut first_cleaned = Offset(i64::MAX);
     for entry in entries {
-        // A store keeps witness files, which show that no other program has opened the partition. They are named like
-        // deleted segments, but are not leftovers.
-        if [WITNESS, OPENING_WITNESS, MANIFEST_WITNESS].iter().any(|witness| entry.name == *witness) {
+        // These files are named like deleted segments, so that another program deletes them. They are not leftovers.
+        if [WITNESS, OPENING_WITNESS, MANIFEST_WITNESS, UNREPLICATED]
+            .iter()
+            .any(|witness| entry.name == *witness)
+        {
             continue;
         }
         let path = directory.join(&entry.name);

@@ -42,8 +42,11 @@ use crate::log::abort_counts::AbortCounts;
 use crate::log::directory_storage::DirectoryStorage;
 use crate::log::manifest::{MANIFEST_WITNESS, Manifest};
 use crate::log::state_files::{read_epochs, remove_snapshot, snapshot_crc};
+use crate::log::unreplicated::UNREPLICATED;
 use crate::log::validate::leader::LogValidator;
-use crate::log::writer::{DeferredSnapshot, Writer, can_rebuild_snapshot, jitter, segment_config};
+use crate::log::writer::{
+    DeferredSnapshot, UnreplicatedFile, Writer, can_rebuild_snapshot, jitter, segment_config,
+};
 use crate::producer_state::{MarkerGroup, ProducerStateManager};
 use crate::segment::config::SegmentConfig;
 use crate::segment::failed_syncs::create_owed_marker;
@@ -149,6 +152,9 @@ impl LogLoader {
             config: config.clone(),
             active: None,
             coalesces: false,
+            unreplicated: UnreplicatedFile::Absent,
+            start_requests: 0,
+            stored_start_requests: 0,
             producers: ProducerStateManager::new(expiration_ms),
             savepoints: Default::default(),
             recovery_checkpoint: CheckpointFile::Absent,
@@ -253,6 +259,9 @@ impl LogLoader {
         }
 
         self.has_manifest_witness = entries.iter().any(|entry| entry.name == MANIFEST_WITNESS);
+        if entries.iter().any(|entry| entry.name == UNREPLICATED) {
+            self.writer.unreplicated = UnreplicatedFile::Present;
+        }
 
         let mut orphans = Vec::new();
         for (base_offset, kinds) in kinds_by_offset {

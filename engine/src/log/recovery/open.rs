@@ -14,6 +14,7 @@ use crate::io::Storage;
 use crate::journal::WITNESS;
 use crate::log::manifest::MANIFEST_WITNESS;
 use crate::log::manifest_file::Recording;
+use crate::log::unreplicated::UNREPLICATED;
 use crate::log::{Log, LogConfig};
 use crate::segment::OPENING_WITNESS;
 use crate::segment::failed_syncs::note_if_failed_sync;
@@ -98,6 +99,9 @@ impl Log {
             Recording::Never => &[],
             _ => &[MANIFEST_WITNESS],
         };
+        // The record that the log has no replicas is named in the same way, and stays true unless a replica opens the log.
+        let unreplicated = (opener != Opener::Replica).then_some(UNREPLICATED);
+        let witnesses = Vec::from_iter(witnesses.iter().copied().chain(unreplicated));
 
         // A failed sync leaves a marker file, which makes the next open rewrite the unflushed data.
         let note_failed_sync = |error| note_if_failed_sync(&*storage, directory, None, error);
@@ -110,7 +114,7 @@ impl Log {
                 config,
                 *state,
                 may_be_tiered,
-                witnesses,
+                &witnesses,
                 plan,
             )
             .map_err(note_failed_sync)?;
@@ -130,7 +134,12 @@ impl Log {
                 loader.load_recovery_checkpoint(status)?;
             }
             loader.recover().map_err(note_failed_sync)?;
-            loader.finish(topic_partition.clone()).map_err(note_failed_sync)
+            let (log, recovery) = loader.finish(topic_partition.clone()).map_err(note_failed_sync)?;
+            // A store sets its high watermarks by itself.
+            if !state.clean_shutdown && !opener.is_store() {
+                log.publish_recovered()?;
+            }
+            Ok::<_, Error>((log, recovery))
         };
 
         // If the recovery checkpoint turns out to be damaged beyond repair, try again without it.

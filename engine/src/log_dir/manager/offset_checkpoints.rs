@@ -240,6 +240,11 @@ impl LogOwner for OffsetCheckpoints {
         if entries.contains_key(partition) { self.write(LOG_STARTS, &entries) } else { Ok(()) }
     }
 
+    fn store_log_start(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
+        let _writing = self.recovery_points.lock();
+        self.set_log_start(partition, Some(offset))
+    }
+
     fn stored_log_start(&self, partition: &TopicPartition) -> Result<Option<Offset>, Error> {
         let _writing = self.recovery_points.lock();
         let entries = read_checkpoint(&*self.storage, &self.path.join(LOG_STARTS))?;

@@ -111,7 +111,7 @@ impl LogDir {
         let topic_partition = partition.topic_partition.clone();
         let (log, recovery) = Log::open(storage, &partition.path, topic_partition, config, &state)?;
         if high_watermark.is_none() {
-            log.update_high_watermark(log.log_end_offset())?;
+            log.increment_high_watermark_unguarded(log.log_end_offset())?;
         }
         Ok(LogCopy { log, recovery, checkpointed_high_watermark: self.high_watermark(partition)? })
     }
