@@ -3,7 +3,7 @@
 //! The hot paths have specialised encoders with the same output: `coordinator.rs` and `marker.rs`.
 
 use super::layout;
-use super::varint::{write_varint, write_varlong};
+use super::varint::{read_varint, read_varlong, write_varint, write_varlong};
 use super::{
     CRC_START, Compression, CompressionError, Compressor, EndTransactionMarker, HEADER_LEN, LOG_OVERHEAD,
 };
@@ -13,8 +13,9 @@ use crate::types::{Offset, ProducerId};
 /// A record to be written. It borrows its key, value and headers.
 #[derive(Clone, Debug, Default)]
 pub struct NewRecord<'a> {
-    /// Unix time in ms, or −1 for none. A [`Store`](crate::Store) replaces the default, 0, with the current time. **In
-    /// a [`BatchBuilder`] it means 1970,** so retention by age deletes the record.
+    /// Unix time in ms, or −1 for none. A [`Store`](crate::Store) and
+    /// [`Log::append_batch`](crate::log::Log::append_batch) replace the default, 0, with the current time.
+    /// [`BatchBuilder::build`] encodes it as it is.
     pub timestamp: i64,
     /// `None` is a null key.
     pub key: Option<&'a [u8]>,
@@ -88,6 +89,8 @@ pub struct BatchBuilder {
     /// The timestamp that the records' timestamp deltas are relative to. The first record fixes it. If a delete horizon
     /// is set later, the header would get a different base timestamp, so `build` fails.
     delta_base: Option<i64>,
+    /// Whether a record has the default timestamp.
+    has_untimed_record: bool,
     records_count: i32,
     /// The next record's offset.
     next_offset: i64,
@@ -115,6 +118,7 @@ impl BatchBuilder {
             last_offset: None,
             first_timestamp: -1,
             delta_base: None,
+            has_untimed_record: false,
             records_count: 0,
             next_offset: base_offset.0,
             records: Vec::new(),
@@ -205,17 +209,7 @@ impl BatchBuilder {
             _ => return Err(self.offset_error(offset)),
         };
 
-        if self.records_count == 0 {
-            self.first_timestamp = record.timestamp;
-        }
-        let base_timestamp = self.base_timestamp();
-        let delta_base = *self.delta_base.get_or_insert(base_timestamp);
-
-        let body = &mut self.body;
-        body.clear();
-        // The record's attributes are unused.
-        body.push(0);
-        write_varlong(record.timestamp.wrapping_sub(delta_base), body);
+        let body = self.begin_record(record.timestamp);
         write_varint(offset_delta, body);
         write_bytes(record.key, body)?;
         write_bytes(record.value, body)?;
@@ -224,7 +218,31 @@ impl BatchBuilder {
             write_bytes(Some(name), body)?;
             write_bytes(value, body)?;
         }
+        self.end_record(record.timestamp)?;
+        self.next_offset = offset.0 + 1;
+        Ok(self)
+    }
 
+    /// Starts the body of a record. The caller adds the fields after its timestamp.
+    #[inline]
+    fn begin_record(&mut self, timestamp: i64) -> &mut Vec<u8> {
+        if self.records_count == 0 {
+            self.first_timestamp = timestamp;
+        }
+        let base_timestamp = self.base_timestamp();
+        let delta_base = *self.delta_base.get_or_insert(base_timestamp);
+
+        self.body.clear();
+        // The record's attributes are unused.
+        self.body.push(0);
+        write_varlong(timestamp.wrapping_sub(delta_base), &mut self.body);
+        &mut self.body
+    }
+
+    /// Adds that body to the records.
+    #[inline]
+    fn end_record(&mut self, timestamp: i64) -> Result<(), BuildError> {
+        let body = &self.body;
         let body_len = length_field(body.len())?;
         // Check that the batch can hold the record before appending it. Ten bytes are enough for any varint, such as
         // the record's length.
@@ -233,12 +251,11 @@ impl BatchBuilder {
         self.records.extend_from_slice(body);
 
         self.records_count += 1;
-        self.next_offset = offset.0 + 1;
+        self.has_untimed_record |= timestamp == 0;
         if self.append_time.is_none() {
-            self.max_timestamp =
-                Some(self.max_timestamp.map_or(record.timestamp, |max| max.max(record.timestamp)));
+            self.max_timestamp = Some(self.max_timestamp.map_or(timestamp, |max| max.max(timestamp)));
         }
-        Ok(self)
+        Ok(())
     }
 
     /// Adds an end-of-transaction marker; the batch must be transactional and a control batch to be read as one.
@@ -268,6 +285,30 @@ impl BatchBuilder {
             self.compression.compress_at(self.compression_level, &self.records, out)
         })?;
         Ok(out)
+    }
+
+    /// Like [`build`](Self::build), but each record with the default timestamp gets `now_ms`.
+    pub(crate) fn build_at(&self, now_ms: i64) -> Result<Vec<u8>, BuildError> {
+        const ENCODED: &str = "the builder has encoded its records";
+        let Some(delta_base) = self.delta_base.filter(|_| self.has_untimed_record) else {
+            return self.build();
+        };
+
+        // Another timestamp can change a record's length, so the records are encoded again.
+        let records = Vec::with_capacity(self.records.len());
+        let mut timed = Self { delta_base: None, records_count: 0, records, body: Vec::new(), ..*self };
+        let mut rest = &self.records[..];
+        while let Some(len) = read_varint(&mut rest) {
+            let body = rest.split_off(..len as usize).expect(ENCODED);
+            let (_attributes, mut fields) = body.split_first().expect(ENCODED);
+            let timestamp = match delta_base.wrapping_add(read_varlong(&mut fields).expect(ENCODED)) {
+                0 => now_ms,
+                own => own,
+            };
+            timed.begin_record(timestamp).extend_from_slice(fields);
+            timed.end_record(timestamp)?;
+        }
+        timed.build()
     }
 
     /// Like [`build`](Self::build), for many batches in a row. It appends the batch to `out`.

@@ -114,7 +114,8 @@ impl Log {
     /// Builds a batch and appends it, as [`append_as_leader`](Self::append_as_leader) does a client's. The log assigns
     /// the offsets, so the builder's base offset should be 0. Without replicas, the leader epoch can stay 0.
     ///
-    /// A producer's sequence numbers count its records, from 0 in each of its epochs.
+    /// A record whose timestamp is 0, the default, gets `now_ms`. A producer's sequence numbers count its records, from 0
+    /// in each of its epochs.
     ///
     /// # Errors
     /// [`AppendError`]
@@ -125,7 +126,7 @@ impl Log {
         now_ms: i64,
     ) -> Result<Appended, AppendError> {
         let appended =
-            self.append_as_leader(&mut batch.build()?, &LeaderRequest::new(leader_epoch, now_ms))?;
+            self.append_as_leader(&mut batch.build_at(now_ms)?, &LeaderRequest::new(leader_epoch, now_ms))?;
         Ok(appended.expect("a builder makes a whole batch"))
     }
 

@@ -71,7 +71,7 @@ impl CleanupPolicy {
 }
 
 /// Settings of one partition's log. Fields have the names of Kafka's topic properties, with `_` for `.`; defaults are
-/// Kafka's. [`check`](Self::check) checks whether values are in range.
+/// Kafka's, except that retention is unlimited. [`check`](Self::check) checks whether values are in range.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LogConfig {
     /// `segment.bytes`: maximum size of a segment and of one append, at least 14. (Since 4.1, Kafka needs
@@ -93,11 +93,8 @@ pub struct LogConfig {
     /// `cleanup.policy`. The default is `delete` for every topic, whereas a [`Store`](crate::Store) compacts
     /// `__consumer_offsets` and `__transaction_state`.
     pub cleanup_policy: CleanupPolicy,
-    /// `retention.ms`: how long a segment is kept after its newest record, or −1 for no limit.
-    ///
-    /// **The default is 7 days, whereas a [`Store`](crate::Store) keeps records without limit.** The age comes from the
-    /// records' timestamps, so a record with the default timestamp of [`NewRecord`](crate::batch::NewRecord), 0, is
-    /// expired at once.
+    /// `retention.ms`: how long a segment is kept after its newest record, or −1 for no limit. The age comes from
+    /// the records' timestamps. Default −1, whereas Kafka's is 7 days.
     pub retention_ms: i64,
     /// `retention.bytes`: the log size above which old segments are deleted, or negative for no limit. Default −1.
     pub retention_bytes: i64,
@@ -143,7 +140,7 @@ impl Default for LogConfig {
             max_message_bytes: (1 << 20) + 12,
             preallocate: false,
             cleanup_policy: CleanupPolicy::DELETE,
-            retention_ms: 7 * 24 * 3_600_000,
+            retention_ms: -1,
             retention_bytes: -1,
             delete_retention_ms: 24 * 3_600_000,
             min_compaction_lag_ms: 0,

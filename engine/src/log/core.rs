@@ -44,7 +44,7 @@ pub(crate) struct Reclaim {
     pub(crate) drops_markers: bool,
     /// Whether the files of deleted segments are removed without `file.delete.delay.ms`.
     pub(crate) skips_delete_delay: bool,
-    /// Whether retention takes timestamp 0 for a missing one, and not for 1970. This alone gives space back later.
+    /// Whether retention takes a stored timestamp 0 for a missing one, and not for 1970. This alone gives space back later.
     pub(crate) ignores_zero_timestamp: bool,
 }
 

@@ -42,7 +42,7 @@ use crate::types::{Offset, ProducerId, TopicPartition};
 /// segments and return bytes of mapped files.
 ///
 /// [`set_durability`](Self::set_durability) sets the guarantee that an append gives. **By default an append is not
-/// synced, and retention deletes records after seven days;** see [Defaults](crate::log#defaults).
+/// synced;** see [Defaults](crate::log#defaults).
 ///
 /// The log of a [`Store`](crate::Store) refuses most writes. [`Partition::log`](crate::Partition::log) lists them.
 ///

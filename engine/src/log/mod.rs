@@ -4,12 +4,11 @@
 //!
 //! # Defaults
 //!
-//! A log has Kafka's defaults, which rely on replicas and let old records go. A [`Store`](crate::Store) has safer ones:
+//! A log has Kafka's defaults, except that [retention](LogConfig::retention_ms) is unlimited. A [`Store`](crate::Store)
+//! differs as follows:
 //!
 //! | subject | a `Log` | a `Store` |
 //! |---|---|---|
-//! | [retention](LogConfig::retention_ms) | **[`delete_old_segments`](Log::delete_old_segments) deletes records after 7 days** | unlimited |
-//! | a [timestamp](crate::batch::NewRecord::timestamp) of 0 | **1970, so retention deletes the record** | now |
 //! | [durability](Log::set_durability) | group commit in [`Logs`](crate::Logs), and otherwise no sync | group commit |
 //! | [cleanup policy](LogConfig::cleanup_policy) of `__consumer_offsets` | `delete` | `compact` |
 //! | [transaction verification](Log::set_transaction_verification) | off | on |

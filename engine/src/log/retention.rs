@@ -72,8 +72,7 @@ impl Log {
     /// that exceed the size or age limit. The log start offset advances to the first remaining segment. Segments with
     /// records above the high watermark are kept, and the log end offset is unchanged.
     ///
-    /// **With the default [`LogConfig`](super::LogConfig), this deletes every segment whose records are older than
-    /// seven days,** and a timestamp of 0 means 1970. To free only a prefix, use
+    /// The default [`LogConfig`](super::LogConfig) has neither limit. To free only a prefix, use
     /// [`delete_segments_below_start`](Self::delete_segments_below_start).
     ///
     /// The files are durably renamed to `.deleted`, and [`remove_deleted`](Self::remove_deleted) removes them later.

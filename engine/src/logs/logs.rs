@@ -90,8 +90,7 @@ impl Logs {
     /// lost [flushed](Log::flush) records, and starts the upkeep. `options` is a [`LogConfig`](crate::log::LogConfig) for all topics, or
     /// [`LogsOptions`].
     ///
-    /// **Retention starts at once, and Kafka's default is to delete records after seven days.** A segment whose
-    /// timestamps are all 0 is as old as its file.
+    /// Retention starts at once, if the settings have a limit. A segment whose timestamps are all 0 is as old as its file.
     ///
     /// # Errors
     /// - [`Error::MissingRecords`], [`Error::Inconsistent`] or [`Error::Corrupt`] for a refused log, unless the options

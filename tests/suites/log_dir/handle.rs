@@ -27,6 +27,7 @@ use redrive_tests::scale::scaled;
 pub(super) type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
 const PRODUCER: ProducerId = ProducerId(7);
+const DAY_MS: i64 = 86_400_000;
 
 fn compacted() -> LogConfig {
     LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() }
@@ -253,14 +254,60 @@ fn a_poisoned_log_that_has_lost_flushed_records_stays_poisoned_and_one_that_has_
 }
 
 #[test]
-fn a_record_with_the_default_timestamp_is_as_old_as_its_file() -> Outcome {
+fn records_are_kept_for_ever_by_default() -> Outcome {
+    let logs =
+        Logs::open("/logs", LogsOptions::new(LogConfig::default()).storage(Arc::new(disk_with("/logs", 0))))?;
+    let log = logs.log("orders", 0)?;
+    put(&log, "order-1", b"12")?;
+    log.sync_and_publish()?;
+
+    log.delete_old_segments(SystemClock.now_ms() + 10_000 * DAY_MS)?;
+
+    assert_eq!(values(&log)?, [b"12"]);
+    Ok(())
+}
+
+#[test]
+fn a_record_without_a_timestamp_gets_the_time_of_its_append() -> Outcome {
+    const NOW: i64 = 1_700_000_000_000;
+    let cases: [(&[i64], &[i64]); 5] = [
+        (&[0, 0], &[NOW, NOW]),
+        (&[0, 5], &[NOW, 5]),
+        (&[5, 0, 7], &[5, NOW, 7]),
+        (&[5, 7], &[5, 7]),
+        (&[-1, 0], &[-1, NOW]),
+    ];
+    let logs = open_on(&disk_with("/logs", 0))?;
+    for (partition, (given, expected)) in (0..).zip(cases) {
+        let log = logs.log("stock", partition)?;
+        let mut batch = BatchBuilder::new(Offset(0));
+        for &timestamp in given {
+            batch.push(&NewRecord { timestamp, key: Some(b"apples"), value: Some(b"12"), headers: &[] })?;
+        }
+        let appended = log.append_batch(&batch, 0, NOW)?;
+        log.sync_and_publish()?;
+
+        let mut found = Vec::new();
+        let mut records = log.records(Offset(0), Isolation::ReadCommitted);
+        while let Some(record) = records.next()? {
+            assert_eq!((record.key, record.value), (Some(&b"apples"[..]), Some(&b"12"[..])));
+            found.push(record.timestamp);
+        }
+        assert_eq!(found, expected);
+        assert_eq!(Some(&appended.max_timestamp), expected.iter().max());
+    }
+    Ok(())
+}
+
+#[test]
+fn a_segment_whose_stored_timestamps_are_all_0_is_as_old_as_its_file() -> Outcome {
     let dir = tempfile::tempdir()?;
-    let logs = Logs::open(&dir, LogConfig::default())?;
+    let logs = Logs::open(&dir, LogConfig { retention_ms: 7 * DAY_MS, ..LogConfig::default() })?;
     let log = logs.log("clicks", 0)?;
     log.append_batch(BatchBuilder::new(Offset(0)).push(&NewRecord::default())?, 0, 0)?;
     log.sync_and_publish()?;
 
-    let eight_days_ms = 8 * 86_400_000;
+    let eight_days_ms = 8 * DAY_MS;
     assert_eq!(log.delete_old_segments(SystemClock.now_ms())?.count(), 0);
     assert_eq!(log.delete_old_segments(SystemClock.now_ms() + eight_days_ms)?.count(), 1);
     Ok(())

@@ -305,7 +305,8 @@ fn commits_continue_while_a_topic_is_created() -> Outcome {
 fn on_a_full_disk_logs_recover_once_records_have_expired_or_a_partition_is_deleted() -> Outcome {
     for call in ["log", "log before the expiry", "delete", "open"] {
         let disk = Disk::new(2 << 20);
-        let config = LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
+        let config =
+            LogConfig { segment_index_bytes: 1024, retention_ms: 86_400_000, ..LogConfig::default() };
         let options =
             LogsOptions::new(config).storage(with_hooks(Arc::new(disk.files.clone()), disk.clone()));
         let mut logs = Logs::open("/data", options.clone())?;

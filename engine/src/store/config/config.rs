@@ -325,7 +325,6 @@ impl Settings {
     pub(crate) fn unmanaged(&self, topic: &str) -> LogConfig {
         let mut config = LogConfig {
             cleanup_policy: CleanupPolicy { compact: false, delete: false },
-            retention_ms: -1,
             segment_index_bytes: self.index_bytes,
             producer_id_expiration_ms: self.producer_id_expiration_ms,
             ..LogConfig::default()
