@@ -1,6 +1,9 @@
 //! Items that redrive's own programs and tests need, and that an embedder should not.
 
+mod coordinator_steps;
 mod methods;
+
+pub use coordinator_steps::{StateManagerSteps, SteppedCoordinator};
 
 pub use crate::batch::coordinator::CoordinatorBatches;
 pub use crate::batch::marker::{MARKER_LEN, MarkerBatches};
@@ -9,8 +12,15 @@ pub use crate::checkpoint::{AfterDamage, Checkpoint, FileFacts, StoreFileKind};
 pub use crate::cold::{ColdCollect, ColdSort};
 pub use crate::compaction::choice::LogToClean;
 pub use crate::compaction::types::LivePosition;
-pub use crate::coordinator::markers::{MarkerChannels, MarkerStats};
+pub use crate::coordinator::loading::{
+    Election, HeldRequest, PartitionLoad, StandbyConfig, StateManagerConfig,
+};
+pub use crate::coordinator::markers::{MarkerChannels, MarkerConfig, MarkerStats};
+pub use crate::coordinator::shard::{
+    Answer, DecidedTransaction, Leadership, PendingAnswer, Reply, Shard, Truncated,
+};
 pub use crate::coordinator::state_machine::{exhausted_epoch, is_valid_transition, known, transactional_id};
+pub use crate::coordinator::transaction_coordinator::{Services, TransactionCoordinatorConfig};
 pub use crate::inspect::assignment::topic_ids_in;
 pub use crate::inspect::batches::{BatchRange, PrefetchingRecords};
 pub use crate::inspect::server_nodes::is_replicated_by_servers;

@@ -7,21 +7,21 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, AtomicU32, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::thread::{self, Scope};
 use std::time::{Duration, Instant};
 
 use redrive::batch::BatchBuilder;
-use redrive::coordinator::{MarkerResponse, MarkerSender, PartitionLeader};
+use redrive::coordinator::{MarkerResponse, MarkerSender, PartitionLeader, ProducerIds};
+use redrive::types::ProducerId;
 use redrive::{
     Ack, Broker, Clock, EndedTransaction, FollowerFetch, InitProducerIdRequest, NewRecord, Offset, Partition,
     PartitionSet, ProducerIdAndEpoch, Store, StoreError, SystemClock, TopicConfig, TopicPartition,
     TransactionVersion::V2, Uuid, block_on,
 };
 
-use super::coordinator::counter;
 use super::syncs;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
 
@@ -205,7 +205,10 @@ fn run_round(dir: &Path, transactions: i32, partitions: i32) -> Outcome<Failover
         requests: AtomicU32::new(0),
     });
 
-    let options = Store::options().replicated().markers(cluster.clone()).producer_ids(counter());
+    let options = Store::options()
+        .replicated()
+        .markers(cluster.clone())
+        .producer_ids(Arc::new(Counter(AtomicI64::new(1 << 40))));
     let mut stores = Vec::new();
     for node in 0..STORES {
         let store = options.clone().open(dir.join(node.to_string()))?;
@@ -392,4 +395,13 @@ fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) -> Outcome {
         thread::sleep(POLL_INTERVAL);
     }
     Ok(())
+}
+
+/// Hands out producer ids without storing them.
+struct Counter(AtomicI64);
+
+impl ProducerIds for Counter {
+    fn next(&self) -> Option<ProducerId> {
+        Some(ProducerId(self.0.fetch_add(1, SeqCst)))
+    }
 }

@@ -24,7 +24,6 @@ mod cold_scan;
 mod commits;
 pub(crate) mod committed;
 pub(crate) mod compaction;
-mod coordinator;
 mod driver;
 mod durable;
 mod engines;

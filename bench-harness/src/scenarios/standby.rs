@@ -11,18 +11,19 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use redrive::compaction::{Cleaner, CleanerConfig};
-use redrive::coordinator::{
-    CoordinatorObserver, Leadership, LocalMarkers, Services, StandbyConfig, SystemClock,
-    TransactionCoordinator, TransactionCoordinatorConfig,
+use redrive::coordinator::{CoordinatorObserver, MarkerResponse, MarkerSender, PartitionLeader, ProducerIds};
+use redrive::internals::{
+    CoordinatorRecord, Leadership, LogToClean, Services, StandbyConfig, StateManagerSteps,
+    SteppedCoordinator, TransactionCoordinatorConfig,
 };
-use redrive::internals::{CoordinatorRecord, LogToClean};
 use redrive::log::{Log, LogConfig};
+use redrive::log_dir::EndedTransaction;
 use redrive::replay::Checkpoints;
 use redrive::transaction_log::encode_key;
+use redrive::types::{ProducerId, TopicPartition};
 
 use super::CLEAN_SHUTDOWN;
 use super::compaction::completed_value;
-use super::coordinator::{counter, no_leader};
 use crate::logs::{self, NOW_MS};
 use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, count};
 
@@ -62,15 +63,35 @@ impl CoordinatorObserver for ServedAt {
     }
 }
 
+/// A cluster in which no data partition has a leader, and no controller hands out producer ids. The cases need neither.
+struct NoPeers;
+
+impl MarkerSender for NoPeers {
+    fn leader(&self, _: &TopicPartition) -> PartitionLeader {
+        PartitionLeader::Unknown
+    }
+
+    fn send(&self, _: i32, _: &[EndedTransaction], response: MarkerResponse) {
+        // That reports the broker as unreachable.
+        drop(response);
+    }
+}
+
+impl ProducerIds for NoPeers {
+    fn next(&self) -> Option<ProducerId> {
+        None
+    }
+}
+
 /// Returns a coordinator that follows the logs as a standby, and has caught up with them.
 fn follower(
     logs: &[Arc<Log>],
     config: &StandbyConfig,
     observer: Arc<dyn CoordinatorObserver>,
-) -> Outcome<TransactionCoordinator> {
-    let markers = Arc::new(LocalMarkers::new(0, Arc::new(SystemClock), no_leader));
-    let services = Services { observer, ..Services::new(markers, counter()) };
-    let coordinator = TransactionCoordinator::new(TransactionCoordinatorConfig::default(), services);
+) -> Outcome<SteppedCoordinator> {
+    let services = Services { observer, ..Services::new(Arc::new(NoPeers), Arc::new(NoPeers)) };
+    let coordinator =
+        SteppedCoordinator::new(TransactionCoordinatorConfig::default(), services, Log::log_end_offset);
     logs.iter().try_for_each(|log| coordinator.follow(Arc::clone(log), config))?;
     coordinator.catch_up();
     Ok(coordinator)

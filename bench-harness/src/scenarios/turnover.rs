@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use redrive::coordinator::{Clock, SystemClock};
 use redrive::durability::Durability;
+use redrive::internals::SteppedCoordinator;
 use redrive::store::{Store, StoreError, Topic, TopicConfig};
 use redrive::testing::ManualClock;
 
@@ -42,7 +43,7 @@ fn run(b: &mut Bench) -> Outcome {
 
         // An idle id expires after seven days.
         clock.advance(8 * DAY_MS);
-        store.broker().coordinator().run_maintenance();
+        SteppedCoordinator::of(&store.broker()).run_maintenance();
         b.same_answer("ids after expiration", wait_for_id_count(&store, 0), 0)?;
     }
 

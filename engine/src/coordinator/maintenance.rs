@@ -4,65 +4,40 @@
 //! Reloading the partition lets the shard evict both kinds, because the new map then has their latest state.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use super::shard::Shard;
 use super::transaction_coordinator::TransactionCoordinator;
-use crate::machine::sync::AtomicI64;
 use crate::threshold::Threshold;
 
 /// Fewer decoded or deleted ids than this (about 10 MB) do not justify a reload.
 const RELOAD_IDS_MIN: Threshold<usize> = Threshold::new(100_000, &[2]);
 
 impl TransactionCoordinator {
-    /// Runs the periodic tasks that are due: aborts timed-out transactions, expires ids and evicts idle ids from
-    /// memory. This can be slow, so it also runs any loads that become due. A [followed](Self::follow) log with an
-    /// empty `cleanup.policy` keeps its ids.
-    pub fn run_maintenance(&self) {
-        let now_ms = self.services.clock.now_ms();
-
-        // Clients wait for loads, and this thread may be the only worker, so slow tasks pause to run them.
-        let run_loads = || while self.load_next().is_some() {};
-        if claim_task_if_due(&self.last_timeout_check_ms, self.config.abort_interval_ms, now_ms) {
-            self.abort_timed_out(now_ms, &run_loads);
-        }
-
-        if claim_task_if_due(&self.last_expiration_ms, self.config.remove_interval_ms, now_ms) {
-            // The observer is told of failures.
-            let _ = self.expire_ids(now_ms, &run_loads);
-        }
-    }
-
     /// Aborts the timed-out transactions of all served partitions. Returns the Unix time in ms at which the next
-    /// open transaction times out. `interrupt` is called before slow steps.
-    pub(crate) fn abort_timed_out(&self, now_ms: i64, interrupt: &dyn Fn()) -> Option<i64> {
+    /// open transaction times out.
+    pub(crate) fn abort_timed_out(&self, now_ms: i64) -> Option<i64> {
         let mut deadlines = Vec::new();
         for shard in self.states().served().into_values() {
-            // The shard of a followed log reads its open transactions only at its first check, which can be slow.
-            if self.states().followed(shard.log()).is_some() {
-                interrupt();
-            }
             deadlines.extend(shard.check_timeouts(now_ms).next_ms);
             // If the check could not read the open transactions, it has left them to the shard's take-over, which
-            // resumes unfinished transactions. Wake a worker to run that.
+            // resumes unfinished transactions. `load_next` runs that.
             if shard.needs_take_over() {
-                self.working.notify();
+                (self.owner.load)();
             }
         }
         deadlines.into_iter().min()
     }
 
     /// Expires and evicts the idle ids of all served partitions. Returns the Unix time in ms at which there is more to
-    /// do even without a request. `interrupt` is called regularly.
+    /// do even without a request.
     ///
     /// # Errors
     /// The reason for the first failure, after all partitions were tried.
-    pub(crate) fn expire_ids(&self, now_ms: i64, interrupt: &dyn Fn()) -> Result<Option<i64>, String> {
+    pub(crate) fn expire_ids(&self, now_ms: i64) -> Result<Option<i64>, String> {
         let mut deadlines = Vec::new();
         let mut first_failure = None;
         for (partition, shard) in self.states().served() {
-            interrupt();
-            let removed = self.remove_expired(&shard, now_ms, interrupt);
+            let removed = self.remove_expired(&shard, now_ms);
             let evicted = self.evict_idle(&shard, now_ms);
             for result in [removed, evicted] {
                 match result {
@@ -83,18 +58,13 @@ impl TransactionCoordinator {
     }
 
     /// Appends tombstones for the shard's expired ids. Returns the Unix time in ms at which the next id may expire.
-    fn remove_expired(
-        &self,
-        shard: &Shard,
-        now_ms: i64,
-        interrupt: &dyn Fn(),
-    ) -> Result<Option<i64>, String> {
+    fn remove_expired(&self, shard: &Shard, now_ms: i64) -> Result<Option<i64>, String> {
         let policy = shard.log().config().cleanup_policy;
         let keeps_ids = !policy.compact && !policy.delete && self.states().followed(shard.log()).is_some();
         if keeps_ids {
             return Ok(None);
         }
-        let expired = shard.remove_expired_with(now_ms, interrupt).map_err(|error| error.to_string())?;
+        let expired = shard.expire_ids(now_ms).map_err(|error| error.to_string())?;
         Ok(expired.next_ms)
     }
 
@@ -110,16 +80,4 @@ impl TransactionCoordinator {
         // Ids that were used recently stay decoded. A few of them are not worth a wake-up.
         Ok((ids_in_memory() >= RELOAD_IDS_MIN.get()).then_some(now_ms))
     }
-}
-
-/// Returns whether the calling thread must run a periodic task now, and if so records `now_ms` as its last run.
-fn claim_task_if_due(last_run_ms: &AtomicI64, interval_ms: i64, now_ms: i64) -> bool {
-    let last_ms = last_run_ms.load(Ordering::Relaxed);
-    // A negative elapsed time also counts as due, because a clock that was set back must not postpone the task.
-    let is_due = !(0..interval_ms).contains(&now_ms.saturating_sub(last_ms));
-    if !is_due {
-        return false;
-    }
-    // If several threads find the task due, the exchange succeeds for only one of them.
-    last_run_ms.compare_exchange(last_ms, now_ms, Ordering::Relaxed, Ordering::Relaxed).is_ok()
 }

@@ -1,99 +1,70 @@
 //! The transaction coordinator (Kafka's TransactionCoordinator; KIP-98, KIP-360, KIP-890).
 //!
-//! Start with [`TransactionCoordinator`]. It owns no threads or sockets: the embedder supplies [`Services`] and runs
-//! its loops. [`Store`](crate::Store) does both.
+//! A [`Store`](crate::Store) runs a [`TransactionCoordinator`] with its background jobs, and its
+//! [`Broker`](crate::Broker) serves the clients' requests. To write a coordinator of your own instead, keep a
+//! [`TransactionStateMachine`] for each id, and load them with [`Logs::replay`](crate::Logs::replay).
 //!
-//! | Part | Main type | Job |
+//! | Part | Source | Job |
 //! |---|---|---|
-//! | state machine | [`TransactionStateMachine`] | state transitions of one transactional id, without I/O |
-//! | shard | [`Shard`] | serves requests for one partition of `__transaction_state` |
-//! | loading | [`TransactionStateManager`] | loads a partition after an election and holds its requests |
-//! | standby | [`StandbyConfig`] | keeps indexes and checkpoints current, so that elections read only a tail |
-//! | markers | [`MarkerSender`] | sends transaction markers to partition leaders; the coordinator retries failures |
+//! | state machine | `state_machine/` | makes the state transitions of one transactional id, without I/O |
+//! | shard | `shard/` | serves the requests for one partition of `__transaction_state` |
+//! | loading | `loading/` | loads a partition after an election, and holds its requests meanwhile |
+//! | standby | `standby.rs` | keeps indexes and checkpoints current, so that an election reads only the end of the log |
+//! | markers | `markers/` | sends transaction markers to the partitions' leaders through a [`MarkerSender`], and retries them |
 //!
-//! Read the source in that order: `state_machine/`, `shard/`, `loading/`, `standby.rs` and `markers/`. Then
-//! `transaction_coordinator.rs` connects them.
-//!
+//! Read the source in that order. Then `transaction_coordinator.rs` connects the parts.
 //! `docs/reference/differences-from-kafka.md` lists the differences from Kafka 4.4.
 //!
-
 //! # Run a coordinator
 //!
-//! A coordinator serves a partition of `__transaction_state`, and restores its state after a new election. Its
-//! [`Services`] need a marker transport, such as [`LocalMarkers`] for logs in this process, and a source of producer
-//! ids: [`ProducerIdFile`], or [`ProducerIdManager`] for blocks from a controller.
-//!
-//! 1. Run `serve` on one thread and `work` on at least two, because one of them may be waiting for followers.
-//! 2. Call `become_leader` and `resign` when leadership of a partition changes, and `wake` when followers advance.
-//! 3. For each request, get the id's [`Shard`] from `hold` or `shard`. Then call its `init_producer_id`,
-//!    `add_partitions` or `end_transaction`.
-//! 4. Call `shut_down` to end `serve` and `work`.
+//! Open a store with [`keep_open_transactions`](crate::StoreOptions::keep_open_transactions), and pass each request to
+//! its `Broker`. The store loads the state of the transactional ids, completes the decided transactions, aborts those
+//! that time out, and expires idle ids. In this example, a producer keeps its id and epoch across a restart:
 //!
 //! ```
-//! # use std::{num::NonZero, path::Path, sync::Arc};
-//! # use redrive::{coordinator::*, io::*, log::*, log_dir::MarkerError, testing::MemoryStorage, types::*};
-//! # let memory = MemoryStorage::new();
-//! # memory.create_directory("/logs");
-//! # let storage: Arc<dyn Storage> = Arc::new(memory);
-//! # let directory = Path::new("/logs/__transaction_state-0");
-//! # let id = b"billing-118";
-//! # let partition = TopicPartition::new("__transaction_state", 0);
-//! # let opened = Log::open(storage.clone(), directory, partition, LogConfig::default(), &LogState::default())?;
-//! # let log = Arc::new(opened.0);
-//! # let count = NonZero::<u32>::MIN;
-//! # let markers = LocalMarkers::new(0, Arc::new(SystemClock), |_: &TopicPartition| Err(MarkerError::NotLeaderOrFollower));
-//! # let producer_ids = ProducerIdFile::open(storage, Path::new("/producer-ids"), ProducerId(0))?;
-//! # let services = Services::new(Arc::new(markers), Arc::new(producer_ids));
-//! let config = TransactionCoordinatorConfig { partition_count: count, ..Default::default() };
-//! let coordinator = TransactionCoordinator::new(config, services);
-//! coordinator.become_leader(Election::new(log.clone(), 0, count)?)?;
-//! coordinator.load_next();
-//! let (reply, answer) = PendingAnswer::new();
-//! let now_ms = SystemClock.now_ms();
-//! coordinator.shard("", Some(id))?.init_producer_id(id, &InitProducerIdRequest::new(60_000), now_ms, reply);
-//! coordinator.poll();
-//! let producer = answer.wait()?;
+//! use redrive::{InitProducerIdRequest, Store, block_on};
 //!
-//! coordinator.become_leader(Election::new(log, 1, count)?)?;
-//! assert_eq!(coordinator.describe("", id), Err(CoordinatorError::CoordinatorLoadInProgress));
-//! coordinator.load_next();
-//! assert_eq!(coordinator.describe("", id)?.producer(), producer);
+//! let directory = tempfile::tempdir()?;
+//! let open = || Store::options().keep_open_transactions().open(&directory);
+//! let id = b"billing-118";
+//!
+//! let store = open()?;
+//! let producer = block_on(store.broker().init_producer_id(Some(id), &InitProducerIdRequest::new(60_000)))?;
+//! store.close()?;
+//!
+//! // A request waits while its partition loads.
+//! let store = open()?;
+//! assert_eq!(block_on(store.broker().describe_transaction(id))?.producer(), producer);
+//! store.close()?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
 mod indexed_compaction;
-mod loading;
+pub(crate) mod loading;
 mod maintenance;
 pub(crate) mod markers;
-mod notify;
 mod pattern;
 mod producer_id_manager;
 mod producer_ids;
 pub(crate) mod services;
-mod shard;
+pub(crate) mod shard;
 mod standby;
 pub(crate) mod state_machine;
-mod transaction_coordinator;
+pub(crate) mod transaction_coordinator;
 
-pub(crate) use loading::{Attempt, StandbyTask};
-pub use loading::{
-    Durations, Election, HeldRequest, OpenWindow, PartitionLoad, StandbyConfig, StandbyStatus,
-    StateManagerConfig, TransactionStateManager, Windows,
-};
-pub use markers::{LocalMarkers, MarkerConfig, MarkerResponse, MarkerSender, Ownership, PartitionLeader};
+pub(crate) use loading::{Attempt, StandbyConfig, StandbyTask};
+pub use loading::{Durations, OpenWindow, StandbyStatus, TransactionStateManager, Windows};
+pub use markers::{MarkerResponse, MarkerSender, Ownership, PartitionLeader};
 pub use pattern::IdPattern;
 pub use producer_id_manager::{BlockResponse, ProducerIdBlocks, ProducerIdManager};
 pub use producer_ids::{ProducerIdFile, ProducerIds};
-pub use services::{Authorizer, Clock, CoordinatorObserver, Replication, SingleReplica, SystemClock};
-pub use shard::{
-    Answer, DecidedTransaction, IdleValues, Leadership, ListedTransaction, PendingAnswer, Reply, Shard,
-    TransactionFilter, Truncated,
-};
-pub(crate) use shard::{Arrival, Boundary, Change, OrderedTransaction};
+pub use services::{Authorizer, Clock, CoordinatorObserver, SystemClock};
+pub(crate) use shard::{Arrival, Boundary, Change, Leadership, OrderedTransaction, PendingAnswer, Shard};
+pub use shard::{ListedTransaction, TransactionFilter};
 pub use state_machine::{
     AppendFailure, Completed, Completion, CoordinatorConfig, CoordinatorError, Expiry, IllegalTransition,
     InitProducerId, InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine,
     TransactionVersion, TransitMetadata,
 };
-pub(crate) use transaction_coordinator::Owner;
-pub use transaction_coordinator::{Listing, Services, TransactionCoordinator, TransactionCoordinatorConfig};
+pub use transaction_coordinator::{Listing, TransactionCoordinator};
+pub(crate) use transaction_coordinator::{Owner, Services, TransactionCoordinatorConfig};

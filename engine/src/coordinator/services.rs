@@ -1,13 +1,12 @@
-//! Interfaces that the embedding broker implements for the coordinator: time, replication, authorization and events.
+//! Interfaces that the embedding broker implements for the coordinator: time, authorization and events.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::error::{Error, panic_message};
-use crate::log::Log;
 use crate::machine::sync::AtomicI64;
-use crate::types::Offset;
 
 /// A source of wall-clock time.
 pub trait Clock: Send + Sync {
@@ -53,22 +52,8 @@ impl Clock for ManualClock {
     }
 }
 
-/// Reports replication progress.
-pub trait Replication: Send + Sync {
-    /// Returns the offset below which the log meets `min.insync.replicas` and counts as acknowledged. Called after each
-    /// append and each [`wake`](super::TransactionCoordinator::wake).
-    fn replicated(&self, log: &Log) -> Offset;
-}
-
-/// No replication: a record is acknowledged once it meets the log's durability mode.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SingleReplica;
-
-impl Replication for SingleReplica {
-    fn replicated(&self, log: &Log) -> Offset {
-        log.log_end_offset()
-    }
-}
+/// Tells the coordinator's owner that work is due. It may be called under the coordinator's locks.
+pub(crate) type Notify = Arc<dyn Fn() + Send + Sync>;
 
 /// Authorizes requests. The embedder defines the format of `principal`.
 pub trait Authorizer: Send + Sync {
@@ -119,7 +104,7 @@ pub trait CoordinatorObserver: Send + Sync {
 impl CoordinatorObserver for () {}
 
 /// Runs the embedder's `callback`. A panic is logged and returns `None`.
-pub(super) fn catch_panic<T>(callback: &str, run: impl FnOnce() -> T) -> Option<T> {
+pub(crate) fn catch_panic<T>(callback: &str, run: impl FnOnce() -> T) -> Option<T> {
     catch_unwind(AssertUnwindSafe(run))
         .map_err(|panic| tracing::error!(callback, panic = panic_message(&*panic), "callback panicked"))
         .ok()

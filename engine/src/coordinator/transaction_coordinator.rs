@@ -1,44 +1,32 @@
-//! The coordinator's entry point and event loops.
+//! The coordinator's entry point.
 //!
-//! [`TransactionCoordinator`] routes each request to the [`Shard`] of its id's partition. Its `serve` loop appends the
-//! shards' records and sends their markers. Its `work` loop loads partitions and runs the periodic tasks.
-//!
-//! A `Store` runs neither loop. It is the coordinator's *owner*: it gets callbacks, and runs the same work as jobs.
+//! [`TransactionCoordinator`] routes each request to the [`Shard`] of its id's partition. It has no threads. A `Store`
+//! is its [`Owner`]: the store is told when there is work, and runs that work as jobs.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZero;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use super::loading::{Election, HeldRequest, PartitionLoad, StateManagerConfig, TransactionStateManager};
 use super::markers::{MarkerChannels, MarkerConfig, MarkerHost, MarkerSender, PartitionLeader};
-use super::notify::Notify;
 use super::producer_ids::ProducerIds;
-use super::services::{
-    Authorizer, Clock, CoordinatorObserver, Replication, SingleReplica, SystemClock, catch_panic,
-};
+use super::services::{Authorizer, Clock, CoordinatorObserver, Notify, SystemClock, catch_panic};
 use super::shard::{ListedTransaction, Selection, Shard, TransactionFilter};
 use super::state_machine::{CoordinatorError, TransactionStateMachine, transactional_id};
 use crate::error::Error;
-use crate::log::Log;
-use crate::machine::sync::{AtomicBool, AtomicI64};
+use crate::machine::sync::AtomicBool;
 use crate::transaction_log::partition_for;
 use crate::types::TopicPartition;
 
-/// The longest time for which a loop of the coordinator waits without a notification.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The services that the embedding broker provides.
+/// The services that a store provides, or takes from its options.
 #[derive(Clone)]
 pub struct Services {
     /// Finds partition leaders and sends markers to them.
     pub markers: Arc<dyn MarkerSender>,
     /// Allocates producer ids.
     pub producer_ids: Arc<dyn ProducerIds>,
-    /// Reports replication progress.
-    pub replication: Arc<dyn Replication>,
     /// Authorizes requests.
     pub authorizer: Arc<dyn Authorizer>,
     /// A source of wall-clock time.
@@ -48,12 +36,11 @@ pub struct Services {
 }
 
 impl Services {
-    /// Uses a single replica, no authorization, the system clock and no observer.
+    /// Uses no authorization, the system clock and no observer.
     pub fn new(markers: Arc<dyn MarkerSender>, producer_ids: Arc<dyn ProducerIds>) -> Self {
         Self {
             markers,
             producer_ids,
-            replication: Arc::new(SingleReplica),
             authorizer: Arc::new(()),
             clock: Arc::new(SystemClock),
             observer: Arc::new(()),
@@ -94,45 +81,28 @@ impl Default for TransactionCoordinatorConfig {
 /// A `Store`'s hooks. As the owner of the logs, it raises their high watermarks and runs the coordinator's work as
 /// jobs.
 pub(crate) struct Owner {
-    /// Called whenever the coordinator may have appended. When the high watermark rises, the owner must
-    /// [wake](TransactionCoordinator::wake) the coordinator.
-    pub(crate) appended: Box<dyn Fn(&Log) + Send + Sync>,
+    /// Called whenever the coordinator may have appended to a shard's log. When the high watermark rises, the owner
+    /// must [wake](TransactionCoordinator::wake) the coordinator.
+    pub(crate) appended: Box<dyn Fn(&Shard) + Send + Sync>,
     /// Called when [`serve_once`](TransactionCoordinator::serve_once) has work.
-    pub(crate) serve: Arc<dyn Fn() + Send + Sync>,
+    pub(crate) serve: Notify,
     /// Called when [`load_next`](TransactionCoordinator::load_next) has work.
-    pub(crate) load: Arc<dyn Fn() + Send + Sync>,
+    pub(crate) load: Notify,
     pub(crate) markers: MarkerHost,
 }
 
-/// A transaction coordinator. It serves the `__transaction_state` partitions that this broker leads, resumes the
-/// previous coordinator's unfinished transactions and sends markers.
+/// The transaction coordinator of a store. It serves the `__transaction_state` partitions that the store leads, resumes
+/// the previous coordinator's unfinished transactions and sends markers.
 ///
-/// The caller provides the threads:
-///
-/// | Method | Job | Threads |
-/// |---|---|---|
-/// | [`serve`](Self::serve) | appends records, responds, sends markers | one |
-/// | [`work`](Self::work) | loads partitions, handles timeouts and expiration | one, or more for parallel loads |
-/// | [`run_standby`](Self::run_standby) | updates indexes, writes checkpoints | one, if logs are [followed](Self::follow) |
-///
-/// With your own event loop, call [`poll`](Self::poll), [`load_next`](Self::load_next) and
-/// [`run_maintenance`](Self::run_maintenance) instead. The [module documentation](super) has an example.
+/// The store's background jobs run it, and a [`Broker`](crate::Broker) passes it the clients' requests.
+/// [`Broker::coordinator`](crate::Broker::coordinator) returns it, so that you can find an id's coordinator, and
+/// inspect the transactions, the loads and the standby.
 pub struct TransactionCoordinator {
     pub(super) config: TransactionCoordinatorConfig,
-    pub(super) services: Services,
-    /// The hooks of the owning `Store`, if any. Without an owner, the coordinator raises the high watermarks itself, as
-    /// far as [`Services::replication`] allows.
-    owner: Option<Owner>,
+    pub(crate) services: Services,
+    pub(super) owner: Owner,
     states: TransactionStateManager,
     markers: MarkerChannels,
-    /// Wake-ups for `serve`, `work` and `run_standby`.
-    serving: Notify,
-    pub(super) working: Notify,
-    pub(super) following: Notify,
-    /// When `run_maintenance` last checked for timed-out transactions, as Unix time in ms.
-    pub(super) last_timeout_check_ms: AtomicI64,
-    /// When `run_maintenance` last expired idle ids, as Unix time in ms.
-    pub(super) last_expiration_ms: AtomicI64,
     is_shut_down: AtomicBool,
 }
 
@@ -156,40 +126,16 @@ pub struct Listing {
 
 impl TransactionCoordinator {
     /// Creates a coordinator that leads no partitions.
-    pub fn new(config: TransactionCoordinatorConfig, services: Services) -> Self {
-        Self::with_owner(config, services, None)
-    }
-
-    pub(crate) fn with_owner(
-        config: TransactionCoordinatorConfig,
-        services: Services,
-        owner: Option<Owner>,
-    ) -> Self {
-        let (serving, working) = match &owner {
-            Some(owner) => (Notify::Owner(Arc::clone(&owner.serve)), Notify::Owner(Arc::clone(&owner.load))),
-            None => (Notify::new(), Notify::new()),
-        };
-        let host = owner.as_ref().map(|owner| owner.markers.clone()).unwrap_or_default();
+    pub(crate) fn new(config: TransactionCoordinatorConfig, services: Services, owner: Owner) -> Self {
         let producer_ids = Arc::clone(&services.producer_ids);
-        let now_ms = services.clock.now_ms();
-        Self {
-            states: TransactionStateManager::new(config.partition_count, producer_ids, config.states),
-            markers: MarkerChannels::new(
-                Arc::clone(&services.markers),
-                config.markers,
-                host,
-                serving.clone(),
-            ),
-            config,
-            services,
-            owner,
-            serving,
-            working,
-            following: Notify::new(),
-            last_timeout_check_ms: AtomicI64::new(now_ms),
-            last_expiration_ms: AtomicI64::new(now_ms),
-            is_shut_down: AtomicBool::new(false),
-        }
+        let states = TransactionStateManager::new(config.partition_count, producer_ids, config.states);
+        let markers = MarkerChannels::new(
+            Arc::clone(&services.markers),
+            config.markers,
+            owner.markers.clone(),
+            Arc::clone(&owner.serve),
+        );
+        Self { config, services, owner, states, markers, is_shut_down: AtomicBool::new(false) }
     }
 
     /// Returns the partitions and their load states.
@@ -208,18 +154,18 @@ impl TransactionCoordinator {
     ///
     /// # Errors
     /// The same as for that method.
-    pub fn become_leader(&self, election: Election) -> Result<bool, Error> {
+    pub(crate) fn become_leader(&self, election: Election) -> Result<bool, Error> {
         let is_new = self.states.become_leader(election);
         // An election during or after `shut_down` must not leave the partition led.
         if self.is_shut_down.load(Ordering::Acquire) {
             self.states.shut_down();
         }
-        self.working.notify();
+        (self.owner.load)();
         is_new
     }
 
     /// Gives up a partition; see [`TransactionStateManager::resign`].
-    pub fn resign(&self, partition: i32, epoch: Option<i32>) {
+    pub(crate) fn resign(&self, partition: i32, epoch: Option<i32>) {
         self.states.resign(partition, epoch);
     }
 
@@ -229,16 +175,13 @@ impl TransactionCoordinator {
     ///
     /// # Errors
     /// TransactionalIdAuthorizationFailed, or an error from [`TransactionStateManager::shard`].
-    pub fn shard(&self, principal: &str, id: Option<&[u8]>) -> Result<Arc<Shard>, CoordinatorError> {
+    pub(crate) fn shard(&self, principal: &str, id: Option<&[u8]>) -> Result<Arc<Shard>, CoordinatorError> {
         self.authorize(id, |id| self.services.authorizer.may_write(principal, id))?;
         self.states.shard(id)
     }
 
     /// Like [`shard`](Self::shard), but holds the request while the partition loads.
-    ///
-    /// Pass a held request to its shard in [`on_answer`](HeldRequest::on_answer), which keeps the order of arrival. An
-    /// awaited one can be overtaken by its client's next transaction, which a [`Broker`](crate::Broker) detects.
-    pub fn hold(&self, principal: &str, id: Option<&[u8]>) -> HeldRequest {
+    pub(crate) fn hold(&self, principal: &str, id: Option<&[u8]>) -> HeldRequest {
         match self.authorize(id, |id| self.services.authorizer.may_write(principal, id)) {
             Ok(()) => self.hold_authorized(id),
             Err(error) => HeldRequest::answered(Err(error)),
@@ -249,8 +192,8 @@ impl TransactionCoordinator {
     pub(crate) fn hold_authorized(&self, id: Option<&[u8]>) -> HeldRequest {
         let request = self.states.hold(id, self.services.clock.now_ms());
         if request.is_held() {
-            // Wake the serving thread, so that it schedules the request's timeout.
-            self.serving.notify();
+            // The next `serve_once` schedules the request's timeout.
+            self.wake();
         }
         request
     }
@@ -278,8 +221,9 @@ impl TransactionCoordinator {
     /// The transaction of an id (DescribeTransactions), without the topics that the client may not see.
     ///
     /// # Errors
-    /// TransactionalIdAuthorizationFailed, TransactionalIdNotFound, CoordinatorNotAvailable after
-    /// [`shut_down`](Self::shut_down), and the errors of [`TransactionStateManager::shard`].
+    /// TransactionalIdAuthorizationFailed, TransactionalIdNotFound, InvalidRequest for an empty id,
+    /// NotCoordinator, CoordinatorLoadInProgress, and CoordinatorNotAvailable if the load has failed or the store has
+    /// stopped.
     pub fn describe(&self, principal: &str, id: &[u8]) -> Result<TransactionStateMachine, CoordinatorError> {
         let authorizer = &self.services.authorizer;
         self.authorize(Some(id), |id| authorizer.may_describe(principal, id))?;
@@ -298,7 +242,7 @@ impl TransactionCoordinator {
     /// requested states are read from the log.
     ///
     /// # Errors
-    /// CoordinatorNotAvailable after [`shut_down`](Self::shut_down); CoordinatorLoadInProgress while
+    /// CoordinatorNotAvailable once the store has stopped; CoordinatorLoadInProgress while
     /// [`is_loading`](TransactionStateManager::is_loading); InvalidRegularExpression.
     pub fn list(&self, principal: &str, filter: &TransactionFilter) -> Result<Listing, CoordinatorError> {
         self.check_running()?;
@@ -337,7 +281,7 @@ impl TransactionCoordinator {
         Ok(listing)
     }
 
-    pub(super) fn check_running(&self) -> Result<(), CoordinatorError> {
+    fn check_running(&self) -> Result<(), CoordinatorError> {
         match self.is_shut_down.load(Ordering::Acquire) {
             true => Err(CoordinatorError::CoordinatorNotAvailable),
             false => Ok(()),
@@ -358,21 +302,13 @@ impl TransactionCoordinator {
 
     // ---- work ----
 
-    /// Wakes the serving thread. Call this after requests and when replication advances.
-    pub fn wake(&self) {
-        self.serving.notify();
+    /// Asks the owner for a [`serve_once`](Self::serve_once).
+    pub(crate) fn wake(&self) {
+        (self.owner.serve)();
     }
 
-    /// Appends queued records, acknowledges replicated ones and sends markers. Returns the time until the next poll is
-    /// due, unless the coordinator is [woken](Self::wake) first.
-    pub fn poll(&self) -> Duration {
-        let now_ms = self.services.clock.now_ms();
-        let Some(next_ms) = self.serve_once(now_ms) else { return POLL_INTERVAL };
-        let wait_ms = u64::try_from(next_ms.saturating_sub(now_ms)).unwrap_or(0);
-        Duration::from_millis(wait_ms).min(POLL_INTERVAL)
-    }
-
-    /// The work of [`poll`](Self::poll). Returns the Unix time in ms of the next retry or timeout.
+    /// Appends queued records, acknowledges replicated ones and sends markers. Returns the Unix time in ms of the next
+    /// retry or timeout.
     pub(crate) fn serve_once(&self, now_ms: i64) -> Option<i64> {
         let shards: Vec<_> = self.states.served().into_values().collect();
         shards.iter().for_each(|shard| self.append(shard, now_ms));
@@ -387,7 +323,7 @@ impl TransactionCoordinator {
         request_timeouts_ms.chain(markers_ms).chain(self.states.next_overdue_ms()).min()
     }
 
-    /// Appends the queued records of all shards on this thread. They are acknowledged as after a poll.
+    /// Appends the queued records of all shards on this thread. They are acknowledged as after `serve_once`.
     pub(crate) fn append_queued(&self, now_ms: i64) {
         self.states.served().values().for_each(|shard| self.append(shard, now_ms));
     }
@@ -395,34 +331,19 @@ impl TransactionCoordinator {
     /// Appends a shard's queued records, and arranges for them to be acknowledged once they are durable and replicated.
     fn append(&self, shard: &Shard, now_ms: i64) {
         // An append's ticket completes when its records are durable. The high watermark cannot pass them before that,
-        // so a pending ticket gets a callback below, which causes another poll. Check the ticket before raising the
-        // high watermark. In the other order, a sync that ended between the two steps would cause no poll.
+        // so a pending ticket gets a callback below, which wakes the coordinator. Check the ticket before raising
+        // the high watermark. In the other order, a sync that ended between the two steps would wake nobody.
         let pending_ticket = shard.append_waiting(now_ms).filter(|ticket| ticket.status().is_none());
-        let log = shard.log();
-
-        match &self.owner {
-            None => {
-                let replication = &self.services.replication;
-                let replicated = catch_panic("Replication::replicated", || replication.replicated(log));
-                // After a panic, nothing counts as replicated.
-                if let Some(offset) = replicated {
-                    let has_advanced = matches!(log.increment_high_watermark(offset), Ok(Some(_)));
-                    if has_advanced {
-                        shard.acknowledge(now_ms);
-                    }
-                }
-            }
-            Some(owner) => _ = catch_panic("on_append", || (owner.appended)(log)),
-        }
+        (self.owner.appended)(shard);
 
         if let Some(ticket) = pending_ticket {
-            let serving = self.serving.clone();
-            ticket.on_done(move |_| serving.notify());
+            let serve = Arc::clone(&self.owner.serve);
+            ticket.on_done(move |_| serve());
         }
     }
 
     /// Runs the next due load, if any, and returns its partition number.
-    pub fn load_next(&self) -> Option<i32> {
+    pub(crate) fn load_next(&self) -> Option<i32> {
         let now_ms = self.services.clock.now_ms();
         let load = self.states.claim_without_resuming(now_ms);
         let partition = load.map(|load| self.load(load));
@@ -435,16 +356,14 @@ impl TransactionCoordinator {
     /// Runs a load, tells the observer how it ended, and returns its partition number.
     fn load(&self, mut load: PartitionLoad<'_>) -> i32 {
         // A store runs a load on each core.
-        if self.owner.is_some() {
-            load.share_threads();
-        }
+        load.share_threads();
 
         let partition = load.partition();
         match load.run_without_resuming() {
             Ok(Some(shard)) => {
-                shard.set_wake(self.serving.clone());
+                shard.set_wake(Arc::clone(&self.owner.serve));
                 self.observe(|observer| observer.served(partition, shard.leadership().epoch));
-                self.serving.notify();
+                self.wake();
             }
             Ok(None) => {}
             Err(error) => self.report_refusal(partition, &error),
@@ -461,48 +380,11 @@ impl TransactionCoordinator {
         catch_panic("CoordinatorObserver", || what(&*self.services.observer));
     }
 
-    /// Runs the [`poll`](Self::poll) loop until [`shut_down`](Self::shut_down). A panic in a callback is logged and
-    /// does not stop it.
-    pub fn serve(&self) {
-        while !self.is_shut_down.load(Ordering::Acquire) {
-            // After a panic, poll again immediately.
-            let at_most = catch_panic("serve", || self.poll()).unwrap_or_default();
-            self.serving.wait(at_most);
-        }
-    }
-
-    /// Runs loads and maintenance until [`shut_down`](Self::shut_down). A panic in an observer is logged and does not
-    /// stop it.
-    pub fn work(&self) {
-        let load_or_maintain = || {
-            let loaded_partition = self.load_next();
-            if loaded_partition.is_none() {
-                self.run_maintenance();
-            }
-            loaded_partition
-        };
-        while !self.is_shut_down.load(Ordering::Acquire) {
-            let has_loaded = catch_panic("work", load_or_maintain).flatten().is_some();
-            if has_loaded {
-                // More loads may be queued for other workers.
-                self.working.notify();
-            } else {
-                self.working.wait(POLL_INTERVAL);
-            }
-        }
-        // A notification wakes one thread, so pass the shutdown on to the next worker.
-        self.working.notify();
-    }
-
-    /// Resigns from all partitions, and ends [`serve`](Self::serve), [`work`](Self::work) and
-    /// [`run_standby`](Self::run_standby).
-    pub fn shut_down(&self) {
+    /// Resigns from all partitions, and cancels the loads and the standby tasks.
+    pub(crate) fn shut_down(&self) {
         self.is_shut_down.store(true, Ordering::Release);
         self.states.shut_down();
         self.states.all_followed().iter().for_each(|followed| followed.cancel.cancel());
-        self.following.notify();
-        self.serving.notify();
-        self.working.notify();
     }
 }
 
@@ -511,15 +393,28 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+    use crate::coordinator::shard::PendingAnswer;
     use crate::coordinator::{
-        InitProducerIdRequest, LocalMarkers, PartitionSet, PendingAnswer, ProducerIdFile, TransactionVersion,
+        InitProducerIdRequest, MarkerResponse, PartitionSet, ProducerIdFile, TransactionVersion,
     };
     use crate::durability::Durability;
     use crate::io::Storage;
     use crate::io::memory::MemoryStorage;
-    use crate::log::{LogConfig, LogState};
-    use crate::log_dir::MarkerError;
+    use crate::log::{Log, LogConfig, LogState};
+    use crate::log_dir::EndedTransaction;
     use crate::types::ProducerId;
+
+    struct NoLeaders;
+
+    impl MarkerSender for NoLeaders {
+        fn leader(&self, _: &TopicPartition) -> PartitionLeader {
+            PartitionLeader::Unknown
+        }
+
+        fn send(&self, broker: i32, _: &[EndedTransaction], _: MarkerResponse) {
+            panic!("broker {broker} leads no partition");
+        }
+    }
 
     /// A coordinator that leads its only partition, and sets `is_woken` when it has work. The caller raises the high
     /// watermark.
@@ -536,9 +431,6 @@ mod tests {
             LogConfig::default(),
             &LogState::default(),
         )?;
-        let markers = LocalMarkers::new(0, Arc::new(SystemClock), |_: &TopicPartition| {
-            Err(MarkerError::NotLeaderOrFollower)
-        });
         let producer_ids = ProducerIdFile::open(storage, Path::new("/producer-ids"), ProducerId(0))?;
         let is_woken = Arc::clone(is_woken);
         let owner = Owner {
@@ -549,8 +441,8 @@ mod tests {
         };
         let partition_count = NonZero::<u32>::MIN;
         let config = TransactionCoordinatorConfig { partition_count, ..Default::default() };
-        let services = Services::new(Arc::new(markers), Arc::new(producer_ids));
-        let coordinator = TransactionCoordinator::with_owner(config, services, Some(owner));
+        let services = Services::new(Arc::new(NoLeaders), Arc::new(producer_ids));
+        let coordinator = TransactionCoordinator::new(config, services, owner);
         coordinator.become_leader(Election::new(Arc::new(log), 0, partition_count)?)?;
         coordinator.load_next();
         Ok(coordinator)
@@ -587,7 +479,7 @@ mod tests {
 
     /// A store's close appends the last records itself, and then waits for their acknowledgement.
     #[test]
-    fn records_that_are_appended_outside_a_poll_wake_the_coordinator_once_they_are_durable()
+    fn records_that_are_appended_outside_serve_once_wake_the_coordinator_once_they_are_durable()
     -> Result<(), Box<dyn std::error::Error>> {
         let is_woken = Arc::new(AtomicBool::new(false));
         let coordinator = owned(&is_woken)?;
@@ -621,12 +513,12 @@ mod tests {
         let partitions = PartitionSet::from_iter([("orders", 0)]);
         shard.add_partitions(b"id", producer, &partitions, TransactionVersion::V2, 0, reply);
         acknowledged(answer)?;
-        assert_eq!(coordinator.expire_ids(5, &|| {}), Ok(None), "an open transaction cannot expire");
+        assert_eq!(coordinator.expire_ids(5), Ok(None), "an open transaction cannot expire");
 
         let (reply, _unacknowledged) = PendingAnswer::new();
         shard.end_transaction(b"id", producer, true, TransactionVersion::V2, 0, reply);
         coordinator.serve_once(0);
-        assert_eq!(coordinator.expire_ids(5, &|| {}), Ok(Some(5)));
+        assert_eq!(coordinator.expire_ids(5), Ok(Some(5)));
         Ok(())
     }
 }

@@ -134,9 +134,9 @@ impl Engine {
 
         let services = services(&catalog, &path, next_producer_id)?;
         let producer_ids = Arc::clone(&services.producer_ids);
-        let owner = Some(owner(Arc::clone(&catalog)));
+        let owner = owner(Arc::clone(&catalog));
         let coordinator =
-            Arc::new(TransactionCoordinator::with_owner(context.settings.coordinator, services, owner));
+            Arc::new(TransactionCoordinator::new(context.settings.coordinator, services, owner));
         let _ = context.coordinator.set(Arc::downgrade(&coordinator));
 
         let requests = Requests {

@@ -85,8 +85,6 @@ impl Upkeep {
         let context = self.context();
         let catalog = self.catalog();
         let coordinator = &self.requests.coordinator;
-        // The coordinator calls this before each slow step. A store has nothing to do then.
-        let before_slow_step = || {};
 
         match job {
             Job::Commit => context.executor.run(),
@@ -107,12 +105,10 @@ impl Upkeep {
                 return Ok(coordinator.states().next_retry_ms().map(Due::WallClock));
             }
             Job::AbortTimedOut => {
-                return Ok(coordinator
-                    .abort_timed_out(context.now_ms(), &before_slow_step)
-                    .map(Due::WallClock));
+                return Ok(coordinator.abort_timed_out(context.now_ms()).map(Due::WallClock));
             }
             Job::ExpireIds => {
-                return match coordinator.expire_ids(context.now_ms(), &before_slow_step) {
+                return match coordinator.expire_ids(context.now_ms()) {
                     Ok(next_ms) => Ok(next_ms.map(Due::WallClock)),
                     Err(reason) => Err(Failure { reason, is_disk_full: false }),
                 };

@@ -9,19 +9,22 @@ use crate::harness::{Run, STATE_PARTITIONS, say};
 use crate::logs::{broker_epoch, now_ms, open_with, strays};
 use crate::transactions::{Transaction, completed, differences, parse};
 use redrive::coordinator::{
-    Answer, Election, InitProducerIdRequest, LocalMarkers, PartitionSet, PendingAnswer, ProducerIdAndEpoch,
-    ProducerIdFile, Reply, Services, Shard, TransactionCoordinator, TransactionCoordinatorConfig,
-    TransactionFilter, TransactionVersion,
+    InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, ProducerIdFile, TransactionFilter,
+    TransactionVersion,
 };
-use redrive::internals::CoordinatorRecord;
+use redrive::internals::{
+    Answer, CoordinatorRecord, Election, PendingAnswer, Reply, Services, Shard, StateManagerSteps,
+    SteppedCoordinator, TransactionCoordinatorConfig,
+};
 use redrive::io::FileSystem;
-use redrive::log::{CleanupPolicy, LogConfig};
+use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::log_dir::{LedLog, LogManager, MarkerError};
 use redrive::testing::ManualClock;
 use redrive::transaction_log::{
     TransactionMetadata, TransactionState, ValueVersion, encode_key, partition_for,
 };
 use redrive::types::{ProducerId, TopicPartition};
+use redrive_tests::harness::local_markers::LocalMarkers;
 
 const STATE: &str = "__transaction_state";
 const COUNT: NonZero<u32> = NonZero::new(STATE_PARTITIONS as u32).unwrap();
@@ -35,7 +38,7 @@ const STUCK: (&str, i32) = ("wide", 11);
 
 /// Redrive's coordinator, as the leader of every partition of a stopped broker's transaction log.
 struct Fixture {
-    coordinator: TransactionCoordinator,
+    coordinator: SteppedCoordinator,
     clock: Arc<ManualClock>,
 }
 
@@ -64,7 +67,7 @@ impl Fixture {
             partition_count: COUNT,
             ..TransactionCoordinatorConfig::default()
         };
-        let coordinator = TransactionCoordinator::new(config, services);
+        let coordinator = SteppedCoordinator::new(config, services, Log::log_end_offset);
 
         for log in state_logs {
             let epoch = log.leader_epochs().latest_epoch().unwrap_or(0);

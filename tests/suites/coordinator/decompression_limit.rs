@@ -7,7 +7,7 @@ use std::sync::Arc;
 use redrive::Error;
 use redrive::batch::{BatchBuilder, Compression, Limits, NewRecord};
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
-use redrive::coordinator::Election;
+use redrive::internals::{Election, StateManagerSteps};
 use redrive::log::{LeaderRequest, ReadUpTo};
 use redrive::producer_state::Isolation;
 use redrive::transaction_log::{TransactionState, ValueVersion, encode_key};

@@ -10,9 +10,10 @@ use std::time::Instant;
 
 use redrive::Error;
 use redrive::coordinator::{
-    CoordinatorError, PartitionSet, ProducerIdAndEpoch, ProducerIds, StateManagerConfig,
-    TransactionStateManager, TransactionVersion,
+    CoordinatorError, PartitionSet, ProducerIdAndEpoch, ProducerIds, TransactionStateManager,
+    TransactionVersion,
 };
+use redrive::internals::{StateManagerConfig, StateManagerSteps};
 use redrive::transaction_log::TransactionMetadata;
 use redrive::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Empty, Ongoing, PrepareAbort, PrepareCommit,
@@ -299,7 +300,11 @@ fn a_load_waits_until_the_previous_shard_has_resigned() {
     let (resume, receiver) = mpsc::channel();
     let topic = Topic::new(1);
     let ids = Arc::new(BlockingIds { called: sender, released: Mutex::new(receiver) });
-    let manager = TransactionStateManager::new(topic.partition_count(), ids, StateManagerConfig::default());
+    let manager = TransactionStateManager::without_coordinator(
+        topic.partition_count(),
+        ids,
+        StateManagerConfig::default(),
+    );
     let start_load = |epoch| {
         assert!(manager.become_leader(topic.election(0, epoch)).expect("a partition of the topic"));
         manager.next_load(NOW).expect("a queued load")

@@ -8,10 +8,9 @@ use std::thread;
 use redrive::batch::BatchFrame;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
 use redrive::coordinator::{
-    Clock, CoordinatorError, CoordinatorObserver, Election, IdleValues, InitProducerIdRequest, PendingAnswer,
-    Services, TransactionVersion,
+    Clock, CoordinatorError, CoordinatorObserver, InitProducerIdRequest, TransactionVersion,
 };
-use redrive::internals::CoordinatorRecord;
+use redrive::internals::{CoordinatorRecord, PendingAnswer, Services, StateManagerSteps};
 use redrive::log::{Log, LogConfig};
 use redrive::producer_state::ProducerStateManager;
 use redrive::transaction_log::TransactionState::{
@@ -24,8 +23,8 @@ use redrive_tests::logs::{BatchSpec, RecordSpec, TRANSACTIONAL};
 use crate::harness::broker::{Broker, init_and_poll, producer, serving, set_max_message_bytes};
 use crate::harness::topic::value;
 use crate::harness::{
-    ANY_RECORD_FITS, COMMIT, CONCURRENT, DAY_MS, EXPIRATION_MS, IDLE_VALUES, LOADED_ID, NO_RECORD_FITS, NOW,
-    TRANSACTION_TIMEOUT_MS, V2,
+    ANY_RECORD_FITS, COMMIT, CONCURRENT, DAY_MS, EXPIRATION_MS, IDLE_VALUES, IdleValues, LOADED_ID,
+    NO_RECORD_FITS, NOW, TRANSACTION_TIMEOUT_MS, V2,
 };
 
 /// Loads `ids` completed transactions into each partition, and returns their ids by partition.
@@ -36,9 +35,8 @@ fn loaded(partition_count: u32, ids: usize, idle_values: IdleValues) -> (Broker,
         for id in &ids {
             broker.write_value(partition, id, &value(CompleteCommit, &[]), 0);
         }
-        let mut election: Election = broker.election(partition, 0);
-        election.leadership.idle_values = idle_values;
-        broker.elect_for(election);
+        broker.elect(partition, 0);
+        broker.place(&ids, idle_values);
         ids
     });
     let ids = partitions.collect();
@@ -119,12 +117,12 @@ fn an_id_too_long_for_a_batch_does_not_block_the_expiration_of_others() {
     for idle_values in IDLE_VALUES {
         let broker = Broker::unelected(1);
         let long = "x".repeat(1000);
-        for id in ["a", "b", &long, "c", "d"] {
+        let ids = ["a", "b", &long, "c", "d"];
+        for id in ids {
             broker.write_value(0, id, &value(Empty, &[]), 0);
         }
-        let mut election = broker.election(0, 0);
-        election.leadership.idle_values = idle_values;
-        broker.elect_for(election);
+        broker.elect(0, 0);
+        broker.place(ids, idle_values);
 
         let log = &broker.logs[0];
         log.set_config(LogConfig { max_message_bytes: 500, ..log.config() }).expect("a valid setting");
@@ -333,9 +331,8 @@ fn idle_ids_survive_compaction_and_replaced_segments_are_released() {
         for id in &ids {
             broker.write_value(0, id, &value(CompleteCommit, &[]), 0);
         }
-        let mut election = broker.election(0, 0);
-        election.leadership.idle_values = idle_values;
-        broker.elect_for(election);
+        broker.elect(0, 0);
+        broker.place(&ids, idle_values);
 
         let log = &broker.logs[0];
         let first = Arc::downgrade(&log.view().segments()[0]);

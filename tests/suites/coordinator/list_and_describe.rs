@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use redrive::coordinator::{
-    Authorizer, CoordinatorError, IdPattern, IdleValues, PartitionLeader, PartitionSet, ProducerIdAndEpoch,
-    Services, TransactionFilter, TransactionVersion,
+    Authorizer, CoordinatorError, IdPattern, PartitionLeader, PartitionSet, ProducerIdAndEpoch,
+    TransactionFilter, TransactionVersion,
 };
+use redrive::internals::{Services, StateManagerSteps};
 use redrive::transaction_log::TransactionState::{
     self, CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit,
 };
@@ -16,7 +17,7 @@ use redrive::types::ProducerId;
 
 use crate::harness::broker::{Broker, orders};
 use crate::harness::topic::{ManagerFixture, value};
-use crate::harness::{DAY_MS, IDLE_VALUES, LOADED_ID, NOW, TRANSACTION_TIMEOUT_MS};
+use crate::harness::{DAY_MS, IDLE_VALUES, IdleValues, LOADED_ID, NOW, TRANSACTION_TIMEOUT_MS};
 
 fn served(values: &[(&str, TransactionMetadata)], idle_values: IdleValues) -> Broker {
     served_by(values, idle_values, |services| services)
@@ -32,9 +33,8 @@ fn served_by(
     for (id, value) in values {
         broker.write_value(0, id, value, 0);
     }
-    let mut election = broker.election(0, 0);
-    election.leadership.idle_values = idle_values;
-    broker.elect_for(election);
+    broker.elect(0, 0);
+    broker.place(values.iter().map(|(id, _)| id), idle_values);
     broker.coordinator.states().elections_known();
     broker
 }

@@ -8,9 +8,8 @@ use std::thread;
 use std::time::Duration;
 
 use redrive::Error;
-use redrive::coordinator::{
-    CoordinatorError, Election, Shard, StateManagerConfig, TransactionFilter, TransactionVersion,
-};
+use redrive::coordinator::{CoordinatorError, TransactionFilter, TransactionVersion};
+use redrive::internals::{Shard, StateManagerConfig, StateManagerSteps};
 use redrive::io::Storage;
 use redrive::replay::Replay;
 use redrive::testing::Fault;
@@ -24,15 +23,14 @@ use crate::harness::{COMMIT, EXPIRATION_MS, LONG_MS, NO_RECORD_FITS, NOW, SEGMEN
 use crate::waiting_requests::{hold, outcome};
 
 #[test]
-fn loads_are_ordered_by_demand_then_priority() {
+fn loads_are_ordered_by_demand_then_election() {
     let fixture = ManagerFixture::with(5, StateManagerConfig::default());
-    for partition in 0..5 {
-        let priority = i32::from(partition == 3);
-        let election = Election { priority, ..fixture.election(partition, 0) };
+    for partition in [3, 0, 1, 2, 4] {
+        let election = fixture.election(partition, 0);
         fixture.manager.become_leader(election).expect("a partition of the topic");
     }
 
-    // Partition 4 gets one request and partition 2 gets two. Partition 3 has only its priority.
+    // Partition 4 gets one request and partition 2 gets two. Partition 3 was elected first.
     let _request = hold(&fixture, 4);
     assert_eq!([(); 2].map(|()| fixture.error(2)), [Some(CoordinatorError::CoordinatorLoadInProgress); 2]);
 
@@ -223,7 +221,7 @@ fn fifty_concurrent_loads_each_serve_their_final_state() {
 }
 
 #[test]
-fn a_waiting_load_runs_before_expiration_moves_to_the_next_partition() {
+fn a_load_does_not_wait_for_the_expiration_of_ids() {
     let (broker, events, release) = with_blocking_observer(3);
     for partition in [0, 1] {
         broker.write(partition as i32, CompleteCommit, &[]);
@@ -240,9 +238,13 @@ fn a_waiting_load_runs_before_expiration_moves_to_the_next_partition() {
         scope.spawn(|| broker.coordinator.run_maintenance());
         assert_eq!(events.recv().expect("a failure"), "0 maintenance failed");
         assert!(broker.coordinator.become_leader(broker.election(2, 0)).expect("a partition of the topic"));
+        scope.spawn(|| broker.coordinator.load_next());
+
+        // The expiration is still blocked in the observer.
+        assert_eq!(events.recv().expect("a load"), "2 served");
         drop(release);
     });
-    assert_eq!(events.try_iter().collect::<Vec<_>>(), ["2 served", "1 maintenance failed"]);
+    assert_eq!(events.try_iter().collect::<Vec<_>>(), ["1 maintenance failed"]);
 }
 
 /// Returns the error, if any, for a request to this partition.

@@ -3,8 +3,8 @@
 use std::io::ErrorKind;
 use std::thread;
 
-use redrive::coordinator::{Ownership, PartitionLeader, TransactionVersion, Truncated};
-use redrive::internals::MarkerStats;
+use redrive::coordinator::{Ownership, PartitionLeader, TransactionVersion};
+use redrive::internals::{MarkerStats, Truncated};
 use redrive::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Ongoing, PrepareAbort, PrepareCommit,
 };

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::thread;
 
-use redrive::coordinator::{Ownership, PartitionLeader, ProducerIdAndEpoch, Shard};
+use redrive::coordinator::{Ownership, PartitionLeader, ProducerIdAndEpoch};
+use redrive::internals::{Shard, StateManagerSteps};
 use redrive::io::Storage;
 use redrive::producer_state::Isolation;
 use redrive::transaction_log::TransactionMetadata;

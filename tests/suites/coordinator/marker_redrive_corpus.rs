@@ -10,9 +10,9 @@ use std::num::NonZero;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use redrive::coordinator::{
-    Election, LocalMarkers, PendingAnswer, ProducerIdFile, Services, TransactionCoordinator,
-    TransactionCoordinatorConfig, TransactionFilter, TransactionVersion,
+use redrive::coordinator::{ProducerIdFile, TransactionFilter, TransactionVersion};
+use redrive::internals::{
+    Election, PendingAnswer, Services, StateManagerSteps, SteppedCoordinator, TransactionCoordinatorConfig,
 };
 use redrive::io::FileSystem;
 use redrive::log::{Log, LogConfig};
@@ -22,6 +22,7 @@ use redrive::testing::ManualClock;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::corpus::{self, Case, MapEntry, TRANSACTION_STATE};
 use redrive_tests::harness::answers::{consumed, fetched, lines, producers};
+use redrive_tests::harness::local_markers::LocalMarkers;
 use redrive_tests::naive::{self, NaiveOptions};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -38,7 +39,7 @@ struct Cluster {
     directory: TempDir,
     logs: Arc<BTreeMap<TopicPartition, Arc<Log>>>,
     clock: Arc<ManualClock>,
-    coordinator: TransactionCoordinator,
+    coordinator: SteppedCoordinator,
     /// Whether the second broker, which leads `orders`, is unreachable.
     is_unreachable: Arc<AtomicBool>,
     /// Kept for their directory locks.
@@ -94,7 +95,7 @@ impl Cluster {
         let partition_count = NonZero::new(state_logs.len() as u32).expect("a transaction log");
         let config =
             TransactionCoordinatorConfig { partition_count, ..TransactionCoordinatorConfig::default() };
-        let coordinator = TransactionCoordinator::new(config, services);
+        let coordinator = SteppedCoordinator::new(config, services, Log::log_end_offset);
 
         let level = case.info["transactionVersionFeature"].as_str().and_then(|level| level.parse().ok());
         let transaction_version = level.and_then(TransactionVersion::from_level).expect("a level");

@@ -9,6 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use redrive::coordinator::CoordinatorError;
+use redrive::internals::StateManagerSteps;
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, OffsetKey};
 use redrive::store::{FetchedOffset, Store, TopicConfig, block_on};
 use redrive::testing::CrashStorage;

@@ -1,12 +1,13 @@
 //! Requests during leader changes and replication failures, and the coordinator on its own threads.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Receiver;
 use std::thread;
 use std::time::Duration;
 
-use redrive::coordinator::{CoordinatorError, InitProducerIdRequest, ProducerIdAndEpoch, Shard, Truncated};
+use redrive::coordinator::{CoordinatorError, InitProducerIdRequest, ProducerIdAndEpoch};
+use redrive::internals::{Shard, Truncated};
 use redrive::transaction_log::TransactionState::{CompleteCommit, Empty, Ongoing, PrepareCommit};
 
 use crate::harness::broker::{Broker, orders};
@@ -306,10 +307,18 @@ fn transactions_complete_on_worker_threads_despite_panicking_callbacks() {
     let broker = Broker::unelected(4);
     broker.cluster.writes_markers_at_once.store(true, Ordering::Relaxed);
     let coordinator = &broker.coordinator;
+    let is_over = AtomicBool::new(false);
+    let repeat = |step: &dyn Fn()| {
+        while !is_over.load(Ordering::Relaxed) {
+            // A step passes on the panic of a callback.
+            let _ = catch_unwind(AssertUnwindSafe(step));
+            thread::yield_now();
+        }
+    };
     thread::scope(|scope| {
-        scope.spawn(|| coordinator.serve());
-        scope.spawn(|| coordinator.work());
-        scope.spawn(|| coordinator.work());
+        scope.spawn(|| repeat(&|| _ = coordinator.poll()));
+        scope.spawn(|| repeat(&|| _ = coordinator.load_next()));
+        scope.spawn(|| repeat(&|| _ = coordinator.load_next()));
         for partition in 0..4 {
             coordinator.become_leader(broker.election(partition, 0)).expect("a partition");
         }
@@ -335,7 +344,7 @@ fn transactions_complete_on_worker_threads_despite_panicking_callbacks() {
 
         let clients: Vec<_> = clients.collect();
         let outcomes: Vec<_> = clients.into_iter().map(|client| client.join()).collect();
-        coordinator.shut_down();
+        is_over.store(true, Ordering::Relaxed);
         assert!(outcomes.iter().all(Result::is_ok));
     });
 

@@ -11,9 +11,10 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use redrive::coordinator::{
-    CoordinatorConfig, CoordinatorError, IdleValues, InitProducerIdRequest, Leadership, PartitionSet,
-    ProducerIdAndEpoch, ProducerIds, Reply, Shard, TransactionStateMachine, Truncated,
+    CoordinatorConfig, CoordinatorError, InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch,
+    ProducerIds, TransactionStateMachine,
 };
+use redrive::internals::{Leadership, Reply, Shard, Truncated};
 use redrive::io::Storage;
 use redrive::log::{Log, LogConfig, LogState};
 use redrive::replay::{Replay, ReplayedPartition};
@@ -43,7 +44,6 @@ struct ShardFixture {
     /// An earlier load for the next coordinator to start from.
     earlier_load: Option<Arc<ReplayedPartition>>,
     producer_ids: Arc<Counter>,
-    idle_values: IdleValues,
     epoch: i32,
     /// The log end offset at the last election.
     elected_at: Offset,
@@ -83,15 +83,13 @@ impl ShardFixture {
         let storage: Arc<dyn Storage> = Arc::new(memory.clone());
         let log = open_log(&storage, config);
         let producer_ids = Arc::new(Counter(AtomicI64::new(4000)));
-        let idle_values = IdleValues::InLog;
-        let shard = serve(load(&storage), &log, 0, idle_values, &producer_ids, NOW);
+        let shard = serve(load(&storage), &log, 0, &producer_ids, NOW);
         Self {
             memory,
             storage,
             log,
             earlier_load: None,
             producer_ids,
-            idle_values,
             epoch: 0,
             elected_at: Offset(0),
             shard,
@@ -168,7 +166,7 @@ impl ShardFixture {
         self.shard.resign();
         self.elected_at = self.log.log_end_offset();
         let loaded = self.earlier_load.clone().unwrap_or_else(|| load(&self.storage));
-        self.shard = serve(loaded, &self.log, self.epoch, self.idle_values, &self.producer_ids, self.now_ms);
+        self.shard = serve(loaded, &self.log, self.epoch, &self.producer_ids, self.now_ms);
     }
 
     fn state(&self, id: &str) -> Option<TransactionState> {
@@ -180,12 +178,10 @@ fn serve(
     loaded: Arc<ReplayedPartition>,
     log: &Arc<Log>,
     epoch: i32,
-    idle_values: IdleValues,
     producer_ids: &Arc<Counter>,
     now_ms: i64,
 ) -> Shard {
-    let leadership =
-        Leadership { epoch, transaction_version: V2, config: CoordinatorConfig::default(), idle_values };
+    let leadership = Leadership { epoch, transaction_version: V2, config: CoordinatorConfig::default() };
     let producer_ids: Arc<dyn ProducerIds> = Arc::clone(producer_ids) as _;
     Shard::new(Arc::clone(log), loaded, leadership, producer_ids, now_ms).expect("a shard")
 }
@@ -540,42 +536,38 @@ fn step(
 
 #[test]
 fn the_served_state_equals_the_log_after_any_history() {
-    for idle_values in [IdleValues::InLog, IdleValues::Decoded] {
-        let mut counts = Counts::default();
-        for seed in 0..scaled(12, 60) {
-            let mut rng = Rng::new(seed);
-            let mut fixture = ShardFixture { idle_values, ..ShardFixture::new() };
-            // `idle_values` takes effect with the next shard.
-            fixture.fail_over();
-            let mut producers = BTreeMap::new();
+    let mut counts = Counts::default();
+    for seed in 0..scaled(12, 60) {
+        let mut rng = Rng::new(seed);
+        let mut fixture = ShardFixture::new();
+        let mut producers = BTreeMap::new();
 
-            for number in 0..300 {
-                step(&mut fixture, &mut rng, &mut producers, &mut counts);
-                check(&fixture, &format!("{idle_values:?}, seed {seed}, step {number}"));
-            }
-
-            fixture.settle();
-            for (id, metadata) in newest(&fixture, fixture.log.log_end_offset()) {
-                let served = fixture.shard.describe(&id).expect("the leader").expect("a known id");
-                assert_eq!(served.to_metadata(ValueVersion::V1), metadata, "{idle_values:?}, seed {seed}");
-                assert_eq!(served.pending_state(), None, "{idle_values:?}, seed {seed}");
-                counts.completed += 1;
-            }
-            assert_eq!(
-                fixture.answers.lock().expect("no panic").len(),
-                fixture.requests,
-                "one response per request"
-            );
+        for number in 0..300 {
+            step(&mut fixture, &mut rng, &mut producers, &mut counts);
+            check(&fixture, &format!("seed {seed}, step {number}"));
         }
 
-        // Guards against histories that do nothing.
-        let Counts { completed, refused, failovers, truncations, reloads, removed, evicted } = counts;
-        assert!(completed > scaled(20, 100), "{counts:?}");
-        assert!(refused > scaled(200, 1000), "{counts:?}");
-        assert!(failovers > scaled(20, 100), "{counts:?}");
-        assert!(truncations > scaled(10, 50), "{counts:?}");
-        assert!(reloads > scaled(0, 5), "{counts:?}");
-        assert!(removed > scaled(3, 20), "{counts:?}");
-        assert_eq!(evicted > scaled(3, 20), idle_values == IdleValues::InLog, "{counts:?}");
+        fixture.settle();
+        for (id, metadata) in newest(&fixture, fixture.log.log_end_offset()) {
+            let served = fixture.shard.describe(&id).expect("the leader").expect("a known id");
+            assert_eq!(served.to_metadata(ValueVersion::V1), metadata, "seed {seed}");
+            assert_eq!(served.pending_state(), None, "seed {seed}");
+            counts.completed += 1;
+        }
+        assert_eq!(
+            fixture.answers.lock().expect("no panic").len(),
+            fixture.requests,
+            "one response per request"
+        );
     }
+
+    // Guards against histories that do nothing.
+    let Counts { completed, refused, failovers, truncations, reloads, removed, evicted } = counts;
+    assert!(completed > scaled(20, 100), "{counts:?}");
+    assert!(refused > scaled(200, 1000), "{counts:?}");
+    assert!(failovers > scaled(20, 100), "{counts:?}");
+    assert!(truncations > scaled(10, 50), "{counts:?}");
+    assert!(reloads > scaled(0, 5), "{counts:?}");
+    assert!(removed > scaled(3, 20), "{counts:?}");
+    assert!(evicted > scaled(3, 20), "{counts:?}");
 }

@@ -16,11 +16,13 @@ use std::sync::{Arc, Mutex};
 
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::{
-    Answer, Clock, CoordinatorError, Election, InitProducerIdRequest, MarkerResponse, MarkerSender,
-    PartitionLeader, PartitionSet, PendingAnswer, ProducerIdAndEpoch, ProducerIds, Replication, Services,
-    TransactionCoordinator, TransactionCoordinatorConfig,
+    Clock, CoordinatorError, InitProducerIdRequest, MarkerResponse, MarkerSender, PartitionLeader,
+    PartitionSet, ProducerIdAndEpoch, ProducerIds,
 };
 use redrive::error::error_code;
+use redrive::internals::{
+    Answer, Election, PendingAnswer, Services, SteppedCoordinator, TransactionCoordinatorConfig,
+};
 use redrive::io::Storage;
 use redrive::log::{LeaderRequest, Log, LogConfig, LogState};
 use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
@@ -111,7 +113,7 @@ struct Followers {
     is_early: bool,
 }
 
-impl Replication for Followers {
+impl Followers {
     fn replicated(&self, log: &Log) -> Offset {
         if self.is_early { log.log_end_offset() } else { Offset(self.replicated.load(Ordering::Relaxed)) }
     }
@@ -179,7 +181,7 @@ struct Simulation {
     clock: Arc<ManualClock>,
     producer_ids: Arc<Counter>,
     epoch: i32,
-    coordinator: TransactionCoordinator,
+    coordinator: SteppedCoordinator,
     clients: [Client; IDS.len()],
     /// Each client's request in flight.
     waiting: [Option<PendingAnswer>; IDS.len()],
@@ -539,15 +541,15 @@ fn coordinator(
     followers: &Arc<Followers>,
     clock: &Arc<ManualClock>,
     producer_ids: &Arc<Counter>,
-) -> TransactionCoordinator {
+) -> SteppedCoordinator {
     let services = Services {
         clock: Arc::clone(clock) as _,
-        replication: Arc::clone(followers) as _,
         ..Services::new(Arc::clone(network) as _, Arc::clone(producer_ids) as _)
     };
     let config =
         TransactionCoordinatorConfig { partition_count: ONE, ..TransactionCoordinatorConfig::default() };
-    TransactionCoordinator::new(config, services)
+    let followers = Arc::clone(followers);
+    SteppedCoordinator::new(config, services, move |log| followers.replicated(log))
 }
 
 /// Returns the number of acknowledged transactions, and adds the digest after each step to `states`.

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::thread;
 
 use redrive::Error;
-use redrive::coordinator::{
-    Clock, CoordinatorError, InitProducerIdRequest, Leadership, PendingAnswer, StandbyConfig, Truncated,
+use redrive::coordinator::{Clock, CoordinatorError, InitProducerIdRequest};
+use redrive::internals::{
+    CoordinatorRecord, Leadership, PendingAnswer, StandbyConfig, StateManagerSteps, Truncated,
 };
-use redrive::internals::CoordinatorRecord;
 use redrive::io::FileSystem;
 use redrive::replay::Checkpoints;
 use redrive::transaction_log::TransactionState::{Ongoing, PrepareCommit};
@@ -222,7 +222,6 @@ fn a_failed_checkpoint_is_reported_and_retried() {
     replica.check_against_replay(0..100, &[]);
 
     replica.log.storage().create_dir("/cache".as_ref()).expect("a directory");
-    replica.clock.advance(10_000);
     replica.coordinator.maintain_standby();
     assert_eq!(replica.status().error, None);
     assert_eq!(replica.status().checkpoint_offset, Some(Offset(100)));
@@ -233,12 +232,17 @@ fn a_throttled_checkpoint_blocks_neither_catching_up_nor_shutdown() {
     let mut config = eager();
     config.io_max_bytes_per_second = 1.0;
     let replica = Replica::in_memory(&config);
+    replica.commit(0..100);
     thread::scope(|scope| {
-        scope.spawn(|| replica.coordinator.run_standby());
+        scope.spawn(|| replica.coordinator.maintain_standby());
+        // A checkpoint syncs the log before it waits for the throttle.
+        while replica.log.durable_offset() < Offset(100) {
+            thread::yield_now();
+        }
         for _ in 0..3 {
             replica.commit(0..100);
             while replica.status().lag > 0 {
-                thread::sleep(std::time::Duration::from_millis(5));
+                replica.coordinator.catch_up();
             }
         }
         replica.coordinator.shut_down();
@@ -248,8 +252,8 @@ fn a_throttled_checkpoint_blocks_neither_catching_up_nor_shutdown() {
 }
 
 #[test]
-fn misuse_is_rejected_and_unfollow_releases_the_log() {
-    let mut replica = warm();
+fn a_bad_rate_and_the_promotion_of_a_log_that_is_not_followed_are_rejected() {
+    let replica = warm();
     let mut config = eager();
     for rate in [0.0, -1.0, f64::NAN] {
         config.io_max_bytes_per_second = rate;
@@ -259,10 +263,7 @@ fn misuse_is_rejected_and_unfollow_releases_the_log() {
         ));
     }
 
-    replica.promote();
-    replica.coordinator.unfollow(0);
-    assert_eq!(Arc::strong_count(&replica.log), 1);
-    assert!(matches!(replica.coordinator.promote(0, Leadership::new(9)), Err(Error::Config { .. })));
+    assert!(matches!(replica.coordinator.promote(1, Leadership::new(9)), Err(Error::Config { .. })));
 }
 
 #[test]

@@ -12,20 +12,15 @@ use crate::harness::topic::value;
 use crate::harness::{COMMIT, DAY_MS, NOW, TRANSACTION_TIMEOUT_MS, V2};
 
 const TIMEOUT_MS: i64 = TRANSACTION_TIMEOUT_MS as i64;
-const CHECK_INTERVAL_MS: i64 = 10_000;
 
 #[test]
-fn timeouts_are_checked_every_ten_seconds() {
+fn a_transaction_is_aborted_only_after_its_timeout() {
     let broker = Broker::new(1);
     let id = broker.id(0);
     broker.begin(&id, &[1], TransactionVersion::V2);
 
     // At the first check, the transaction is exactly at its timeout.
     broker.clock.advance(TIMEOUT_MS);
-    broker.coordinator.run_maintenance();
-    assert_eq!(broker.transaction(&id).expect("a known id").pending_state(), None);
-
-    broker.clock.advance(CHECK_INTERVAL_MS - 1);
     broker.coordinator.run_maintenance();
     assert_eq!(broker.transaction(&id).expect("a known id").pending_state(), None);
 
@@ -44,7 +39,7 @@ fn a_clock_set_back_does_not_delay_the_timeout_check() {
 
     broker.begin(&id, &[1], TransactionVersion::V2);
     broker.coordinator.run_maintenance();
-    broker.clock.advance(TIMEOUT_MS + CHECK_INTERVAL_MS);
+    broker.clock.advance(TIMEOUT_MS + 1);
     broker.coordinator.run_maintenance();
     assert!(broker.transaction(&id).expect("a known id").pending_state().is_some());
     assert!(broker.logs[0].high_watermark() > Offset(0));

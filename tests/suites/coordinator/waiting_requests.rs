@@ -7,7 +7,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::{io, thread};
 
 use redrive::Error;
-use redrive::coordinator::{CoordinatorError, HeldRequest, ProducerIdAndEpoch, Shard, StateManagerConfig};
+use redrive::coordinator::{CoordinatorError, ProducerIdAndEpoch};
+use redrive::internals::{HeldRequest, Shard, StateManagerConfig, StateManagerSteps};
 use redrive::testing::Fault;
 use redrive::transaction_log::TransactionState::{Empty, Ongoing};
 use redrive_tests::logs::Rng;

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use redrive::coordinator::{
-    Election, IdleValues, Leadership, ProducerIds, Shard, StateManagerConfig, TransactionStateManager,
+use redrive::coordinator::{ProducerIds, TransactionStateManager};
+use redrive::internals::{
+    CoordinatorRecord, Election, Leadership, Shard, StateManagerConfig, StateManagerSteps,
 };
-use redrive::internals::CoordinatorRecord;
 use redrive::io::{FileSystem, Storage};
 use redrive::log::{Log, LogConfig, LogState};
 use redrive::replay::{IoChoice, Replay};
@@ -95,7 +95,11 @@ fn an_idle_id_stays_within_its_memory_bound_after_an_election() {
         for io in [IoChoice::Auto, IoChoice::Pread] {
             let count = NonZero::<u32>::MIN;
             let producer_ids = Arc::new(Counter(AtomicI64::new(1)));
-            let manager = TransactionStateManager::new(count, producer_ids, StateManagerConfig::default());
+            let manager = TransactionStateManager::without_coordinator(
+                count,
+                producer_ids,
+                StateManagerConfig::default(),
+            );
 
             let before = ALLOCATOR.current_usage();
             let election = Election::new(Arc::clone(&log), 0, count).expect("an election");
@@ -119,26 +123,18 @@ fn an_idle_id_stays_within_its_memory_bound_in_a_shard_built_from_a_replay() {
         let dir = tempfile::tempdir().expect("a directory");
         let log = log_with_ids(dir.path(), ids);
 
-        // Each mode has its limit in bytes per id.
-        for (idle_values, limit) in [(IdleValues::InLog, 32), (IdleValues::Decoded, 160)] {
-            let loaded = Replay::open(Arc::new(FileSystem), [dir.path()]).expect("a root");
-            let loaded = Arc::clone(&loaded.run().expect("a load").partitions[0]);
-            // The map is mapped memory, which the allocator does not count.
-            let map = loaded.map().expect("loaded").bytes();
+        let loaded = Replay::open(Arc::new(FileSystem), [dir.path()]).expect("a root");
+        let loaded = Arc::clone(&loaded.run().expect("a load").partitions[0]);
+        // The map is mapped memory, which the allocator does not count.
+        let map = loaded.map().expect("loaded").bytes();
 
-            let before = ALLOCATOR.current_usage();
-            let producer_ids = Arc::new(Counter(AtomicI64::new(1)));
-            let leadership = Leadership { idle_values, ..Leadership::new(0) };
-            let shard = Shard::new(Arc::clone(&log), loaded, leadership, producer_ids, 1).expect("a shard");
-            let allocated = ALLOCATOR.current_usage().saturating_sub(before);
-            let bytes = match idle_values {
-                IdleValues::InLog => allocated + map,
-                // The limit excludes the ids themselves.
-                IdleValues::Decoded => allocated - ID_BYTES * ids,
-            };
-            println!("{ids} ids, {idle_values:?}: {} bytes each", bytes / ids);
-            assert!(bytes <= limit * ids && bytes >= 8 * ids, "{ids} ids, {idle_values:?}: {bytes} bytes");
-            assert!(shard.describe(transactional_id(ids / 2).as_bytes()).expect("the leader").is_some());
-        }
+        let before = ALLOCATOR.current_usage();
+        let producer_ids = Arc::new(Counter(AtomicI64::new(1)));
+        let leadership = Leadership::new(0);
+        let shard = Shard::new(Arc::clone(&log), loaded, leadership, producer_ids, 1).expect("a shard");
+        let bytes = ALLOCATOR.current_usage().saturating_sub(before) + map;
+        println!("{ids} ids: {} bytes each", bytes / ids);
+        assert!((8 * ids..=32 * ids).contains(&bytes), "{ids} ids: {bytes} bytes");
+        assert!(shard.describe(transactional_id(ids / 2).as_bytes()).expect("the leader").is_some());
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use redrive::batch::NewRecord;
 use redrive::durability::{Durability, GroupCommit};
+use redrive::internals::SteppedCoordinator;
 use redrive::store::{Broker, Partition, Producer, Record, Store, StoreError, Topic, TopicConfig, block_on};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive_tests::scale::scratch_dir;
@@ -96,7 +97,7 @@ fn a_newer_producer_fences_and_an_idle_one_survives_expiration() -> Outcome {
     let expire = || {
         eventually(|| {
             clock.advance(8 * DAY_MS);
-            store.broker().coordinator().run_maintenance();
+            SteppedCoordinator::of(&store.broker()).run_maintenance();
             block_on(store.broker().describe_transaction(b"p")).is_err()
         });
     };

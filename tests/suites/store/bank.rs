@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use redrive::coordinator::TransactionVersion::V2;
+use redrive::internals::SteppedCoordinator;
 use redrive::store::{Producer, Store, StoreError, StoreOptions, Topic, TopicConfig, block_on};
 use redrive::testing::ManualClock;
 
@@ -101,8 +102,8 @@ impl Bank {
             result?;
 
             self.clock.advance(20);
-            broker.coordinator().run_maintenance();
-            broker.coordinator().maintain_standby();
+            SteppedCoordinator::of(&broker).run_maintenance();
+            SteppedCoordinator::of(&broker).maintain_standby();
         }
         Ok(())
     }
@@ -149,7 +150,7 @@ impl Bank {
 
         eventually(|| {
             self.clock.advance(1);
-            broker.coordinator().run_maintenance();
+            SteppedCoordinator::of(&broker).run_maintenance();
             let has_expired = block_on(broker.describe_transaction(b"forger-0")).is_err();
             has_crashed() || has_expired && is_compacted(&state) && is_compacted(&self.accounts)
         });

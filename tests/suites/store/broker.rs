@@ -8,6 +8,7 @@ use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::TransactionVersion::{V0, V2};
 use redrive::coordinator::{Clock, PartitionSet};
 use redrive::durability::Durability;
+use redrive::internals::SteppedCoordinator;
 use redrive::log::ReadUpTo;
 use redrive::producer_state::Isolation::ReadCommitted;
 use redrive::store::{Partition, Store, StoreError, TopicConfig, block_on};
@@ -167,7 +168,7 @@ fn a_producer_whose_renewal_times_out_is_fenced_only_by_a_rival() -> Outcome {
         clock.advance(8 * DAY_MS);
         replicating(&store, || {
             eventually(|| {
-                broker.coordinator().run_maintenance();
+                SteppedCoordinator::of(&broker).run_maintenance();
                 block_on(broker.describe_transaction(b"p")).is_err()
             })
         });
@@ -177,7 +178,7 @@ fn a_producer_whose_renewal_times_out_is_fenced_only_by_a_rival() -> Outcome {
         eventually(|| state.offsets().log_end_offset > end);
         // The renewal's record waits for the replicas for longer than `request.timeout.ms`.
         clock.advance(31_000);
-        broker.coordinator().poll();
+        SteppedCoordinator::of(&broker).poll();
 
         let mut rival = Box::pin(store.producer_async("p"));
         if has_rival {

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redrive::durability::Durability;
+use redrive::internals::SteppedCoordinator;
 use redrive::io::{FileSystem, Overlay};
 use redrive::log::CleanupPolicy;
 use redrive::log_dir::files::Uuid;
@@ -163,7 +164,7 @@ fn a_released_directory_keeps_everything_until_a_policy_is_set() -> Outcome {
         let state = store.get_topic(STATE).ok_or("no topic")?;
         let tick = || {
             clock.advance(30 * DAY_MS);
-            store.broker().coordinator().run_maintenance();
+            SteppedCoordinator::of(&store.broker()).run_maintenance();
         };
 
         // This topic shows that retention has run.

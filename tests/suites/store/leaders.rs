@@ -7,6 +7,7 @@ use std::task::Poll;
 use redrive::TransactionVersion::{V0, V2};
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::coordinator::{MarkerResponse, MarkerSender, PartitionLeader};
+use redrive::internals::StateManagerSteps;
 use redrive::{
     Broker, EndedTransaction, ListOffsetsParams, ListOffsetsPartition, Offset, Partition, PartitionSet,
     ProduceParams, ProducePartition, ProducerId, ProducerIdAndEpoch, Store, StoreError, StoreOptions, Table,

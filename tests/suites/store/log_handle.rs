@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord, TransactionMarker};
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
-use redrive::coordinator::Election;
+use redrive::internals::Election;
 use redrive::log::{LeaderRequest, Log, LogConfig, MarkerRequest};
 use redrive::log_dir::{LedLog, end_transactions};
 use redrive::testing::CrashStorage;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use redrive::batch::{BatchBuilder, BatchFrame, NewRecord};
+use redrive::internals::SteppedCoordinator;
 use redrive::transaction_log::TransactionState;
 use redrive::{Clock, CoordinatorError, Durability, Offset, ReadUpTo, StoreError, TopicConfig, block_on};
 
@@ -32,7 +33,7 @@ fn a_replaced_producer_stays_fenced_after_its_id_expires() -> Outcome {
 
     eventually(|| {
         clock.advance(8 * DAY_MS);
-        store.broker().coordinator().run_maintenance();
+        SteppedCoordinator::of(&store.broker()).run_maintenance();
         [b"p", b"q"].iter().all(|id| block_on(store.broker().describe_transaction(*id)).is_err())
     });
 
@@ -98,7 +99,7 @@ fn a_replicated_commit_that_times_out_is_aborted_and_its_producer_continues() ->
                     // This exceeds the transaction's timeout.
                     clock.advance(61_000);
                 }
-                broker.coordinator().run_maintenance();
+                SteppedCoordinator::of(&broker).run_maintenance();
             }
 
             let replicated = if has_marker { &partitions[..] } else { std::slice::from_ref(state) };
@@ -319,7 +320,7 @@ fn a_commit_that_times_out_and_then_finds_a_newer_producer_is_not_reported_as_un
         eventually(|| {
             // The request's deadline may be set only now, so one step would not be sure to pass it.
             clock.step_ms.fetch_add(1000, Ordering::SeqCst);
-            store.broker().coordinator().run_maintenance();
+            SteppedCoordinator::of(&store.broker()).run_maintenance();
             clock.has_stopped.load(Ordering::SeqCst)
         });
 

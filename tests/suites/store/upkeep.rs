@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
 use redrive::coordinator::CoordinatorError;
+use redrive::internals::SteppedCoordinator;
 use redrive::io::{EntryKind, Storage};
 use redrive::store::{Store, StoreError, StoreOptions, Topic, TopicConfig};
 use redrive::testing::CrashStorage;
@@ -187,7 +188,7 @@ fn a_large_batch_of_tombstones_is_restored_from_the_journal() -> Outcome {
     eventually(|| describe_first(&store).is_ok());
     later.advance(2 * DAY_MS);
     eventually(|| {
-        store.broker().coordinator().run_maintenance();
+        SteppedCoordinator::of(&store.broker()).run_maintenance();
         is_expired(&store)
     });
     kill(&disk, &store);

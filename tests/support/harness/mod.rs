@@ -10,6 +10,7 @@ pub mod answers;
 pub mod client;
 pub mod faults;
 pub mod hooked;
+pub mod local_markers;
 pub mod log;
 pub mod replay;
 pub mod stop_flag;

@@ -47,8 +47,6 @@ pub struct Election {
     pub partition_count: NonZero<u32>,
     /// Load options: the log directory, threads and memory budget.
     pub replay: Replay,
-    /// Among partitions with equally many waiting requests, the highest priority loads first.
-    pub priority: i32,
 }
 
 impl Election {
@@ -62,7 +60,7 @@ impl Election {
         let storage = log.storage();
         let directory = log.directory();
         let replay = Replay::open(storage, [directory.parent().unwrap_or(&directory)])?.limits(log.limits());
-        Ok(Self { log, leadership: Leadership::new(epoch), partition_count, replay, priority: 0 })
+        Ok(Self { log, leadership: Leadership::new(epoch), partition_count, replay })
     }
 }
 
@@ -246,10 +244,10 @@ impl LedPartition {
     }
 
     /// The partition's rank in the load queue, where the highest rank loads first. The order is fewest failures, most
-    /// requests, highest priority, then earliest election. Failures come first so that a failing partition cannot
+    /// requests, then earliest election. Failures come first so that a failing partition cannot
     /// starve the others.
     pub(super) fn rank(&self) -> impl Ord + use<> {
-        (Reverse(self.failures), self.requests, self.election.priority, Reverse(self.election_number))
+        (Reverse(self.failures), self.requests, Reverse(self.election_number))
     }
 
     /// The options with which the partition is loaded.

@@ -28,7 +28,6 @@ use std::sync::Arc;
 use super::id_offsets::IdOffsetsUpkeep;
 use super::loaded_log::LoadedLog;
 use super::schedule::CheckpointSchedule;
-use crate::coordinator::services::has_passed;
 use crate::coordinator::shard::Shard;
 use crate::error::Error;
 use crate::log::{Log, LogVersion};
@@ -45,11 +44,8 @@ const LEADER_STEP: Threshold<i64> = Threshold::new(1024, &[1, 8]);
 pub(super) const ANY_LAG: i64 = 1;
 /// The `until` of a load that reads to the end of the log.
 pub(super) const LOG_END: Option<Offset> = None;
-/// The backoff in [`maintain_standby`](crate::coordinator::TransactionCoordinator::maintain_standby) after a task
-/// fails.
-const RETRY_MS: i64 = 10_000;
 
-/// Settings for [`TransactionCoordinator::follow`](crate::coordinator::TransactionCoordinator::follow).
+/// Settings of the standby, which keeps a followed log's index current.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct StandbyConfig {
@@ -146,7 +142,7 @@ pub(super) struct IndexState {
     /// While this is set, loads use no checkpoint, because they would skip the corrupt batches that it covers.
     corruption: Option<FoundCorruption>,
     /// The failure of each task's last attempt, indexed by `StandbyTask`.
-    failures: [Option<TaskFailure>; 3],
+    failures: [Option<String>; 3],
     pub(super) schedule: CheckpointSchedule,
     bytes_replayed: u64,
     records_replayed: u64,
@@ -182,11 +178,6 @@ impl IndexState {
 struct FoundCorruption {
     /// The log's version when the task started.
     version: LogVersion,
-    reason: String,
-}
-
-struct TaskFailure {
-    failed_ms: i64,
     reason: String,
 }
 
@@ -235,7 +226,7 @@ impl FollowedLog {
             index_bytes: index.as_ref().and_then(|index| index.outcome.map()).map_or(0, |map| map.bytes()),
             bytes_replayed: state.bytes_replayed,
             records_replayed: state.records_replayed,
-            error: state.failures.iter().flatten().next().map(|failure| failure.reason.clone()),
+            error: state.failures.iter().flatten().next().cloned(),
         }
     }
 
@@ -379,19 +370,10 @@ impl FollowedLog {
 
     // ---- background tasks ----
 
-    /// Whether a task has failed less than `RETRY_MS` ago, so that `maintain_standby` does not run it yet.
-    pub(crate) fn is_backing_off(&self, task: StandbyTask, now_ms: i64) -> bool {
-        let state = self.state.lock();
-        state.failures[task as usize]
-            .as_ref()
-            .is_some_and(|failure| !has_passed(failure.failed_ms, RETRY_MS, now_ms))
-    }
-
     /// Runs a task and records its result. If it finds the log corrupt, the index is discarded.
     pub(crate) fn attempt(
         &self,
         task: StandbyTask,
-        now_ms: i64,
         run: impl FnOnce() -> Result<Attempt, Error>,
     ) -> Result<Attempt, Error> {
         // A closed or failed log is followed again once it is reopened.
@@ -411,8 +393,7 @@ impl FollowedLog {
             Err(Error::Cancelled) => Ok(Attempt::Done),
             result => result,
         };
-        self.state.lock().failures[task as usize] =
-            result.as_ref().err().map(|error| TaskFailure { failed_ms: now_ms, reason: error.to_string() });
+        self.state.lock().failures[task as usize] = result.as_ref().err().map(Error::to_string);
 
         if let Err(error @ Error::Corrupt(_)) = &result {
             let _loading = self.loading.lock();
@@ -447,11 +428,10 @@ impl FollowedLog {
         let attempt = self.advance(step)?;
 
         let Some((shard, index)) = shard.zip(self.index()) else { return Ok(attempt) };
-        let Some(shard_index_end) = shard.loaded_to() else { return Ok(attempt) };
         // Renewing the shard visits every id that it has decoded in memory. To spread that cost, wait until the index
         // has advanced by a number of offsets in proportion to those ids.
         let growth_min = LEADER_STEP.get().max(shard.decoded() as i64 / 4);
-        let has_grown = index.end().0 - shard_index_end.0 >= growth_min;
+        let has_grown = index.end().0 - shard.loaded_to().0 >= growth_min;
         let needs_renewal = has_grown || self.state.lock().is_rebuilt;
         if !needs_renewal {
             return Ok(attempt);

@@ -233,7 +233,7 @@ impl HeldRequest {
 
     /// Registers a callback, replacing any earlier one. The callback runs immediately if the result is available. If
     /// not, it runs on the thread that finishes the load or calls
-    /// [`answer_overdue`](super::TransactionStateManager::answer_overdue), where it delays the callbacks of other
+    /// `answer_overdue`, where it delays the callbacks of other
     /// requests. The callback may use the manager.
     pub fn on_answer(
         &mut self,
@@ -264,7 +264,7 @@ impl HeldRequest {
 impl Future for HeldRequest {
     type Output = Result<Arc<Shard>, CoordinatorError>;
 
-    /// The future times out only if [`answer_overdue`](super::TransactionStateManager::answer_overdue) is called
+    /// The future times out only if `answer_overdue` is called
     /// regularly.
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         match &self.0 {

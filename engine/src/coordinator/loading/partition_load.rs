@@ -12,26 +12,16 @@ use super::election::{LedPartition, LoadState};
 use super::followed_log::{ANY_LAG, FollowedLog};
 use super::loaded_log::{LoadedLog, has_only_grown};
 use super::state_manager::{LedPartitions, TransactionStateManager};
-use crate::coordinator::shard::{IdleValues, Leadership, Shard, TakeOvers};
+use crate::coordinator::shard::{Leadership, Shard, TakeOvers};
 use crate::coordinator::state_machine::CoordinatorError;
 use crate::error::{Error, Reason};
 use crate::log::Log;
 use crate::replay::{Cancel, Observer, Progress, Replay};
 
 impl TransactionStateManager {
-    /// Claims the next load. The order is fewest failures, most requests since the election, highest priority, then
-    /// earliest election. If no load is due, resumes the served partitions' unfinished transactions and returns `None`.
-    pub fn next_load(&self, now_ms: i64) -> Option<PartitionLoad<'_>> {
-        let load = self.claim_without_resuming(now_ms);
-        if load.is_none() {
-            // A finished load does not resume transactions while another load is queued, and leaves that to the queued
-            // load. That load may have been cancelled since, so resume them here.
-            self.resume_transactions(now_ms, &mut |_, _| {});
-        }
-        load
-    }
-
-    /// Like `next_load`, but does not [resume](Self::resume_transactions) unfinished transactions.
+    /// Claims the next load. The order is fewest failures, most requests since the election, then the
+    /// earliest election. The caller must then [resume](Self::resume_transactions) the unfinished transactions, even if
+    /// no load was due: a finished load leaves that to a queued one, which may have been cancelled since.
     pub(crate) fn claim_without_resuming(&self, now_ms: i64) -> Option<PartitionLoad<'_>> {
         let mut partitions = self.partitions.lock();
         let due = partitions.all().filter(|partition| partition.is_due(now_ms));
@@ -105,12 +95,8 @@ impl TransactionStateManager {
     ///
     /// # Errors
     /// Any load error. The partition is still served.
-    pub fn renew(&self, partition: i32, now_ms: i64) -> Result<bool, Error> {
-        // Only a shard that reads its idle ids from the log has a map to renew.
-        let renewable = |led: &mut LedPartition| {
-            let shard = led.shard().ok()?;
-            (shard.leadership().idle_values == IdleValues::InLog).then(|| (shard, led.replay()))
-        };
+    pub(crate) fn renew(&self, partition: i32, now_ms: i64) -> Result<bool, Error> {
+        let renewable = |led: &mut LedPartition| Some((led.shard().ok()?, led.replay()));
         let Some((shard, replay)) = self.partitions.lock().partition(partition).and_then(renewable) else {
             return Ok(false);
         };

@@ -22,34 +22,17 @@ use crate::machine::sync::Mutex;
 use crate::transaction_log::partition_for;
 use crate::types::Offset;
 
-/// Tracks the `__transaction_state` partitions of a coordinator. A partition is served only when it is completely
-/// loaded.
+/// The `__transaction_state` partitions that a store leads, and the state of their loads. A partition is served only
+/// when it is completely loaded.
 ///
 /// ```text
-/// become_leader → queued → next_load → run → served → resign
-///                   ↑                   └ refused ┐
-///                   └─────────────────────────────┘
+/// election → queued → loading → served → resignation
+///              ↑         └ refused ┐
+///              └───────────────────┘
 /// ```
 ///
-/// The manager has no threads. After each [`become_leader`](Self::become_leader), run a load on any thread. Also run a
-/// timer that retries failed loads and times out held requests:
-///
-/// ```
-/// # use redrive::coordinator::TransactionStateManager;
-/// fn load(manager: &TransactionStateManager, now_ms: i64) {
-///     if let Some(load) = manager.next_load(now_ms) {
-///         let partition = load.partition();
-///         if let Err(error) = load.run() {
-///             eprintln!("partition {partition} is not served: {error}");
-///         }
-///     }
-/// }
-///
-/// fn tick(manager: &TransactionStateManager, now_ms: i64) {
-///     manager.answer_overdue(now_ms);
-///     load(manager, now_ms);
-/// }
-/// ```
+/// The next partition to load is the one with the fewest failed loads, then the one with the most requests since its
+/// election, and then the one that was elected first. A load that fails with a transient error is retried with a backoff.
 pub struct TransactionStateManager {
     partition_count: NonZero<u32>,
     pub(super) producer_ids: Arc<dyn ProducerIds>,
@@ -134,7 +117,7 @@ impl fmt::Debug for TransactionStateManager {
 impl TransactionStateManager {
     /// Creates a manager that leads no partitions. `partition_count` is the number of partitions of
     /// `__transaction_state`.
-    pub fn new(
+    pub(crate) fn new(
         partition_count: NonZero<u32>,
         producer_ids: Arc<dyn ProducerIds>,
         config: StateManagerConfig,
@@ -157,12 +140,12 @@ impl TransactionStateManager {
     /// are held or get a retriable error.
     ///
     /// Returns `false` if this or a newer epoch is already known. The same epoch is accepted again if the load failed,
-    /// or the log was reopened or [truncated](crate::coordinator::Truncated::MustLoad).
+    /// or the log was reopened or [truncated](crate::coordinator::shard::Truncated::MustLoad).
     ///
     /// # Errors
     /// [`Error::NoPartitions`] if the partition number is out of range. [`Error::Config`] if the topic's partition
     /// count differs from the manager's, which would route ids to the wrong partitions.
-    pub fn become_leader(&self, election: Election) -> Result<bool, Error> {
+    pub(crate) fn become_leader(&self, election: Election) -> Result<bool, Error> {
         let topic_partition = election.log.topic_partition().clone();
         let number = topic_partition.partition;
         let count = election.partition_count;
@@ -209,7 +192,7 @@ impl TransactionStateManager {
 
     /// Resigns from a partition that another broker leads from `epoch`, or that was deleted (`None`). A resignation
     /// that arrives after a newer election is ignored (KAFKA-18137).
-    pub fn resign(&self, partition: i32, epoch: Option<i32>) {
+    pub(crate) fn resign(&self, partition: i32, epoch: Option<i32>) {
         let mut partitions = self.partitions.lock();
         let Some(led) = partitions.led.get(&partition) else { return };
         let is_stale = epoch.is_some_and(|epoch| epoch <= led.election.leadership.epoch);
@@ -234,14 +217,14 @@ impl TransactionStateManager {
     }
 
     /// Resigns from all partitions and cancels their loads.
-    pub fn shut_down(&self) {
+    pub(crate) fn shut_down(&self) {
         let led: Vec<i32> = self.partitions.lock().led.keys().copied().collect();
         led.into_iter().for_each(|partition| self.resign(partition, None));
     }
 
     /// Declares that [`become_leader`](Self::become_leader) has been called for every partition that this broker leads
     /// at startup.
-    pub fn elections_known(&self) {
+    pub(crate) fn elections_known(&self) {
         self.partitions.lock().has_startup_elections = true;
     }
 
@@ -287,13 +270,13 @@ impl TransactionStateManager {
     /// # Errors
     /// InvalidRequest without an id; NotCoordinator; CoordinatorLoadInProgress; CoordinatorNotAvailable if the load
     /// failed.
-    pub fn shard(&self, id: Option<&[u8]>) -> Result<Arc<Shard>, CoordinatorError> {
+    pub(crate) fn shard(&self, id: Option<&[u8]>) -> Result<Arc<Shard>, CoordinatorError> {
         let partition = partition_for(transactional_id(id)?, self.partition_count);
         self.partitions.lock().shard_for_request(partition)
     }
 
     /// Like [`shard`](Self::shard), but holds the request while the partition loads.
-    pub fn hold(&self, id: Option<&[u8]>, now_ms: i64) -> HeldRequest {
+    pub(crate) fn hold(&self, id: Option<&[u8]>, now_ms: i64) -> HeldRequest {
         let partition = match transactional_id(id) {
             Ok(id) => partition_for(id, self.partition_count),
             Err(error) => return HeldRequest::answered(Err(error)),
@@ -324,8 +307,8 @@ impl TransactionStateManager {
         Arrival { epoch, acknowledged_to, until, _pin }
     }
 
-    /// Fails timed-out held requests with CoordinatorLoadInProgress. Call it about ten times a second.
-    pub fn answer_overdue(&self, now_ms: i64) {
+    /// Fails timed-out held requests with CoordinatorLoadInProgress.
+    pub(crate) fn answer_overdue(&self, now_ms: i64) {
         self.hold_queue.release_overdue(now_ms).deliver(&Err(CoordinatorError::CoordinatorLoadInProgress));
     }
 
@@ -341,7 +324,7 @@ impl TransactionStateManager {
 
     // ---- status ----
 
-    /// Returns whether a partition is loading or [`elections_known`](Self::elections_known) has not been called.
+    /// Returns whether a partition is loading, or the store is still starting.
     /// ListTransactions then fails with CoordinatorLoadInProgress.
     pub fn is_loading(&self) -> bool {
         let partitions = self.partitions.lock();
@@ -349,7 +332,7 @@ impl TransactionStateManager {
     }
 
     /// Returns the shard or error of every partition that this broker leads.
-    pub fn partitions(&self) -> BTreeMap<i32, Result<Arc<Shard>, CoordinatorError>> {
+    pub(crate) fn partitions(&self) -> BTreeMap<i32, Result<Arc<Shard>, CoordinatorError>> {
         self.partitions
             .lock()
             .led
@@ -359,7 +342,7 @@ impl TransactionStateManager {
     }
 
     /// The partitions that are served, by number.
-    pub fn served(&self) -> BTreeMap<i32, Arc<Shard>> {
+    pub(crate) fn served(&self) -> BTreeMap<i32, Arc<Shard>> {
         let shard = |(number, partition): (&i32, &LedPartition)| match &partition.state {
             LoadState::Served(shard) => Some((*number, Arc::clone(shard))),
             _ => None,
@@ -367,8 +350,7 @@ impl TransactionStateManager {
         self.partitions.lock().led.iter().filter_map(shard).cold_collect()
     }
 
-    /// Returns the partitions whose load or log has failed, with the reasons. Reopen a failed log and pass it to
-    /// [`become_leader`](Self::become_leader).
+    /// Returns the partitions whose load or log has failed, with the reasons.
     pub fn refused(&self) -> BTreeMap<i32, String> {
         let partitions = self.partitions.lock();
         let refused = partitions.led.iter().filter_map(|(number, led)| Some((*number, led.refusal()?)));

@@ -18,7 +18,7 @@ use super::backlog::{Backlog, MarkedTransaction, Markers, Rejection};
 use super::sender::{
     Answers, Codes, MarkerRequestId, MarkerResponse, MarkerSender, Ownership, PartitionLeader,
 };
-use crate::coordinator::notify::Notify;
+use crate::coordinator::services::Notify;
 use crate::coordinator::services::catch_panic;
 use crate::coordinator::shard::{DecidedTransaction, Shard};
 use crate::coordinator::state_machine::PartitionSet;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-use crate::coordinator::notify::Notify;
+use crate::coordinator::services::Notify;
 use crate::log_dir::EndedTransaction;
 use crate::machine::sync::SegQueue;
 use crate::types::TopicPartition;
@@ -116,6 +116,6 @@ pub(super) struct Answers {
 impl Answers {
     fn push(&self, request: MarkerRequestId, codes: Codes) {
         self.new.push((request, codes));
-        self.wake.notify();
+        (self.wake)();
     }
 }

@@ -33,7 +33,7 @@ pub enum Truncated {
     /// No acknowledged record was removed. The shard keeps serving.
     Goes,
     /// An acknowledged or loaded record was removed, and the shard has resigned. Repeat the
-    /// [election](crate::coordinator::TransactionStateManager::become_leader) to reload the partition.
+    /// election to reload the partition.
     MustLoad,
 }
 

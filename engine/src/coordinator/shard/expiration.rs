@@ -102,24 +102,20 @@ impl Shard {
     /// # Errors
     /// Read and append errors. The affected ids remain for the next call. A rejected batch does not stop the others.
     pub fn remove_expired(&self, now_ms: i64) -> Result<usize, AppendError> {
-        self.remove_expired_with(now_ms, &|| {}).map(|expired| expired.count)
+        self.expire_ids(now_ms).map(|expired| expired.count)
     }
 
-    /// Like `remove_expired`, and regularly calls `interrupt` with no lock held.
-    pub(crate) fn remove_expired_with(
-        &self,
-        now_ms: i64,
-        interrupt: &dyn Fn(),
-    ) -> Result<Expired, AppendError> {
+    /// Like `remove_expired`, and also returns when the next id may expire.
+    pub(crate) fn expire_ids(&self, now_ms: i64) -> Result<Expired, AppendError> {
         // This lock keeps a standby, which updates an index of the log in the background, from replacing the map.
         let _scanning = self.scanning.read_recursive();
         let mut progress = ExpirationProgress::default();
 
-        let flow = self.expire_decoded_ids(&mut progress, now_ms, interrupt)?;
+        let flow = self.expire_decoded_ids(&mut progress, now_ms)?;
         if flow.is_break() {
             return progress.interrupted(now_ms);
         }
-        self.expire_loaded_ids(progress, now_ms, interrupt)
+        self.expire_loaded_ids(progress, now_ms)
     }
 
     /// Expires the decoded ids, a chunk at a time. Breaks if it gave up waiting for replication.
@@ -127,13 +123,11 @@ impl Shard {
         &self,
         progress: &mut ExpirationProgress,
         now_ms: i64,
-        interrupt: &dyn Fn(),
     ) -> Result<ControlFlow<()>, AppendError> {
         let expiration_ms = self.leadership.config.transactional_id_expiration_ms;
         for (inner, slots) in self.chunks() {
-            // `chunks` has taken the lock, but it must not be held during the interruption or the wait.
+            // `chunks` has taken the lock, but it must not be held during the wait.
             drop(inner);
-            interrupt();
             if !self.wait_for_replication() {
                 return Ok(ControlFlow::Break(()));
             }
@@ -159,25 +153,20 @@ impl Shard {
         &self,
         mut progress: ExpirationProgress,
         now_ms: i64,
-        interrupt: &dyn Fn(),
     ) -> Result<Expired, AppendError> {
         let expiration_ms = self.leadership.config.transactional_id_expiration_ms;
         let inner = self.inner.lock();
-        let loaded = inner.ids.loaded().cloned();
+        let loaded = Arc::clone(inner.ids.loaded());
         let hasher = inner.ids.hasher().clone();
         drop(inner);
-        let Some(loaded) = loaded else { return progress.result() };
         if self.has_resigned() {
             return progress.result();
         }
 
         let mut idle = Vec::new();
         for (number, entry) in loaded.map().into_iter().flat_map(|map| map.iter()).enumerate() {
-            if number.is_multiple_of(ENTRIES_PER_CHUNK.get()) {
-                interrupt();
-                if self.has_resigned() {
-                    return progress.result();
-                }
+            if number.is_multiple_of(ENTRIES_PER_CHUNK.get()) && self.has_resigned() {
+                return progress.result();
             }
             self.yield_to_requests();
             let entry = entry?;

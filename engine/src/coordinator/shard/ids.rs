@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
-use std::path::Path;
 use std::sync::Arc;
 
 use hashbrown::HashTable;
@@ -31,8 +30,7 @@ pub(super) struct DecodedId {
 
 /// The ids of a partition. Active ids are decoded; the others are read from the log through the loaded map.
 pub(super) struct TransactionalIds {
-    /// The loaded map, or `None` if every id is decoded.
-    loaded: Option<LoadedIdMap>,
+    loaded: LoadedIdMap,
     hasher: SlotHasher,
     /// Finds the slot of a decoded id.
     slots: HashTable<HashedSlot>,
@@ -77,7 +75,7 @@ impl SlotHasher {
 pub(super) enum IdStatus {
     /// The id is in this slot.
     Decoded(usize),
-    /// The id was deleted, or there is no loaded map that could have it.
+    /// The id was deleted.
     Absent,
     /// Only the loaded map can tell whether the id exists.
     AskMap(LookUp),
@@ -103,7 +101,7 @@ impl TransactionalIds {
     pub(super) fn new(loaded: Arc<ReplayedPartition>, loaded_to: Offset) -> Self {
         let has_digests = false;
         Self {
-            loaded: Some(LoadedIdMap { partition: loaded, end: loaded_to }),
+            loaded: LoadedIdMap { partition: loaded, end: loaded_to },
             hasher: SlotHasher(Arc::new(IdHasher::new(has_digests, CpuKind::detect()))),
             slots: HashTable::new(),
             by_slot: Vec::new(),
@@ -115,38 +113,19 @@ impl TransactionalIds {
         }
     }
 
-    /// Decodes every id and releases the loaded map.
-    pub(super) fn decode_all(&mut self) -> Result<(), Error> {
-        let Some(loaded) = self.loaded.take() else { return Ok(()) };
-        let Some(map) = loaded.partition.map() else { return Ok(()) };
-        let len = map.len()?;
-        self.by_slot.reserve_exact(len);
-        self.slots.reserve(len, |entry| spread(entry.hash));
-        for entry in map.iter() {
-            let entry = entry?;
-            let is_decoded = matches!(self.find(entry.stored_id()), IdStatus::Decoded(_));
-            if !is_decoded && !self.removed.contains_key(&*canonical(entry.stored_id())) {
-                self.load(&entry)?;
-            }
-        }
-        self.removed = BTreeMap::new();
-        Ok(())
-    }
-
-    /// Returns the loaded map, unless all ids are decoded.
-    pub(super) fn loaded(&self) -> Option<&Arc<ReplayedPartition>> {
-        self.loaded.as_ref().map(|loaded| &loaded.partition)
+    pub(super) fn loaded(&self) -> &Arc<ReplayedPartition> {
+        &self.loaded.partition
     }
 
     /// Returns the offset after the last record of the loaded map.
-    pub(super) fn loaded_to(&self) -> Option<Offset> {
-        self.loaded.as_ref().map(|loaded| loaded.end)
+    pub(super) fn loaded_to(&self) -> Offset {
+        self.loaded.end
     }
 
     /// Returns whether `loaded` is the current map. An older map may be stale even for an id that is not decoded,
     /// because the id may have changed and then been evicted.
     pub(super) fn is_newest(&self, loaded: &Arc<ReplayedPartition>) -> bool {
-        self.loaded().is_some_and(|newest| Arc::ptr_eq(newest, loaded))
+        Arc::ptr_eq(self.loaded(), loaded)
     }
 
     /// Finds an id among those that were decoded or deleted since the load.
@@ -155,12 +134,10 @@ impl TransactionalIds {
         if let Some(slot) = self.slot(id) {
             return IdStatus::Decoded(slot);
         }
-        match &self.loaded {
-            Some(loaded) if !self.removed.contains_key(id) => {
-                IdStatus::AskMap(LookUp(Arc::clone(&loaded.partition)))
-            }
-            _ => IdStatus::Absent,
+        if self.removed.contains_key(id) {
+            return IdStatus::Absent;
         }
+        IdStatus::AskMap(LookUp(Arc::clone(self.loaded())))
     }
 
     /// Returns whether the lookup used the current map.
@@ -241,7 +218,7 @@ impl TransactionalIds {
     /// # Errors
     /// [`Error::Corrupt`] for a value that cannot be decoded.
     pub(super) fn load(&mut self, entry: &TransactionEntry) -> Result<usize, Error> {
-        let metadata = entry.decode(self.loaded().map_or(Path::new(""), |loaded| &loaded.directory))?;
+        let metadata = entry.decode(&self.loaded().directory)?;
         let is_last_epoch_previous = self.last_epochs.contains(entry.offset());
         let transaction = TransactionStateMachine::restore(&metadata, is_last_epoch_previous);
         Ok(self.set(entry.stored_id(), transaction, entry.offset()))
@@ -253,10 +230,7 @@ impl TransactionalIds {
         if let Some(slot) = self.slot(&id) {
             self.evict_one(slot);
         }
-        if self.loaded.is_some() {
-            let id = Arc::<[u8]>::from(&*id);
-            self.removed.insert(id, tombstone);
-        }
+        self.removed.insert(Arc::from(&*id), tombstone);
     }
 
     /// Drops the decoded state of an id.
@@ -299,16 +273,18 @@ impl TransactionalIds {
         loaded: Arc<ReplayedPartition>,
         loaded_to: Offset,
     ) -> Option<Arc<ReplayedPartition>> {
-        let current = self.loaded.as_mut().filter(|current| current.end <= loaded_to)?;
+        if loaded_to < self.loaded.end {
+            return None;
+        }
         self.expired.prune(loaded_to);
-        let old = std::mem::replace(current, LoadedIdMap { partition: loaded, end: loaded_to });
+        let old = std::mem::replace(&mut self.loaded, LoadedIdMap { partition: loaded, end: loaded_to });
         Some(old.partition)
     }
 
     /// Checks up to `count_max` deleted ids and drops those whose tombstone the map includes. Returns whether more may
     /// remain.
     pub(super) fn prune_removed(&mut self, count_max: usize) -> bool {
-        let Some(loaded_to) = self.loaded_to() else { return false };
+        let loaded_to = self.loaded_to();
         let after = self.pruned_to.take().map_or(Bound::Unbounded, Bound::Excluded);
 
         let next_ids = self.removed.range((after, Bound::Unbounded)).take(count_max);

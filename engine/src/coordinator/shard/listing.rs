@@ -129,8 +129,8 @@ impl Shard {
         let mut scan_guard = None;
         loop {
             rows.truncate(earlier_row_count);
-            let loaded = self.inner.lock().ids.loaded().cloned();
-            self.list_loaded(loaded.as_deref(), selection, rows)?;
+            let loaded = Arc::clone(self.inner.lock().ids.loaded());
+            self.list_loaded(&loaded, selection, rows)?;
             for (inner, slots) in self.chunks() {
                 for decoded in slots.filter_map(|slot| inner.ids.get(slot)) {
                     selection.add(decoded, rows);
@@ -142,8 +142,7 @@ impl Shard {
                 return Err(CoordinatorError::NotCoordinator);
             }
             // If the map was replaced during the listing, an id may have been evicted to the new map and missed. Retry.
-            let is_map_replaced = loaded.is_some_and(|loaded| !inner.ids.is_newest(&loaded));
-            if !is_map_replaced {
+            if inner.ids.is_newest(&loaded) {
                 return Ok(());
             }
             drop(inner);
@@ -156,11 +155,11 @@ impl Shard {
     /// Lists the ids of the loaded map in their current state.
     fn list_loaded(
         &self,
-        loaded: Option<&ReplayedPartition>,
+        loaded: &ReplayedPartition,
         selection: &Selection<'_>,
         rows: &mut Vec<ListedTransaction>,
     ) -> Result<(), CoordinatorError> {
-        let Some(map) = loaded.and_then(ReplayedPartition::map) else { return Ok(()) };
+        let Some(map) = loaded.map() else { return Ok(()) };
         // Filter by the stored records. An id that has changed since the load may be filtered out by mistake here, but
         // such an id is decoded, so `list` finds it among the decoded ids.
         let threads = 1;

@@ -98,7 +98,7 @@ impl Shard {
                 // A shard that has stopped serving has nothing left to resume.
                 return true;
             }
-            if inner.ids.loaded_to() != Some(prepared.end) {
+            if inner.ids.loaded_to() != prepared.end {
                 return false;
             }
 
@@ -117,7 +117,7 @@ impl Shard {
     pub(super) fn resume_loaded(&self, is_wanted: fn(TransactionState) -> bool) -> Result<(), Error> {
         // This lock keeps a standby from replacing the map during the scan.
         let _scanning = self.scanning.read_recursive();
-        let Some(loaded) = self.inner.lock().ids.loaded().cloned() else { return Ok(()) };
+        let loaded = Arc::clone(self.inner.lock().ids.loaded());
         let Some(map) = loaded.map() else { return Ok(()) };
 
         let mut entries = map.entries(is_wanted);

@@ -41,4 +41,4 @@ pub(crate) use ordered::OrderedTransaction;
 pub(super) use prepared::PreparedTransactions;
 pub use replies::{Answer, PendingAnswer, Reply};
 pub(crate) use shard::Change;
-pub use shard::{IdleValues, Leadership, Shard};
+pub use shard::{Leadership, Shard};

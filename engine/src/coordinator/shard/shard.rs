@@ -19,8 +19,8 @@ use super::expired::BatchKey;
 use super::ids::{DecodedId, IdStatus, TransactionalIds};
 use super::prepared::PreparedTransactions;
 use super::replies::{Replies, Reply};
-use crate::coordinator::notify::Notify;
 use crate::coordinator::producer_ids::ProducerIds;
+use crate::coordinator::services::Notify;
 use crate::coordinator::state_machine::{
     AppendFailure, Completion, CoordinatorConfig, CoordinatorError, Expiry, InitProducerId,
     InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine,
@@ -35,16 +35,6 @@ use crate::threshold::Threshold;
 use crate::transaction_log::STRING_BYTES_MAX;
 use crate::transaction_log::TransactionState::Dead;
 use crate::types::{Offset, ProducerId};
-
-/// Where the values of idle ids are kept.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum IdleValues {
-    /// In the log. An id needs at most 24 bytes of memory in a large map, and its first request may wait for a read.
-    #[default]
-    InLog,
-    /// Decoded in memory. An id needs about 145 bytes plus its length, and no request waits for a read.
-    Decoded,
-}
 
 /// An id stays decoded for at least this long after a change.
 const ACTIVE_MS: i64 = 1000;
@@ -72,16 +62,13 @@ pub struct Leadership {
     pub transaction_version: TransactionVersion,
     /// The coordinator's settings.
     pub config: CoordinatorConfig,
-    /// The trade-off between memory and first-request latency.
-    pub idle_values: IdleValues,
 }
 
 impl Leadership {
     /// Uses the latest transaction version and Kafka's defaults.
     pub fn new(epoch: i32) -> Self {
         let config = CoordinatorConfig::default();
-        let idle_values = IdleValues::default();
-        Self { epoch, transaction_version: TransactionVersion::V2, config, idle_values }
+        Self { epoch, transaction_version: TransactionVersion::V2, config }
     }
 }
 
@@ -96,7 +83,8 @@ impl Leadership {
 /// to write them. Once the high watermark passes a record, [`acknowledge`](Self::acknowledge) makes the change visible
 /// and responds.
 ///
-/// [`IdleValues`] controls memory use.
+/// The value of an idle id stays in the log. Such an id needs at most 24 bytes of memory in a large map, and its first
+/// request may wait for a read.
 pub struct Shard {
     pub(super) log: Arc<Log>,
     pub(super) leadership: Leadership,
@@ -208,7 +196,7 @@ impl Shard {
     /// here. The log may be compacted afterwards: the loaded segments stay pinned, and use disk space until
     /// [`renew`](Self::renew).
     ///
-    /// Cost: one read per open or prepared transaction and per appended record, or per id with [`IdleValues::Decoded`].
+    /// Cost: one read per open or prepared transaction and per appended record.
     ///
     /// # Errors
     /// [`Error::NotLoaded`]; [`Error::Changed`] if the log was truncated since; any read error.
@@ -249,9 +237,6 @@ impl Shard {
                 Some(metadata) => _ = ids.set(id, TransactionStateMachine::from(&metadata), offset),
                 None => ids.remove(id, offset),
             })?;
-        }
-        if leadership.idle_values == IdleValues::Decoded {
-            ids.decode_all()?;
         }
 
         let inner = ShardState {
@@ -390,13 +375,13 @@ impl Shard {
 
     pub(super) fn notify(&self) {
         if let Some(wake) = self.wake.get() {
-            wake.notify();
+            wake();
         }
     }
 
     pub(super) fn notify_when_done(&self, ticket: Ticket) {
         if let Some(wake) = self.wake.get().cloned() {
-            ticket.on_done(move |_| wake.notify());
+            ticket.on_done(move |_| wake());
         }
     }
 
@@ -661,7 +646,7 @@ impl Shard {
 
     /// Returns the memory used by the map of idle ids, in bytes. [Decoded](Self::decoded) ids are not included.
     pub fn map_bytes(&self) -> usize {
-        self.inner.lock().ids.loaded().and_then(|loaded| loaded.map()).map_or(0, |map| map.bytes())
+        self.inner.lock().ids.loaded().map().map_or(0, |map| map.bytes())
     }
 
     /// Returns the number of ids deleted since the last load or [`renew`](Self::renew). They use memory until the next
@@ -675,10 +660,10 @@ impl Shard {
     /// store holds a request for it. Retried requests need some state that records do not store; it is kept for at least
     /// `transaction.max.timeout.ms`.
     ///
-    /// Returns `false` with [`IdleValues::Decoded`], or while some of the loaded records are unacknowledged.
+    /// Returns `false` while some of the loaded records are unacknowledged.
     pub fn renew(&self, loaded: &Arc<ReplayedPartition>, now_ms: i64) -> bool {
         let Some(stats) = loaded.stats() else { return false };
-        if self.leadership.idle_values != IdleValues::InLog || !self.has_acknowledged(loaded) {
+        if !self.has_acknowledged(loaded) {
             return false;
         }
         // Pin the segments that the map points into, so that it can still read them after a compaction.
@@ -721,8 +706,8 @@ impl Shard {
         true
     }
 
-    /// The offset after the last record of the map of idle ids, if there is one.
-    pub(crate) fn loaded_to(&self) -> Option<Offset> {
+    /// The offset after the last record of the map of idle ids.
+    pub(crate) fn loaded_to(&self) -> Offset {
         self.inner.lock().ids.loaded_to()
     }
 

@@ -10,12 +10,12 @@ use std::sync::atomic::Ordering;
 
 use super::markers::write_markers;
 use crate::coordinator::markers::MarkerHost;
+use crate::coordinator::services::catch_panic;
 use crate::coordinator::{
     CoordinatorObserver, MarkerResponse, MarkerSender, Owner, PartitionLeader, ProducerIdFile, ProducerIds,
-    Services,
+    Services, Shard,
 };
 use crate::error::Error;
-use crate::log::Log;
 use crate::log_dir::EndedTransaction;
 use crate::scheduler::Due;
 use crate::store::config::options::StoreOptions;
@@ -134,15 +134,18 @@ pub(crate) fn owner(catalog: Arc<Catalog>) -> Owner {
 
     // After the coordinator appends, the high watermark must rise. Leave that to the store's `Partition`, because only
     // it knows whether it has become a follower that is truncating the log.
-    let appended = Box::new(move |log: &Log| {
+    let appended = Box::new(move |shard: &Shard| {
+        let log = shard.log();
         let has_work = log.high_watermark() < log.log_end_offset() || log.is_poisoned();
         if has_work
             && let Ok(partition) = catalog.partition(TRANSACTION_STATE_TOPIC, log.topic_partition().partition)
         {
             // Call the user's `on_append`. Then raise the high watermark, or stop the store if the log is poisoned.
-            partition.call_on_append();
-            partition.wake_followers();
-            partition.advance();
+            catch_panic("on_append", || {
+                partition.call_on_append();
+                partition.wake_followers();
+                partition.advance();
+            });
         }
     });
     Owner { appended, serve, load, markers }

@@ -195,7 +195,6 @@ impl Partition {
     /// | `assign_leader_epoch` | [`become_leader`](Self::become_leader) |
     /// | `increment_log_start_offset` on an internal topic | [`Topic::compact`](crate::Topic::compact) |
     /// | `Cleaner::clean` on a topic that is not compacted | [`Topic::compact`](crate::Topic::compact), after changing the policy |
-    /// | `Election::new` | [`Broker::coordinator`](crate::Broker::coordinator) |
     /// | `set_config`, `set_durability` | [`Store::topic`](crate::Store::topic), [`StoreOptions::durability`](crate::StoreOptions::durability) |
     /// | `rename_directory`, `close` | [`Store::delete_topic`](crate::Store::delete_topic), [`Store::close`](crate::Store::close) |
     ///

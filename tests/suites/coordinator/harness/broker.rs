@@ -8,9 +8,11 @@ use std::sync::{Arc, Mutex};
 
 use redrive::Error;
 use redrive::coordinator::{
-    Clock, CoordinatorObserver, Election, InitProducerIdRequest, MarkerResponse, MarkerSender, Ownership,
-    PartitionLeader, PartitionSet, ProducerIdAndEpoch, Replication, Reply, Services, Shard,
-    TransactionCoordinator, TransactionCoordinatorConfig, TransactionStateMachine, TransactionVersion,
+    Clock, CoordinatorObserver, InitProducerIdRequest, MarkerResponse, MarkerSender, Ownership,
+    PartitionLeader, PartitionSet, ProducerIdAndEpoch, TransactionStateMachine, TransactionVersion,
+};
+use redrive::internals::{
+    Election, Reply, Services, Shard, StateManagerSteps, SteppedCoordinator, TransactionCoordinatorConfig,
 };
 use redrive::log::{Log, LogConfig};
 use redrive::log_dir::EndedTransaction;
@@ -21,7 +23,7 @@ use redrive_tests::models::compaction::{ParsedBatch, ParsedRecord, parse};
 
 use crate::harness::error_codes::NO_ERROR;
 use crate::harness::topic::{Counter, Topic};
-use crate::harness::{Answer, COMMIT, NOW, TRANSACTION_TIMEOUT_MS};
+use crate::harness::{Answer, COMMIT, IdleValues, NOW, TRANSACTION_TIMEOUT_MS};
 
 /// A WriteTxnMarkers request awaiting its response. Dropping it simulates an unreachable broker.
 #[derive(Debug)]
@@ -79,6 +81,14 @@ impl Cluster {
         self.followers_lag.store(false, Ordering::Relaxed);
     }
 
+    /// Returns the offset up to which the followers have the log.
+    fn replicated(&self, log: &Log) -> Offset {
+        match self.followers_lag.load(Ordering::Relaxed) {
+            true => log.high_watermark(),
+            false => log.log_end_offset(),
+        }
+    }
+
     /// Sets the leader of this partition number in every topic.
     pub(crate) fn set_leader(&self, partition: i32, leader: PartitionLeader) {
         self.leaders.lock().expect("no panic").insert(partition, leader);
@@ -129,15 +139,6 @@ impl MarkerSender for Cluster {
     }
 }
 
-impl Replication for Cluster {
-    fn replicated(&self, log: &Log) -> Offset {
-        match self.followers_lag.load(Ordering::Relaxed) {
-            true => log.high_watermark(),
-            false => log.log_end_offset(),
-        }
-    }
-}
-
 impl CoordinatorObserver for Cluster {
     fn refused(&self, partition: i32, error: &Error) {
         self.events.lock().expect("no panic").push(format!("{partition} refused: {error}"));
@@ -153,7 +154,7 @@ pub(crate) struct Broker {
     topic: Topic,
     pub(crate) clock: Arc<ManualClock>,
     pub(crate) cluster: Arc<Cluster>,
-    pub(crate) coordinator: TransactionCoordinator,
+    pub(crate) coordinator: SteppedCoordinator,
 }
 
 impl Deref for Broker {
@@ -184,7 +185,6 @@ impl Broker {
         let clock = Arc::new(ManualClock::new(NOW));
         let cluster = Arc::<Cluster>::default();
         let services = Services {
-            replication: Arc::clone(&cluster) as _,
             clock: Arc::clone(&clock) as _,
             observer: Arc::clone(&cluster) as _,
             ..Services::new(Arc::clone(&cluster) as _, Arc::new(Counter::default()))
@@ -193,7 +193,9 @@ impl Broker {
             partition_count: topic.partition_count(),
             ..TransactionCoordinatorConfig::default()
         };
-        let coordinator = TransactionCoordinator::new(config, change(services));
+        let followers = Arc::clone(&cluster);
+        let coordinator =
+            SteppedCoordinator::new(config, change(services), move |log| followers.replicated(log));
         Self { topic, clock, cluster, coordinator }
     }
 
@@ -226,6 +228,14 @@ impl Broker {
 
     pub(crate) fn shard(&self, id: &str) -> Arc<Shard> {
         self.coordinator.shard("", Some(id.as_bytes())).expect("a served partition")
+    }
+
+    /// Puts the values of these loaded ids where `idle_values` says.
+    pub(crate) fn place(&self, ids: impl IntoIterator<Item = impl AsRef<str>>, idle_values: IdleValues) {
+        if idle_values == IdleValues::Decoded {
+            // Any request decodes its id.
+            ids.into_iter().for_each(|id| _ = self.transaction(id.as_ref()));
+        }
     }
 
     // ---- client requests ----

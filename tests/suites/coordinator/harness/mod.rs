@@ -11,10 +11,10 @@
 //!
 //! Tests use these terms of the engine:
 //!
-//! - A [`Shard`](redrive::coordinator::Shard) serves one partition in one leader epoch.
-//! - A transaction is [decided](redrive::coordinator::Shard::take_decided) while it is prepared and needs markers.
+//! - A [`Shard`](redrive::internals::Shard) serves one partition in one leader epoch.
+//! - A transaction is [decided](redrive::internals::Shard::take_decided) while it is prepared and needs markers.
 //! - An id is [decoded](IdleValues) if its state is in memory instead of only in the log.
-//!   A [renewal](redrive::coordinator::Shard::renew) evicts the idle ones.
+//!   A [renewal](redrive::internals::Shard::renew) evicts the idle ones.
 //!
 //! The `""` in calls such as `describe("", id)` is the principal, which only the test of authorization varies.
 
@@ -23,7 +23,16 @@ pub(crate) mod error_codes;
 pub(crate) mod replica;
 pub(crate) mod topic;
 
-use redrive::coordinator::{CoordinatorError, IdleValues, ProducerIdAndEpoch, TransactionVersion};
+use redrive::coordinator::{CoordinatorError, ProducerIdAndEpoch, TransactionVersion};
+
+/// Where the values of the loaded ids are when a test starts.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum IdleValues {
+    /// Only in the log, as after a load.
+    InLog,
+    /// Also in memory, as after a request for each id.
+    Decoded,
+}
 
 pub(crate) const NOW: i64 = 1_700_000_000_000;
 pub(crate) const DAY_MS: i64 = 86_400_000;

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport};
-use redrive::coordinator::{
-    Clock, Leadership, Services, Shard, StandbyConfig, StandbyStatus, TransactionCoordinator,
-    TransactionCoordinatorConfig, TransactionFilter,
+use redrive::coordinator::{Clock, StandbyStatus, TransactionFilter};
+use redrive::internals::{
+    CoordinatorRecord, Leadership, LogToClean, Services, Shard, StandbyConfig, StateManagerSteps,
+    SteppedCoordinator, TransactionCoordinatorConfig,
 };
-use redrive::internals::{CoordinatorRecord, LogToClean};
 use redrive::io::Storage;
 use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
 use redrive::testing::{ManualClock, MemoryStorage};
@@ -39,7 +39,7 @@ pub(crate) enum Pass {
 
 pub(crate) struct Replica {
     pub(crate) log: Arc<Log>,
-    pub(crate) coordinator: TransactionCoordinator,
+    pub(crate) coordinator: SteppedCoordinator,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) clock: Arc<ManualClock>,
     epoch: i32,
@@ -91,7 +91,7 @@ impl Replica {
         };
         let settings =
             TransactionCoordinatorConfig { partition_count: NonZero::<u32>::MIN, ..Default::default() };
-        let coordinator = TransactionCoordinator::new(settings, services);
+        let coordinator = SteppedCoordinator::new(settings, services, Log::log_end_offset);
         coordinator.follow(Arc::clone(&log), config).expect("valid settings");
         Self { epoch: log.leader_epochs().latest_epoch().unwrap_or(0), log, coordinator, cluster, clock }
     }

@@ -8,11 +8,12 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::mpsc::{self, Receiver};
 
 use redrive::coordinator::{
-    CoordinatorConfig, CoordinatorError, Election, IdleValues, InitProducerIdRequest, Leadership,
-    PartitionLoad, ProducerIdAndEpoch, ProducerIds, Shard, StateManagerConfig, TransactionStateManager,
-    TransactionVersion,
+    CoordinatorConfig, CoordinatorError, InitProducerIdRequest, ProducerIdAndEpoch, ProducerIds,
+    TransactionStateManager, TransactionVersion,
 };
-use redrive::internals::CoordinatorRecord;
+use redrive::internals::{
+    CoordinatorRecord, Election, Leadership, PartitionLoad, Shard, StateManagerConfig, StateManagerSteps,
+};
 use redrive::io::Storage;
 use redrive::log::{Log, LogConfig, LogState};
 use redrive::replay::Replay;
@@ -129,14 +130,12 @@ impl Topic {
             epoch,
             transaction_version: TransactionVersion::V2,
             config: CoordinatorConfig::default(),
-            idle_values: IdleValues::default(),
         };
         Election {
             log: Arc::clone(&self.logs[partition as usize]),
             leadership,
             partition_count: self.partition_count(),
             replay: Replay::open(Arc::new(self.memory.clone()), ["/logs"]).expect("a log directory"),
-            priority: 0,
         }
     }
 }
@@ -150,7 +149,8 @@ impl ManagerFixture {
     pub(crate) fn with(partition_count: u32, config: StateManagerConfig) -> Self {
         let topic = Topic::new(partition_count);
         let count = topic.partition_count();
-        let manager = TransactionStateManager::new(count, Arc::new(Counter::default()), config);
+        let manager =
+            TransactionStateManager::without_coordinator(count, Arc::new(Counter::default()), config);
         Self { topic, manager }
     }
 

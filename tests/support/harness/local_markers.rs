@@ -1,26 +1,17 @@
 //! A marker transport without a network: it appends the markers directly to logs in this process.
 
-use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
-use super::sender::{MarkerResponse, MarkerSender, PartitionLeader};
-use crate::coordinator::services::Clock;
-use crate::error::kafka;
-use crate::log_dir::{EndedResult, EndedTransaction, LedLog, MarkerError, end_transactions};
-use crate::machine::sync::Mutex;
-use crate::types::TopicPartition;
+use redrive::coordinator::{Clock, MarkerResponse, MarkerSender, PartitionLeader};
+use redrive::error::error_code;
+use redrive::log_dir::{EndedResult, EndedTransaction, LedLog, MarkerError, end_transactions};
+use redrive::types::TopicPartition;
 
-/// Writes markers to logs in this process, for single-node brokers and tests.
+/// Writes markers to logs in this process.
 pub struct LocalMarkers<L> {
     broker: i32,
     clock: Arc<dyn Clock>,
     lead: L,
-}
-
-impl<L> fmt::Debug for LocalMarkers<L> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LocalMarkers").field("broker", &self.broker).finish_non_exhaustive()
-    }
 }
 
 impl<L: Fn(&TopicPartition) -> Result<LedLog, MarkerError> + Send + Sync> LocalMarkers<L> {
@@ -49,8 +40,8 @@ impl<L: Fn(&TopicPartition) -> Result<LedLog, MarkerError> + Send + Sync> Marker
     fn send(&self, _: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
         let results = end_transactions(transactions, self.clock.now_ms(), &self.lead, |_, _| {});
         let code = |result: &Result<_, MarkerError>| match result {
-            Ok(_) => kafka::NONE,
-            Err(error) => error.code(),
+            Ok(_) => error_code("NONE"),
+            Err(error) => error_code(error.error_name()),
         };
 
         let codes = results.iter().map(|ended| ended.partitions.iter().map(code).collect()).collect();
@@ -63,11 +54,11 @@ impl<L: Fn(&TopicPartition) -> Result<LedLog, MarkerError> + Send + Sync> Marker
         for (number, EndedResult { ticket, .. }) in results.into_iter().enumerate() {
             let shared = Arc::clone(&shared);
             ticket.on_done(move |result| {
-                let mut waiting = shared.lock();
+                let mut waiting = shared.lock().expect("no panic");
                 if result.is_err() {
                     // The ticket does not say which partition failed. Fail them all, since a repeated marker is
                     // harmless.
-                    waiting.codes[number].fill(kafka::KAFKA_STORAGE_ERROR);
+                    waiting.codes[number].fill(error_code("KAFKA_STORAGE_ERROR"));
                 }
                 waiting.left -= 1;
                 if waiting.left == 0 {
