@@ -29,6 +29,7 @@ pub use crate::io::crash::Sabotage;
 pub use crate::io::crash::copy::{Crash, content_hash, crashed_copy, unsynced_names};
 pub use crate::io::storage::{ReplaceError, read_full_at, read_small, remove_if_there, replace_file};
 pub use crate::journal::parse_journal;
+pub use crate::lock_order::call_user;
 pub use crate::log::append::CoordinatorRecord;
 pub use crate::log::manifest_file::discard_manifest;
 pub use crate::log::owner::LogOwner;

@@ -137,6 +137,8 @@ mod threshold;
 
 pub(crate) mod machine;
 
+mod lock_order;
+
 pub(crate) mod hash;
 
 pub mod io;

@@ -2,8 +2,8 @@
 //!
 //! For an append that bypasses the queue, the journal records only the log's new end.
 //!
-//! Locks, in order: `spare`, any log's locks, `writer`, `queue`. A flush takes no lock of a log, so it may be called
-//! under any of them.
+//! A flush takes no lock of a log, so it may be called under any of them. A checkpoint takes them, and so comes before
+//! them in the [order of locks](crate::lock_order).
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
@@ -16,6 +16,9 @@ use super::files::{JournalFile, JournalFiles};
 use super::format::{FrameBuilder, FrameEntry, LogEnd, LogEntry, LogTable, Origin};
 use crate::error::Error;
 use crate::io::{clone_error, note_appended, note_commit};
+use crate::lock_order::{
+    JournalQueue, JournalSpare, JournalWriter, Lock, OrderedMutex, debug_assert_held, debug_assert_may_take,
+};
 use crate::machine::sync::{AtomicI64, AtomicU64, Mutex, OnceLock};
 use crate::pool::map_on_threads;
 use crate::threshold::Threshold;
@@ -49,11 +52,11 @@ pub(crate) struct Journal {
     pub(crate) is_synced: bool,
     /// The configured size of a file.
     file_bytes: u64,
-    queue: Mutex<Queue>,
+    queue: OrderedMutex<JournalQueue, Queue>,
     /// Held from taking a frame until its appends are in their segments.
-    writer: Mutex<Writer>,
+    writer: OrderedMutex<JournalWriter, Writer>,
     /// The other file. Held during a checkpoint.
-    spare: Mutex<Option<JournalFile>>,
+    spare: OrderedMutex<JournalSpare, Option<JournalFile>>,
     /// The bytes in the current file.
     used: AtomicU64,
     /// The value of `used` at which the file is full, and a checkpoint is due.
@@ -136,8 +139,8 @@ impl Journal {
         Self {
             is_synced,
             file_bytes,
-            queue: Mutex::default(),
-            writer: Mutex::new(Writer {
+            queue: OrderedMutex::default(),
+            writer: OrderedMutex::new(Writer {
                 files,
                 file: None,
                 is_started: false,
@@ -145,7 +148,7 @@ impl Journal {
                 flushed: 0,
                 pending: Pending::default(),
             }),
-            spare: Mutex::default(),
+            spare: OrderedMutex::default(),
             used: AtomicU64::new(0),
             limit: AtomicU64::new(file_bytes),
             next_producer_id: AtomicI64::new(next_producer_id.0),
@@ -246,8 +249,10 @@ impl Journal {
     }
 
     /// Makes space for an append. It flushes a long queue. If checkpoints lag so far that the file has twice its size
-    /// limit, it also waits for one. The caller must hold no log's lock.
+    /// limit, it also waits for one.
     pub(crate) fn admit(&self) -> Result<(), Error> {
+        debug_assert_may_take(Lock::JournalSpare);
+
         // Group commit may postpone the next flush for a long time, so bound the queue here.
         if self.queue.lock().pending.frame.bytes().len() > QUEUE_BYTES_MAX.get() {
             self.flush()?;
@@ -258,7 +263,7 @@ impl Journal {
     }
 
     /// Switches files, if that is due or `is_forced`, and syncs the logs that the previous file has appends for.
-    /// Appends continue during those syncs. The caller must hold no log's lock.
+    /// Appends continue during those syncs.
     pub(crate) fn checkpoint(&self, is_forced: bool) -> Result<(), Error> {
         let mut held = self.spare.lock();
         let Some(spare) = &mut *held else { return Ok(()) };
@@ -297,7 +302,7 @@ impl Journal {
     }
 
     /// Removes every record that was appended so far from both files, and syncs the logs that needed them. Appends
-    /// continue. The caller must hold no log's lock.
+    /// continue.
     pub(crate) fn erase(&self) -> Result<(), Error> {
         let mut held = self.spare.lock();
         let Some(spare) = &mut *held else { return Ok(()) };
@@ -333,9 +338,11 @@ impl Journal {
     }
 
     /// Makes `spare` the current file, and the current one the spare. It then syncs the logs that the old file has
-    /// appends for. The old file must not be reused before that, so the caller holds the lock on `spare` throughout. If
-    /// this fails, the old file is never reused.
+    /// appends for. If this fails, the old file is never reused.
     fn rotate(&self, spare: &mut JournalFile, origin: Origin) -> Result<(), Error> {
+        // The old file must not be reused before its logs are synced.
+        debug_assert_held(Lock::JournalSpare);
+
         let mut writer = self.writer.lock();
         // Record any failure while the writer is still locked, so that no frame is written after it.
         let dirty = self.unless_failed(|| {
@@ -386,6 +393,7 @@ impl Journal {
     /// logs with exactly those entries applied.
     fn take_queued<T>(&self, writer: &mut Writer, also: impl FnOnce(&mut Queue) -> T) -> T {
         let mut queue = self.queue.lock();
+        debug_assert_eq!(queue.taken, writer.flushed, "a frame overtakes the one before it");
         std::mem::swap(&mut queue.pending, &mut writer.pending);
         queue.taken += 1;
         also(&mut queue)
@@ -483,8 +491,7 @@ fn copy_error(error: &Error) -> Error {
     }
 }
 
-/// One log's access to the journal. Except for [`has_bypassed`](Self::has_bypassed), [`covers`](Self::covers) and
-/// [`sync_bypassed`](Self::sync_bypassed), calls that concern the segments need the log's writer lock.
+/// One log's access to the journal.
 #[derive(Debug)]
 pub(crate) struct JournaledLog {
     pub(crate) journal: Arc<Journal>,
@@ -496,8 +503,12 @@ pub(crate) struct JournaledLog {
 impl JournaledLog {
     /// Queues whole batches for the end of the active segment.
     pub(crate) fn push(&self, segment: Arc<dyn SegmentSink>, batches: &[u8], end_offset: Offset) {
+        debug_assert_held(Lock::LogWriter);
+        debug_assert!(!self.has_bypassed(), "an append overtakes one that has bypassed the journal");
+
         let queue = &mut *self.journal.queue.lock();
         if let Some(Slot { entry, is_dirty, .. }) = queue.logs.get_mut(&self.slot) {
+            debug_assert!(end_offset > entry.end.offset, "an append lowers the log's end to {end_offset}");
             entry.end.position += batches.len() as u64;
             entry.end.offset = end_offset;
             entry.is_open_ended = false;
@@ -516,6 +527,7 @@ impl JournaledLog {
 
     /// Durably records a change of the segments. An old segment may be deleted or replaced only after this.
     pub(crate) fn set_segments(&self, first: Offset, sealed_bytes: u64, active: Offset) -> Result<(), Error> {
+        debug_assert_held(Lock::LogWriter);
         self.change(|entry| {
             entry.first = first;
             entry.sealed_bytes = sealed_bytes;
@@ -583,6 +595,8 @@ impl JournaledLog {
 
     /// Lets `write` append to the active segment directly, after everything that was queued before.
     pub(crate) fn bypass<E: From<Error>>(&self, write: impl FnOnce() -> Result<LogEnd, E>) -> Result<(), E> {
+        debug_assert_held(Lock::LogWriter);
+
         // First record that direct appends may follow. Without that, recovery would refuse the log for having batches
         // that the journal lacks.
         self.change(|entry| entry.is_open_ended = true);

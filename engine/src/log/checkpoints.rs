@@ -18,6 +18,7 @@ use super::recovery::{CheckpointFile, RecoveryCheckpoint};
 use super::state_files::{snapshot_crc, write_producers};
 use super::writer::{DeferredSnapshot, Writer};
 use crate::error::Error;
+use crate::lock_order::{LOG_LOCKS, debug_assert_released};
 use crate::scheduler::{Occasion, Payoff};
 use crate::segment::ResumePoint;
 
@@ -183,10 +184,11 @@ impl Log {
         Ok(())
     }
 
-    /// Writes the snapshot that a roll has deferred, if any. The caller holds no lock, so appends continue, and a roll
+    /// Writes the snapshot that a roll has deferred, if any. Appends continue meanwhile, and a roll
     /// may defer another snapshot. A change that depends on the snapshot must therefore also call
     /// [`finish_snapshot_writes`](Self::finish_snapshot_writes) under the writer lock.
     pub(super) fn write_deferred_snapshot(&self) -> Result<(), Error> {
+        debug_assert_released(LOG_LOCKS);
         self.check_process()?;
         let written = self.finish_snapshot_writes();
         self.core.notify();
@@ -194,7 +196,7 @@ impl Log {
     }
 
     /// Waits for a checkpoint or snapshot that is being written, and writes a deferred snapshot. If the caller holds
-    /// the writer lock, no other such write starts until it releases that lock. The caller must not hold the sync lock.
+    /// the writer lock, no other such write starts until it releases that lock.
     pub(super) fn finish_snapshot_writes(&self) -> Result<(), Error> {
         self.write_deferred_locked(&mut self.deferred_snapshot.lock())
     }

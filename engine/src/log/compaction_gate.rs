@@ -11,6 +11,7 @@ use parking_lot::ReentrantMutexGuard;
 
 use crate::batch::BatchFrame;
 use crate::error::Error;
+use crate::lock_order::{Compaction, Held, Ordered};
 use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex, ReentrantMutex};
 use crate::types::Offset;
 
@@ -39,7 +40,7 @@ impl KeptTombstones {
 #[derive(Debug, Default)]
 pub(crate) struct CompactionGate {
     /// Reentrant, because a pass calls back into code that may delete the partition.
-    running: ReentrantMutex<()>,
+    running: Ordered<Compaction, ReentrantMutex<()>>,
     /// Whether passes are cancelled and refused.
     is_closed: AtomicBool,
     /// The number of [`Pause`]s, during which the gate counts as closed.
@@ -53,13 +54,13 @@ pub(crate) struct CompactionGate {
 
 impl CompactionGate {
     /// Returns a guard to hold for the whole pass.
-    pub(crate) fn enter(&self) -> Result<ReentrantMutexGuard<'_, ()>, Error> {
+    pub(crate) fn enter(&self) -> Result<Held<ReentrantMutexGuard<'_, ()>>, Error> {
         let guard = self.running.lock();
         if self.is_closed() { Err(Error::Cancelled) } else { Ok(guard) }
     }
 
     /// Like `enter`, but does not wait for a running pass.
-    pub(crate) fn try_enter(&self) -> Option<ReentrantMutexGuard<'_, ()>> {
+    pub(crate) fn try_enter(&self) -> Option<Held<ReentrantMutexGuard<'_, ()>>> {
         self.running.try_lock().filter(|_| !self.is_closed())
     }
 
@@ -100,6 +101,14 @@ impl CompactionGate {
 
 #[must_use]
 pub(crate) struct Pause<'g>(&'g CompactionGate);
+
+impl Pause<'_> {
+    /// Keeps the gate closed after this pause. No pass is running, so this does not wait, and the caller may hold the log's
+    /// locks.
+    pub(crate) fn close_gate(&self) {
+        self.0.is_closed.store(true, Ordering::Relaxed);
+    }
+}
 
 impl Drop for Pause<'_> {
     fn drop(&mut self) {

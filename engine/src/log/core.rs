@@ -16,7 +16,6 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use nix::libc;
-use parking_lot::MutexGuard;
 
 use super::abort_counts::AbortCounts;
 use super::directory_storage::DirectoryStorage;
@@ -30,6 +29,10 @@ use crate::durability::{Durability, Notification, Progress, SyncTarget, Syncer, 
 use crate::error::Error;
 use crate::io::{Storage, failed_syncs, note_commit};
 use crate::journal::JournaledLog;
+use crate::lock_order::{
+    LOG_LOCKS, Lock, LogSync, OrderedGuard, OrderedMutex, SegmentFiles, debug_assert_held,
+    debug_assert_released,
+};
 use crate::machine::sync::{ArcSwap, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock};
 use crate::segment::SegmentFileKind;
 use crate::segment::segment::Segment;
@@ -98,12 +101,10 @@ pub(super) struct Core {
     pub(super) deferred_epochs: Arc<Mutex<Option<LeaderEpochFileCache>>>,
     /// Cleared when the log stops writing, because the owner may hold the log directory's lock.
     pub(super) owner: Mutex<Option<Arc<dyn LogOwner>>>,
-    /// Serializes syncs, because only one of two concurrent syncs of a file would see a failure. Taken after the
-    /// writer lock, never before it.
-    syncing: Mutex<()>,
-    /// Held while the files of sealed segments are renamed or removed, so that appends need not wait for that. Taken
-    /// before the writer lock.
-    pub(super) segment_files: Mutex<()>,
+    /// Serializes syncs, because only one of two concurrent syncs of a file would see a failure.
+    syncing: OrderedMutex<LogSync, ()>,
+    /// Held while the files of sealed segments are renamed or removed, so that appends need not wait for that.
+    pub(super) segment_files: OrderedMutex<SegmentFiles, ()>,
     pub(super) reclaim: Mutex<Reclaim>,
     /// The recorded number of entries in each transaction index. Changed only under the sync lock.
     abort_counts: Mutex<AbortCounts>,
@@ -188,7 +189,7 @@ enum SyncState {
 }
 
 /// A guard that excludes other syncs.
-pub(super) type Syncing<'c> = MutexGuard<'c, ()>;
+pub(super) type Syncing<'c> = OrderedGuard<'c, ()>;
 
 impl Core {
     pub(super) fn new(
@@ -220,8 +221,8 @@ impl Core {
             leaving_segments: Mutex::default(),
             deferred_epochs: Arc::default(),
             owner: Mutex::default(),
-            syncing: Mutex::new(()),
-            segment_files: Mutex::new(()),
+            syncing: OrderedMutex::new(()),
+            segment_files: OrderedMutex::new(()),
             reclaim: Mutex::default(),
             abort_counts: Mutex::new(abort_counts),
             progress: ArcSwap::new(progress),
@@ -558,6 +559,10 @@ impl Core {
     }
 
     pub(super) fn set_durable(&self, offset: Offset) {
+        debug_assert!(
+            offset <= self.log_end_offset(),
+            "offset {offset} is durable, but past the log end offset"
+        );
         self.durable.fetch_max(offset.0, Ordering::AcqRel);
         self.queue_notifications(self.progress.load().advance(offset));
     }
@@ -568,9 +573,10 @@ impl Core {
         self.has_notifications.store(true, Ordering::Release);
     }
 
-    /// Delivers pending notifications. Call it after a sync, truncation or close, with all of the log's locks
-    /// released, because callbacks may take any.
+    /// Delivers pending notifications. Call it after a sync, truncation or close.
     pub(super) fn notify(&self) {
+        // The callbacks may use the log.
+        debug_assert_released(LOG_LOCKS);
         // The load spares the usual call, which has nothing to deliver, the cost of the swap.
         if !self.has_notifications.load(Ordering::Acquire)
             || !self.has_notifications.swap(false, Ordering::AcqRel)
@@ -664,6 +670,8 @@ impl Core {
 
     /// Returns the ticket for an append of `bytes` bytes that ends below `end`. With group commit, it schedules a sync.
     pub(super) fn ticket(self: &Arc<Self>, end: Offset, bytes: usize) -> Ticket {
+        // Otherwise a truncation could come between the append and its ticket.
+        debug_assert_held(Lock::LogWriter);
         if !self.is_in_synced_mode() {
             return Ticket::done(end);
         }

@@ -15,6 +15,7 @@ use super::log::Log;
 use super::writer::Writer;
 use crate::error::Error;
 use crate::journal::{AbortDigest, Fact};
+use crate::lock_order::{Lock, debug_assert_held};
 use crate::segment::segment::Segment;
 
 impl Log {
@@ -74,8 +75,9 @@ impl Log {
     }
 
     /// Adds the new entries of a segment's transaction index to the digest of that index, and queues the digest.
-    /// Returns whether the digest covers any entry. The caller holds the writer lock.
+    /// Returns whether the digest covers any entry.
     pub(super) fn queue_abort_digest(&self, segment: &Segment) -> Result<bool, Error> {
+        debug_assert_held(Lock::LogWriter);
         let Some(log) = self.core.journal.get() else { return Ok(false) };
         let known = log.aborts(segment.base_offset());
         let digest = segment.aborted_after(known.count as usize)?.fold(known, AbortDigest::with);

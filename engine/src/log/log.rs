@@ -28,8 +28,11 @@ use crate::cold::ColdCollect;
 use crate::durability::{Durability, SyncTarget, Syncer};
 use crate::error::Error;
 use crate::io::Storage;
+use crate::lock_order::{
+    Held, Lock, LogCheckpoint, LogSnapshot, LogWriter, Ordered, OrderedMutex, debug_assert_held,
+};
 use crate::machine::fork::Process;
-use crate::machine::sync::{Mutex, PoisoningMutex};
+use crate::machine::sync::PoisoningMutex;
 use crate::producer_state::{OngoingTransaction, ProducerRejection, ProducerStateManager, VerificationGuard};
 use crate::segment::SegmentFileKind;
 use crate::segment::failed_syncs::create_owed_marker;
@@ -51,13 +54,12 @@ use crate::types::{Offset, ProducerId, TopicPartition};
 #[derive(Debug)]
 pub struct Log {
     pub(super) core: Arc<Core>,
-    pub(super) writer: PoisoningMutex<Writer>,
+    pub(super) writer: Ordered<LogWriter, PoisoningMutex<Writer>>,
     /// The producer state of a snapshot that a roll has left to be written later. Locked while that snapshot or a
-    /// recovery checkpoint is written. Taken after the writer lock, and before the sync lock.
-    pub(super) deferred_snapshot: Mutex<DeferredSnapshot>,
-    /// The recovery checkpoint's file, if the next checkpoint can be written as an update of that file. This lock is
-    /// taken after `deferred_snapshot`.
-    pub(super) written_checkpoint: Mutex<Option<WrittenFile>>,
+    /// recovery checkpoint is written.
+    pub(super) deferred_snapshot: OrderedMutex<LogSnapshot, DeferredSnapshot>,
+    /// The recovery checkpoint's file, if the next checkpoint can be written as an update of that file.
+    pub(super) written_checkpoint: OrderedMutex<LogCheckpoint, Option<WrittenFile>>,
     pub(super) manifest: ManifestFile,
     pub(crate) compaction: CompactionGate,
     /// The process that opened the log.
@@ -360,7 +362,7 @@ impl Log {
         Ok(())
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, Writer> {
+    pub(super) fn lock(&self) -> Held<MutexGuard<'_, Writer>> {
         // The standard mutex is used for its poisoning: a panic may have left a change half done.
         self.writer.lock().unwrap_or_else(|poisoned| {
             self.core.poison("a thread panicked while it changed the log");
@@ -516,7 +518,7 @@ impl Log {
     /// pending tickets fail, so the caller must then call [`notify_waiters`](Self::notify_waiters).
     pub(crate) fn close_unflushed(&self, new_directory: Option<&Path>) -> Result<(), Error> {
         self.check_process()?;
-        let _pause = self.compaction.pause();
+        let pause = self.compaction.pause();
         let _files = self.core.segment_files.lock();
         let mut writer = self.lock();
         // This lock waits for a recovery checkpoint that is being written under the old name.
@@ -537,7 +539,7 @@ impl Log {
             }
         }
 
-        self.compaction.close();
+        pause.close_gate();
         self.revoke_writes();
         writer.active = None;
         writer.checkpoint_status.abandon();
@@ -707,8 +709,12 @@ impl Log {
         create_owed_marker(&**self.core.storage.inner(), &view.directory, &view.segments)
     }
 
-    /// Ends this log's writes to its directory, which another log may open next. The caller holds all of the log's locks.
+    /// Ends this log's writes to its directory, which another log may open next.
     fn revoke_writes(&self) {
+        // No change or sync of the files may be running.
+        debug_assert_held(Lock::SegmentFiles);
+        debug_assert_held(Lock::LogWriter);
+        debug_assert_held(Lock::LogSync);
         self.empty_buffers();
         self.core.storage.revoke();
     }

@@ -85,10 +85,11 @@ impl PublishedOffsets {
         Offset(self.log_end.load(Ordering::Acquire))
     }
 
-    /// Publishes new offsets. Only one thread may call this at a time.
+    /// Publishes new offsets.
     pub(super) fn write(&self, offsets: LogOffsets) {
         debug_assert!(offsets.are_ordered(), "{offsets:?}");
         let stamp = self.stamp.load(Ordering::Relaxed);
+        debug_assert!(stamp.is_multiple_of(2), "two threads publish offsets at once");
         self.stamp.store(stamp + 1, Ordering::Relaxed);
         // With `Release`, a reader that sees one of these stores sees the odd stamp as well.
         self.log_start.store(offsets.log_start_offset.0, Ordering::Release);

@@ -11,6 +11,7 @@ use super::state_files::remove_snapshot;
 use super::writer::load_indexes;
 use crate::error::Error;
 use crate::io::Freeing;
+use crate::lock_order::{Lock, debug_assert_held, debug_assert_released};
 use crate::segment::SegmentFileState;
 use crate::segment::segment::Segment;
 
@@ -108,8 +109,11 @@ impl Log {
     }
 
     /// Renames a segment that has left the log to `.deleted`, and removes its producer snapshot unless a new segment
-    /// starts there. The caller holds `segment_files`, and not the writer lock.
+    /// starts there.
     pub(super) fn rename_to_deleted(&self, segment: &Arc<Segment>, now_ms: i64) -> Result<(), Error> {
+        debug_assert_held(Lock::SegmentFiles);
+        debug_assert_released(&[Lock::LogWriter]);
+
         let view = self.core.view.load_full();
         let base_offset = segment.base_offset();
         // Compaction may have put a new segment at the same base offset.

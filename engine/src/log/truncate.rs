@@ -19,6 +19,7 @@ use super::recovery::{
 use super::state_files::{list_snapshots, remove_snapshot};
 use super::writer::{NO_JITTER, SEGMENT_DESCRIPTORS, Writer, jitter, segment_config};
 use crate::error::Error;
+use crate::lock_order::{Lock, debug_assert_held};
 use crate::segment::SegmentFileState;
 use crate::segment::segment::Segment;
 use crate::segment::writer::SegmentWriter;
@@ -367,7 +368,7 @@ impl Log {
         self.change_segments(|writer| self.restart_at(writer, offset, log_start, now_ms))
     }
 
-    /// Empties the log and restarts it at `offset`. The caller holds `segment_files`.
+    /// Empties the log and restarts it at `offset`.
     pub(super) fn restart_at(
         &self,
         writer: &mut Writer,
@@ -375,6 +376,7 @@ impl Log {
         log_start: Offset,
         now_ms: i64,
     ) -> Result<(), Error> {
+        debug_assert_held(Lock::SegmentFiles);
         self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
         self.finish_snapshot_writes()?;
         self.restart_locked(&self.core.lock_working_syncs()?, writer, offset, log_start, now_ms)

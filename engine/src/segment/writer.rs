@@ -340,6 +340,7 @@ impl SegmentWriter {
         }
 
         let segment = &self.segment;
+        debug_assert!(!segment.is_sealing(), "an append to the sealed segment {}", self.base_offset());
         if let Some(last) = facts.last() {
             segment.set_offset_max(last.last_offset);
         }

@@ -1,27 +1,8 @@
 //! State shared by all parts of a store: its settings, the [core](crate::logs::core) that keeps its logs, its [journal](crate::journal),
 //! and whether it has stopped. A *stopped* store has failed or was closed, and accepts no writes.
 //!
-//! The rest of this header is the reference for the locks of the whole store. Of those, only `roles` is in this file.
-//!
-//! # The order of locks
-//!
-//! Locks are named after their fields. In each of these chains, a lock is taken before those that follow it:
-//!
-//! - the store's `changing`, `directory`, `roles`, and a log's locks;
-//! - a partition's `following`, and `directory`;
-//! - `directory`, and the locks of the topics, whose contents change only under it;
-//! - the commit queue's `running` or an offsets partition's `state`, and `roles`;
-//! - the journal's `spare`, a log's locks, and the journal's `writer` and `queue`;
-//! - a log's compaction gate, `segment_files`, `writer`, `deferred_snapshot`, and `syncing` or `written_checkpoint`;
-//! - the id offsets' `writer`, their `progress`, and a log's locks;
-//! - `roles` and a table's `progress`, in the check of a transaction's reads;
-//! - a table's `shared_keys` or a table partition's `maintaining`, and that partition's `progress`;
-//! - `roles`, a partition's `pending_markers`, and a log's locks;
-//! - a table partition's `unstable`, and a log's locks;
-//! - `directory` or the marker channels' `state`, and the catalog's `deleted`;
-//! - a topic's `table_files`, and `maintaining` or the store's `directory`.
-//!
-//! The scheduler's lock is taken last. The coordinator's shards are independent of each other.
+//! [`lock_order`](crate::lock_order) has the order of the store's locks, and checks it in debug builds. The scheduler's
+//! lock is taken after all of those. The coordinator's shards are independent of each other.
 //!
 //! # Who holds which lock
 //!
@@ -35,7 +16,7 @@
 //! - A partition's `replicated` is held while its high watermark rises.
 //! - A table partition's `maintaining` is held during a rebuild or a checkpoint, and its `progress` during a catch-up.
 //! - A topic's `table_files` is held while a checkpoint is written, so a deletion and a close wait for that write.
-//! - Ticket callbacks run after the log's locks are released. No callback runs under the coordinator's `partitions`.
+//! - No callback runs under the coordinator's `partitions`.
 //!
 //! `LogManager` holds the `.lock` file, as a Kafka broker does. The table of mapped byte ranges is global to the
 //! process, because any two handles may refer to one file.
@@ -57,11 +38,12 @@ use crate::coordinator::{Durations, TransactionCoordinator};
 use crate::error::Error;
 use crate::io::FileCache;
 use crate::journal::Journal;
+use crate::lock_order::{OrderedRwLock, Roles};
 use crate::log::Log;
 use crate::log_dir::LogManager;
 use crate::logs::core::{CoreSettings, LogsCore};
 use crate::machine::fork::Process;
-use crate::machine::sync::{AtomicBool, AtomicI64, AtomicUsize, Event, Mutex, OnceLock, RwLock};
+use crate::machine::sync::{AtomicBool, AtomicI64, AtomicUsize, Event, Mutex, OnceLock};
 use crate::scheduler::{Due, Scheduler, WallClock};
 use crate::throttle::Throttle;
 
@@ -88,7 +70,7 @@ pub(crate) struct Context {
     pub(crate) save_log_starts: OnceLock<Box<dyn Fn() -> Result<()> + Send + Sync>>,
     /// Every write shares this lock. It is held exclusively for work that no write may overlap: making a partition a
     /// leader or a follower (its *role*), checking a transaction's reads, and taking a consistent snapshot.
-    pub(crate) roles: RwLock<()>,
+    pub(crate) roles: OrderedRwLock<Roles, ()>,
     pub(crate) stopped: Stopped,
     /// Notified by [`Job::WakeRequests`], and when the store stops.
     pub(crate) alarm: Event,
@@ -176,7 +158,7 @@ impl Context {
             holders: Arc::default(),
             coordinator: OnceLock::new(),
             save_log_starts: OnceLock::new(),
-            roles: RwLock::default(),
+            roles: OrderedRwLock::default(),
             alarm: Event::new(),
             next_serial: AtomicUsize::new(0),
             commits: AtomicUsize::new(0),

@@ -32,9 +32,10 @@ use crate::coordinator::{ProducerIds, TransactionCoordinator};
 use crate::durability::Durability;
 use crate::error::Error;
 use crate::io::Storage;
+use crate::lock_order::{OrderedMutex, OrderedRwLock};
 use crate::logs::core::CoreJob;
 use crate::machine::fork::ProcessBound;
-use crate::machine::sync::{Mutex, OnceLock, RwLock};
+use crate::machine::sync::{OnceLock, RwLock};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::scheduler::Occasion;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -119,12 +120,12 @@ impl Engine {
     fn new(context: Context, directory: Directory, next_producer_id: ProducerId) -> Result<Self> {
         let context = Arc::new(context);
         let path = directory.root.path().to_owned();
-        let directory = Mutex::new(Some(directory));
+        let directory = OrderedMutex::new(Some(directory));
         let catalog = Arc::new(Catalog {
             context: Arc::clone(&context),
-            topics: RwLock::default(),
-            changing: Mutex::default(),
-            deleted: Mutex::default(),
+            topics: OrderedRwLock::default(),
+            changing: OrderedMutex::default(),
+            deleted: OrderedMutex::default(),
             directory,
         });
 

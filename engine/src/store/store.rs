@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use parking_lot::MappedMutexGuard;
-
 use super::broker::Broker;
 use super::config::options::StoreOptions;
 use super::config::{Settings, TopicConfig};
@@ -21,6 +19,7 @@ use super::topic::Topic;
 use super::topic::catalog::{Directory, Reserve, TopicState};
 use super::topic::partition::Partition;
 use crate::error::MissingRecords;
+use crate::lock_order::MappedOrderedGuard;
 use crate::log::create_owed_markers;
 use crate::log_dir::files::Uuid;
 use crate::machine::fork::ProcessBound;
@@ -293,7 +292,7 @@ impl Store {
     }
 
     /// Locks the directory for a change. It also works in a store that has failed, as on a full disk.
-    fn writable_directory(&self) -> Result<MappedMutexGuard<'_, Directory>> {
+    fn writable_directory(&self) -> Result<MappedOrderedGuard<'_, Directory>> {
         if self.0.context().options.is_read_only {
             return Err(StoreError::ReadOnly);
         }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
+use redrive::internals::call_user;
 use redrive::io::{
     Cache, DeletedFile, DirectFile, Entry, FileId, FileLock, Region, Storage, StorageFile, WritableFile,
 };
@@ -39,7 +40,8 @@ struct Before<F>(F);
 
 impl<F: Fn(&'static str, &Path) -> io::Result<()> + Send + Sync + 'static> Hooks for Before<F> {
     fn before(&self, call: &'static str, path: &Path) -> io::Result<()> {
-        self.0(call, path)
+        // A hook may call the engine, in place of another thread that runs at this moment.
+        call_user(|| self.0(call, path))
     }
 }
 

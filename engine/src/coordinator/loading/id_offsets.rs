@@ -5,8 +5,8 @@
 
 use super::loaded_log::LoadedLog;
 use crate::error::Error;
+use crate::lock_order::{IdOffsetsFile, IdOffsetsState, OrderedMutex};
 use crate::log::Log;
-use crate::machine::sync::Mutex;
 use crate::replay::{Checkpoints, IdOffsetsWriter, remove_id_offsets};
 use crate::scan::checkpoint::Anchor;
 use crate::threshold::Threshold;
@@ -29,8 +29,8 @@ pub(super) struct IdOffsetsUpkeep {
     /// The least growth of the log between two steps, or `None` if the log gets no id offsets.
     step_bytes_min: Option<u64>,
     /// Held during a step. It is `None` before the first step, and after a step that has failed.
-    writer: Mutex<Option<IdOffsetsWriter>>,
-    progress: Mutex<IdOffsetsProgress>,
+    writer: OrderedMutex<IdOffsetsFile, Option<IdOffsetsWriter>>,
+    progress: OrderedMutex<IdOffsetsState, IdOffsetsProgress>,
 }
 
 /// A copy of the writer's position, so that `is_due` need not wait for a running step.
@@ -71,8 +71,8 @@ impl IdOffsetsUpkeep {
         let step_bytes_min = checkpoint_bytes_min.max(1).saturating_mul(STEP_FACTOR);
         Self {
             step_bytes_min: (*checkpoints == Checkpoints::Auto).then_some(step_bytes_min),
-            writer: Mutex::default(),
-            progress: Mutex::new(IdOffsetsProgress::Waiting { log_bytes: log.appended_size() }),
+            writer: OrderedMutex::default(),
+            progress: OrderedMutex::new(IdOffsetsProgress::Waiting { log_bytes: log.appended_size() }),
         }
     }
 

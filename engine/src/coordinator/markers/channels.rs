@@ -23,6 +23,7 @@ use crate::coordinator::services::catch_panic;
 use crate::coordinator::shard::{DecidedTransaction, Shard};
 use crate::coordinator::state_machine::PartitionSet;
 use crate::error::kafka;
+use crate::lock_order::{MarkerDeliveries, OrderedMutex};
 use crate::log_dir::EndedTransaction;
 use crate::machine::sync::{AtomicBool, Mutex, SegQueue};
 use crate::threshold::Threshold;
@@ -118,7 +119,7 @@ pub struct MarkerChannels {
     config: MarkerConfig,
     host: MarkerHost,
     answers: Arc<Answers>,
-    state: Mutex<Deliveries>,
+    state: OrderedMutex<MarkerDeliveries, Deliveries>,
 }
 
 /// All markers that are not written yet.
@@ -195,7 +196,7 @@ impl MarkerChannels {
         wake: Notify,
     ) -> Self {
         let answers = Arc::new(Answers { new: SegQueue::new(), wake });
-        Self { sender, config, host, answers, state: Mutex::default() }
+        Self { sender, config, host, answers, state: OrderedMutex::default() }
     }
 
     /// Returns the current counters.

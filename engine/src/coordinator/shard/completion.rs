@@ -47,6 +47,7 @@ impl Shard {
                 decision,
                 "a marker does not match the acknowledged decision"
             );
+            debug_assert!(id_state.offset < self.log.high_watermark(), "the decision can still be truncated");
             Some(DecidedTransaction {
                 transactional_id: Arc::clone(&id_state.id),
                 marker,

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::admission::Admission;
 use super::batch::{CommitBatch, CommitVerdict, Submission};
 use super::reads::TransactionReads;
+use crate::lock_order::{OrderedMutex, RunningBatch};
 use crate::machine::sync::Mutex;
 use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
@@ -44,7 +45,7 @@ pub(crate) struct CommitQueue {
     pub(crate) liveness: LivenessChecks,
     waiting: Mutex<WaitingCommits>,
     /// Held while a batch has transactions open in the logs.
-    running: Mutex<()>,
+    running: OrderedMutex<RunningBatch, ()>,
 }
 
 #[derive(Default)]
@@ -61,7 +62,7 @@ impl CommitQueue {
             admission: Arc::default(),
             liveness: LivenessChecks::default(),
             waiting: Mutex::default(),
-            running: Mutex::default(),
+            running: OrderedMutex::default(),
         }
     }
 

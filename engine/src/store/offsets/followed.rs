@@ -13,15 +13,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use parking_lot::{MappedMutexGuard, MutexGuard};
-
 use super::cooldown::Cooldown;
 use super::groups::Groups;
 use super::tree::{GroupTree, OffsetsCheckpoint};
 use crate::checkpoint::{BYTES_PER_SEEK, Mismatch, Updatable};
 use crate::error::{Error, Reason};
+use crate::lock_order::{CommittedOffsets, MappedOrderedGuard, OrderedGuard, OrderedMutex};
 use crate::log::{Log, LogChange, LogVersion, LogView};
-use crate::machine::sync::Mutex;
 use crate::read_committed::{ConsumeOptions, Isolation};
 use crate::replay::{CommittedGroups, GroupedMap, Wanted, load_offsets_on};
 use crate::scan::checkpoint::Anchor;
@@ -49,7 +47,7 @@ const DAMAGED: Mismatch = Mismatch::Corrupt("a block is unreadable");
 pub(super) struct Followed {
     pub(super) partition: Partition,
     /// `None` until a load has succeeded. The lock is held during a load.
-    pub(super) state: Mutex<Option<AppliedLog>>,
+    pub(super) state: OrderedMutex<CommittedOffsets, Option<AppliedLog>>,
     /// Delays the next attempt at a checkpoint, after one was given up because its last batch was no longer in the log.
     pub(super) checkpointing: Cooldown,
     /// Limits repeated loads. A follower that copies a compacted log meets a gap in every append.
@@ -118,7 +116,7 @@ impl Followed {
     pub(super) fn new(partition: &Partition) -> Self {
         Self {
             partition: partition.clone(),
-            state: Mutex::default(),
+            state: OrderedMutex::default(),
             checkpointing: Cooldown::default(),
             loading: Cooldown::default(),
             merging: Cooldown::default(),
@@ -131,7 +129,7 @@ impl Followed {
 
     /// Locks the state and brings it up to the high watermark, with a load if necessary. If a follower truncates the
     /// log during the call, only the next call notices.
-    pub(super) fn current(&self) -> Result<MappedMutexGuard<'_, AppliedLog>, FollowError> {
+    pub(super) fn current(&self) -> Result<MappedOrderedGuard<'_, AppliedLog>, FollowError> {
         let mut state = self.state.lock();
         let mut is_checkpoint_damaged = false;
         if let Some(applied) = &mut *state {
@@ -143,13 +141,13 @@ impl Followed {
             }
         }
 
-        match MutexGuard::try_map(state, Option::as_mut) {
+        match OrderedGuard::try_map(state, Option::as_mut) {
             Ok(applied) => Ok(applied),
             Err(state) => {
                 let loaded = AppliedLog::load(&self.partition, is_checkpoint_damaged)?;
                 // The new state may need a checkpoint. Schedule the job that decides this.
                 self.partition.follow_soon();
-                Ok(MutexGuard::map(state, |state| state.insert(loaded)))
+                Ok(OrderedGuard::map(state, |state| state.insert(loaded)))
             }
         }
     }
@@ -158,7 +156,7 @@ impl Followed {
     pub(super) fn current_with(
         &self,
         wanted: &[Wanted<'_>],
-    ) -> Result<MappedMutexGuard<'_, AppliedLog>, FollowError> {
+    ) -> Result<MappedOrderedGuard<'_, AppliedLog>, FollowError> {
         loop {
             let applied = self.current()?;
             // A failed read marks the checkpoint as damaged. The next round then replays the log. A replayed state is
@@ -171,7 +169,7 @@ impl Followed {
     }
 
     /// Like [`current`](Self::current), but returns `None` instead of loading or failing.
-    pub(super) fn current_without_load(&self) -> Option<MappedMutexGuard<'_, AppliedLog>> {
+    pub(super) fn current_without_load(&self) -> Option<MappedOrderedGuard<'_, AppliedLog>> {
         self.caught_up(self.state.lock())
     }
 
@@ -184,9 +182,9 @@ impl Followed {
     /// Like `current_without_load`, for a caller that already holds the lock.
     pub(super) fn caught_up<'a>(
         &self,
-        state: MutexGuard<'a, Option<AppliedLog>>,
-    ) -> Option<MappedMutexGuard<'a, AppliedLog>> {
-        let mut applied = MutexGuard::try_map(state, Option::as_mut).ok()?;
+        state: OrderedGuard<'a, Option<AppliedLog>>,
+    ) -> Option<MappedOrderedGuard<'a, AppliedLog>> {
+        let mut applied = OrderedGuard::try_map(state, Option::as_mut).ok()?;
         match applied.catch_up(&self.partition) {
             Ok(ApplyOutcome::UpToDate) => Some(applied),
             Ok(ApplyOutcome::NeedsLoad) | Err(_) => None,

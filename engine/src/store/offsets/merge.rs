@@ -17,12 +17,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use parking_lot::{MappedMutexGuard, MutexGuard};
-
 use super::followed::{AppliedLog, Followed};
 use super::tree::{GroupTree, Mergeable, OffsetsCheckpoint, WrittenTree};
 use crate::checkpoint::{BLOCK_BYTES, Placement};
 use crate::error::Error;
+use crate::lock_order::{MappedOrderedGuard, OrderedGuard};
 use crate::log::LogChange;
 use crate::scan::checkpoint::Anchor;
 use crate::scheduler::{Discount, Due, Occasion, Payoff};
@@ -158,7 +157,7 @@ impl Followed {
     /// cancelled, or if the state came from a checkpoint that turns out to be damaged.
     fn merge_changes(
         &self,
-        mut applied: MappedMutexGuard<'_, AppliedLog>,
+        mut applied: MappedOrderedGuard<'_, AppliedLog>,
         pace: Pacer<'_>,
     ) -> Option<Arc<GroupTree>> {
         let frozen = applied.groups.committed.freeze();
@@ -228,7 +227,7 @@ impl Followed {
     fn write_checkpoint(
         &self,
         topic: &TopicState,
-        applied: MappedMutexGuard<'_, AppliedLog>,
+        applied: MappedOrderedGuard<'_, AppliedLog>,
         occasion: Occasion,
         pace: Pacer<'_>,
     ) -> Result<(), Error> {
@@ -301,8 +300,8 @@ impl Followed {
     }
 
     /// Locks the state, if its immutable part is still `below`. Returns `None` if that part was replaced, as by a load.
-    fn lock_if_based_on(&self, below: &dyn Mergeable) -> Option<MappedMutexGuard<'_, AppliedLog>> {
-        let applied = MutexGuard::try_map(self.state.lock(), Option::as_mut).ok()?;
+    fn lock_if_based_on(&self, below: &dyn Mergeable) -> Option<MappedOrderedGuard<'_, AppliedLog>> {
+        let applied = OrderedGuard::try_map(self.state.lock(), Option::as_mut).ok()?;
         std::ptr::addr_eq(Arc::as_ptr(&applied.groups.committed.below), below).then_some(applied)
     }
 }

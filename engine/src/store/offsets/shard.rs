@@ -6,11 +6,10 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use parking_lot::MappedMutexGuard;
-
 use super::followed::{AppliedLog, FollowError, Followed};
 use super::groups::GroupListing;
 use crate::error::Error;
+use crate::lock_order::MappedOrderedGuard;
 use crate::machine::sync::{Mutex, OnceLock};
 use crate::replay::Wanted;
 use crate::scheduler::Due;
@@ -93,12 +92,12 @@ impl OffsetsShard {
     }
 
     /// Locks the state, and applies the records up to the high watermark.
-    pub(super) fn lock(&self) -> Result<MappedMutexGuard<'_, AppliedLog>> {
+    pub(super) fn lock(&self) -> Result<MappedOrderedGuard<'_, AppliedLog>> {
         self.lock_with(&[])
     }
 
     /// Like [`lock`](Self::lock), for a caller that queries these parts of the committed groups.
-    pub(super) fn lock_with(&self, wanted: &[Wanted<'_>]) -> Result<MappedMutexGuard<'_, AppliedLog>> {
+    pub(super) fn lock_with(&self, wanted: &[Wanted<'_>]) -> Result<MappedOrderedGuard<'_, AppliedLog>> {
         self.check()?;
         let applied = self.followed.current_with(wanted);
         // Check again, because the store may have become a follower during the read, and truncated the log.

@@ -13,7 +13,8 @@ use super::budget::TableBudget;
 use super::options::TableOptions;
 use super::unstable::UnstableKeys;
 use crate::checkpoint::Checkpoint;
-use crate::machine::sync::{ArcSwapOption, AtomicBool, AtomicI32, Mutex};
+use crate::lock_order::{OrderedMutex, TableMaintenance, TableProgress, TableUnstableKeys};
+use crate::machine::sync::{ArcSwapOption, AtomicBool, AtomicI32};
 use crate::replay::{TableCheckpoint, TableSettings, TableSnapshot};
 use crate::store::error::Result;
 use crate::store::topic::partition::Partition;
@@ -64,11 +65,11 @@ pub(super) struct TablePartition {
     pub(super) budget: Arc<TableBudget>,
     /// `None` until a load has succeeded. It is replaced under the `progress` lock, and read without a lock.
     pub(super) version: ArcSwapOption<Version>,
-    /// Held during a rebuild or a checkpoint. It is taken before `progress`.
-    pub(super) maintaining: Mutex<()>,
+    /// Held during a rebuild or a checkpoint.
+    pub(super) maintaining: OrderedMutex<TableMaintenance, ()>,
     /// Held during a catch-up.
-    pub(super) progress: Mutex<PartitionProgress>,
-    pub(super) unstable: Mutex<UnstableKeys>,
+    pub(super) progress: OrderedMutex<TableProgress, PartitionProgress>,
+    pub(super) unstable: OrderedMutex<TableUnstableKeys, UnstableKeys>,
     /// Whether the last catch-up failed. Only a read then repeats it, because it may take long and fail again. It is
     /// set under `progress`.
     has_failed: AtomicBool,
@@ -146,9 +147,9 @@ impl TablePartition {
             partition_count: AtomicI32::new(count as i32),
             budget,
             version: ArcSwapOption::empty(),
-            maintaining: Mutex::default(),
-            progress: Mutex::default(),
-            unstable: Mutex::default(),
+            maintaining: OrderedMutex::default(),
+            progress: OrderedMutex::default(),
+            unstable: OrderedMutex::default(),
             has_failed: AtomicBool::new(false),
         }
     }

@@ -16,6 +16,7 @@ use super::shared_keys::{Ranking, SharedKeys};
 use super::skip::Skip;
 use super::unstable::wait_until_stable;
 use crate::io::Region;
+use crate::lock_order::{OrderedMutex, TableSharedKeys};
 use crate::log::LogView;
 use crate::machine::sync::{ArcSwap, AtomicUsize, Mutex};
 use crate::replay::TableSnapshot;
@@ -53,7 +54,7 @@ pub(super) struct TableState {
     partitions: ArcSwap<TablePartitions>,
     /// Held while `partitions` is replaced.
     changing: Mutex<()>,
-    shared_keys: Mutex<BudgetedSharedKeys>,
+    shared_keys: OrderedMutex<TableSharedKeys, BudgetedSharedKeys>,
     /// The number of [`Handle`]s.
     handles: AtomicUsize,
 }
@@ -171,7 +172,7 @@ impl TableState {
             options,
             partitions: ArcSwap::default(),
             changing: Mutex::default(),
-            shared_keys: Mutex::default(),
+            shared_keys: OrderedMutex::default(),
             handles: AtomicUsize::new(0),
         }
     }

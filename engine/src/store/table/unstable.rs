@@ -15,8 +15,8 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::time::Instant;
 
+use crate::lock_order::{OrderedMutex, TableUnstableKeys};
 use crate::log::LogOffsets;
-use crate::machine::sync::Mutex;
 use crate::read_committed::Isolation::ReadCommitted;
 use crate::store::error::{Result, StoreError};
 use crate::store::task::block_for;
@@ -79,7 +79,7 @@ impl UnstableKeys {
 /// `waits_since` is set at the first wait, so that all partitions of a read share one timeout.
 pub(super) fn wait_until_stable(
     partition: &Partition,
-    keys: &Mutex<UnstableKeys>,
+    keys: &OrderedMutex<TableUnstableKeys, UnstableKeys>,
     key: Option<&[u8]>,
     waits_since: &mut Option<Instant>,
 ) -> Result<()> {

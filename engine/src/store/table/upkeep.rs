@@ -11,10 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use parking_lot::MutexGuard;
-
 use super::budget::is_out_of_memory;
 use super::partition::{PartitionProgress, TablePartition, Version};
+use crate::lock_order::OrderedGuard;
 use crate::replay::{TableCheckpoint, TableSnapshot};
 use crate::scheduler::{Discount, Due, Occasion, Payoff};
 use crate::store::error::Result;
@@ -174,7 +173,7 @@ impl TablePartition {
     /// the merge. Returns the version that the merge started from, with the merged layer in place.
     fn merge(
         &self,
-        progress: MutexGuard<'_, PartitionProgress>,
+        progress: OrderedGuard<'_, PartitionProgress>,
         claim: impl FnOnce(&TableSnapshot) -> Option<Merge>,
     ) -> Result<Option<Version>> {
         let Some(original) = self.version_to_maintain() else { return Ok(None) };

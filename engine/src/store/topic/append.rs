@@ -15,6 +15,7 @@ use super::partition::{Partition, Role};
 use super::topic::Topic;
 use crate::batch::NewRecord;
 use crate::coordinator::ProducerIdAndEpoch;
+use crate::lock_order::Held;
 use crate::log::{BYPASS_BYTES_MIN, Verified};
 use crate::store::commit::admission::{Access, Claim, Topics};
 use crate::store::commit::buffer::Write;
@@ -119,7 +120,7 @@ impl Topic {
     /// that has an exclusive [claim](crate::store::commit) on the topic, which [`InFlight::append`] does not.
     ///
     /// Returns the append's own claim, if it needs one, and a shared guard of `roles`.
-    fn admit_append(&self) -> Result<(Option<Claim>, RwLockReadGuard<'_, ()>)> {
+    fn admit_append(&self) -> Result<(Option<Claim>, Held<RwLockReadGuard<'_, ()>>)> {
         let context = self.engine.context();
         let admission = &self.engine.commits.admission;
         context.wait_for_journal_space()?;

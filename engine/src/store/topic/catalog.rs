@@ -20,18 +20,20 @@ use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use parking_lot::{MappedMutexGuard, MutexGuard};
-
 use super::additions;
 use super::clock::TopicClock;
 use super::partition::Partition;
 use crate::journal::{Fact, JournalFiles, create_witness};
+use crate::lock_order::{
+    DeletedTopics, MappedOrderedGuard, OrderedGuard, OrderedMutex, OrderedRwLock, StoreDirectory, TableFiles,
+    TopicChange, Topics,
+};
 use crate::log::{Log, LogConfig};
 use crate::log_dir::LogManager;
 use crate::log_dir::files::Uuid;
 use crate::log_dir::files::change_file::{self, Action, Change};
 use crate::logs::core::CoreJob;
-use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex, RwLock};
+use crate::machine::sync::{AtomicBool, AtomicUsize};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::scheduler::Due;
 use crate::store::commit::gate::CommitGate;
@@ -54,13 +56,13 @@ const NO_TOPIC_ID: [u8; 16] = [0; 16];
 
 pub(crate) struct Catalog {
     pub(crate) context: Arc<Context>,
-    pub(crate) topics: RwLock<BTreeMap<String, Arc<TopicState>>>,
-    /// Held for the whole of a topic change, also while a deletion waits for commits. Taken before `directory`.
-    pub(crate) changing: Mutex<()>,
+    pub(crate) topics: OrderedRwLock<Topics, BTreeMap<String, Arc<TopicState>>>,
+    /// Held for the whole of a topic change, also while a deletion waits for commits.
+    pub(crate) changing: OrderedMutex<TopicChange, ()>,
     /// With a marker transport, the topics that were deleted since the open, by name.
-    pub(crate) deleted: Mutex<BTreeMap<String, DeletedTopic>>,
+    pub(crate) deleted: OrderedMutex<DeletedTopics, BTreeMap<String, DeletedTopic>>,
     /// `None` once the store is closed.
-    pub(crate) directory: Mutex<Option<Directory>>,
+    pub(crate) directory: OrderedMutex<StoreDirectory, Option<Directory>>,
 }
 
 /// The store's log directory, and the state of the files in it that describe topics.
@@ -91,14 +93,13 @@ pub(crate) struct TopicState {
     /// Unique in the store, unlike the name.
     pub(crate) serial: usize,
     clock: Arc<TopicClock>,
-    pub(crate) config: RwLock<TopicConfig>,
+    pub(crate) config: OrderedRwLock<Topics, TopicConfig>,
     /// A broker's directory may hold only some of the partitions.
-    pub(crate) partitions: RwLock<BTreeMap<i32, Partition>>,
+    pub(crate) partitions: OrderedRwLock<Topics, BTreeMap<i32, Partition>>,
     /// The length of `partitions`, set under its lock, for a table to read without it.
     pub(crate) partitions_len: AtomicUsize,
-    /// Held while a checkpoint of a table or of offsets is written, and while the topic is removed. Taken before
-    /// `directory`.
-    pub(crate) table_files: Mutex<()>,
+    /// Held while a checkpoint of a table or of offsets is written, and while the topic is removed.
+    pub(crate) table_files: OrderedMutex<TableFiles, ()>,
     /// Set while a deletion waits for `table_files`, whose holder may be throttled and must then give up.
     pub(crate) is_deletion_waiting: AtomicBool,
     /// The commits that set positions (consumer offsets) in this topic. A deletion waits for them.
@@ -168,9 +169,9 @@ pub(crate) struct DeletedTopic {
 }
 
 impl Catalog {
-    pub(crate) fn directory(&self) -> Result<MappedMutexGuard<'_, Directory>> {
+    pub(crate) fn directory(&self) -> Result<MappedOrderedGuard<'_, Directory>> {
         self.context.check_process()?;
-        MutexGuard::try_map(self.directory.lock(), Option::as_mut).map_err(|_| StoreError::Closed)
+        OrderedGuard::try_map(self.directory.lock(), Option::as_mut).map_err(|_| StoreError::Closed)
     }
 
     pub(crate) fn topic(&self, name: &str) -> Option<Arc<TopicState>> {
@@ -445,10 +446,10 @@ impl Catalog {
                 name: name.to_owned(),
                 serial: self.context.next_serial.fetch_add(1, Ordering::Relaxed),
                 clock: Arc::default(),
-                config: RwLock::new(config.clone()),
-                partitions: RwLock::default(),
+                config: OrderedRwLock::new(config.clone()),
+                partitions: OrderedRwLock::default(),
                 partitions_len: AtomicUsize::new(0),
-                table_files: Mutex::default(),
+                table_files: OrderedMutex::default(),
                 is_deletion_waiting: AtomicBool::new(false),
                 position_commits: Arc::default(),
                 is_count_fixed: AtomicBool::new(false),

@@ -18,6 +18,7 @@ use super::clock::TopicClock;
 use super::pending_markers::PendingMarkers;
 use crate::coordinator::Leadership;
 use crate::durability::Ticket;
+use crate::lock_order::{OrderedMutex, Replication, UnansweredMarkers, call_user};
 use crate::log::{Fetch, FetchLimits, Log, LogConfig, LogOffsets};
 use crate::log_dir::files::Uuid;
 use crate::machine::sync::{ArcSwap, AtomicI64, AtomicUsize, Event, Mutex};
@@ -65,7 +66,7 @@ pub(crate) struct Replica {
     /// Notified when a leader has more for its followers to read. `changed` would wake every pending `Ack` too.
     pub(crate) grown: Event,
     /// Held while a fetch is built or applied, and during an election.
-    pub(crate) following: Mutex<Following>,
+    pub(crate) following: OrderedMutex<Replication, Following>,
     /// How often a follower has raised its log start offset since it has checkpointed it.
     pub(crate) unsaved_starts: AtomicUsize,
     /// A copy of the topic's id.
@@ -75,7 +76,7 @@ pub(crate) struct Replica {
     /// An offset for each [`Marking`](super::moment::Marking) that has not ended. A marking shows that a transaction is
     /// writing its markers, and that the one in this partition is at or after that offset.
     pub(super) markings: Mutex<Vec<Offset>>,
-    pub(crate) pending_markers: Mutex<PendingMarkers>,
+    pub(crate) pending_markers: OrderedMutex<UnansweredMarkers, PendingMarkers>,
     /// The records of every ended transaction that spans several partitions of the topic are below this offset.
     pub(super) spanning_end: AtomicI64,
     /// Why the latest deletion of records is visible but not durable. Locked during a deletion.
@@ -293,12 +294,12 @@ impl Partition {
             announced: AtomicI64::new(0),
             announced_readable: AtomicI64::new(0),
             grown: Event::new(),
-            following: Mutex::default(),
+            following: OrderedMutex::default(),
             unsaved_starts: AtomicUsize::new(0),
             topic_id: Mutex::default(),
             committing: Mutex::default(),
             markings: Mutex::default(),
-            pending_markers: Mutex::default(),
+            pending_markers: OrderedMutex::default(),
             failed_deletion: Mutex::default(),
             batch_bytes_max: AtomicUsize::new(0),
         }));
@@ -505,7 +506,7 @@ impl Partition {
         if let Some(on_append) = &self.0.context.options.on_append {
             let end = self.log().log_end_offset().0;
             if self.0.announced.swap(end, Ordering::AcqRel) != end {
-                on_append(self.topic_partition());
+                call_user(|| on_append(self.topic_partition()));
             }
         }
     }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use super::LogLoader;
 use crate::error::Error;
+use crate::lock_order::OrderedMutex;
 use crate::log::core::{Core, SegmentList};
 use crate::log::manifest_file::Recording;
 use crate::log::recovery::checkpoint_source::can_leave_unread;
@@ -227,8 +228,8 @@ impl LogLoader {
 
         let log = Log {
             core: Arc::new(core),
-            writer: PoisoningMutex::new(self.writer),
-            deferred_snapshot: self.deferred_snapshot.into(),
+            writer: PoisoningMutex::new(self.writer).into(),
+            deferred_snapshot: OrderedMutex::new(self.deferred_snapshot),
             written_checkpoint: Default::default(),
             manifest,
             compaction: Default::default(),
