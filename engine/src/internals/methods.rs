@@ -71,6 +71,18 @@ impl StoreOptions {
 }
 
 #[doc(hidden)]
+impl crate::Broker {
+    /// Lets clients begin transactions that the next open aborts. A test can then leave one open in any store, as the
+    /// crash of a large commit does.
+    #[must_use]
+    pub fn with_abortable_transactions(&self) -> Self {
+        let mut broker = self.clone();
+        broker.accepts_transactions = true;
+        broker
+    }
+}
+
+#[doc(hidden)]
 impl Log {
     pub fn keep_active_producers(&self, count: usize) {
         self.set_active_producers_min(count);

@@ -275,7 +275,7 @@ impl Action<'_> {
         let id = CLIENT_IDS[slot];
         let updated_ms = self.world.scheduler.now_ms();
 
-        let broker = self.store().broker().with_principal("User:client");
+        let broker = self.store().broker().with_abortable_transactions().with_principal("User:client");
         let request = InitProducerIdRequest::new(TIMEOUT_MS);
         let mut result = block_on(broker.init_producer_id(Some(id.as_bytes()), &request));
         // The broker holds a request only briefly while the id's last transaction completes.
@@ -457,7 +457,8 @@ impl Action<'_> {
         let id = CLIENT_IDS[fenced.slot];
         let request =
             InitProducerIdRequest { producer: fenced.producer, ..InitProducerIdRequest::new(TIMEOUT_MS) };
-        let resumed = block_on(self.store().broker().init_producer_id(Some(id.as_bytes()), &request));
+        let broker = self.store().broker().with_abortable_transactions();
+        let resumed = block_on(broker.init_producer_id(Some(id.as_bytes()), &request));
         Invariant::Fencing
             .require(resumed.is_err(), || format!("the fenced {:?} has got {resumed:?}", fenced.producer))
     }

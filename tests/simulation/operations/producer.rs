@@ -129,7 +129,8 @@ impl Action<'_> {
                 store.delete_topic(DOOMED)?;
             } else {
                 let request = InitProducerIdRequest::new(60_000);
-                block_on(store.broker().init_producer_id(Some(DOOMED.as_bytes()), &request))?;
+                let broker = store.broker().with_abortable_transactions();
+                block_on(broker.init_producer_id(Some(DOOMED.as_bytes()), &request))?;
             }
             Ok::<_, StoreError>(transaction)
         };

@@ -323,7 +323,7 @@ impl Session {
     }
 
     fn broker(&self) -> Result<redrive::Broker, StoreError> {
-        Ok(self.store()?.broker())
+        Ok(self.store()?.broker().with_abortable_transactions())
     }
 
     /// Ends a transaction in a store without replicas, and waits for its marker.

@@ -237,7 +237,7 @@ impl<'a> Client<'a> {
         let _only_writer = lock(&self.session.producers[REMOTE]);
         let count = self.next_count(counter)?;
 
-        let broker = self.session.store.broker();
+        let broker = self.session.store.broker().with_abortable_transactions();
         let id = counter.name().as_bytes();
         let init = InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS);
         let producer = repeat(|| block_on(broker.init_producer_id(Some(id), &init)))?;

@@ -368,7 +368,7 @@ impl Round<'_> {
         }
         steps.push(Step::Write { key, value });
 
-        let broker = self.session.store.broker();
+        let broker = self.session.store.broker().with_abortable_transactions();
         let id = format!("client-{value}").into_bytes();
         let producer = block_on(
             broker.init_producer_id(Some(&id), &InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS)),

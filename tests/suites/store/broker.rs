@@ -423,3 +423,19 @@ fn an_unsynced_replica_writes_leader_epochs_after_the_append() -> Outcome {
     assert_eq!(stored(), "0\n2\n1 0\n2 2\n");
     Ok(())
 }
+
+#[test]
+fn a_client_gets_a_transactional_id_only_from_a_store_that_keeps_open_transactions() -> Outcome {
+    let request = redrive::InitProducerIdRequest::new(60_000);
+    let plain = in_memory().open(DIR)?.broker();
+
+    let refused = block_on(plain.init_producer_id(Some(b"billing"), &request)).expect_err("a refusal");
+    assert!(refused.to_string().contains("StoreOptions::keep_open_transactions"), "{refused}");
+    assert!(block_on(plain.describe_transaction(b"billing")).is_err());
+
+    // An idempotent producer has no transaction to lose.
+    block_on(plain.init_producer_id(None, &request))?;
+    let keeping = in_memory().keep_open_transactions().open(DIR)?.broker();
+    block_on(keeping.init_producer_id(Some(b"billing"), &request))?;
+    Ok(())
+}

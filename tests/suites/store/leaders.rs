@@ -216,7 +216,8 @@ fn a_read_of_a_table_waits_for_the_marker_of_an_acknowledged_commit() -> Outcome
 
 #[test]
 fn a_held_request_does_not_act_on_the_next_transaction() -> Outcome {
-    let (store, _, transport, producer) = decided(in_memory().set("redrive.hold.max.ms", 600_000))?;
+    let (store, _, transport, producer) =
+        decided(in_memory().keep_open_transactions().set("redrive.hold.max.ms", 600_000))?;
     let broker = store.broker();
     let partitions = PartitionSet::from_iter([("orders", 0)]);
     let request = redrive::InitProducerIdRequest::new(60_000);
@@ -246,7 +247,7 @@ fn a_held_request_does_not_act_on_the_next_transaction() -> Outcome {
 fn an_id_is_evicted_only_after_its_held_request_has_succeeded() -> Outcome {
     let options =
         in_memory().set("redrive.hold.max.ms", 600_000).set("transaction.state.log.num.partitions", 1);
-    let (store, _, transport, producer) = decided(options)?;
+    let (store, _, transport, producer) = decided(options.keep_open_transactions())?;
     let broker = store.broker();
     let states = broker.coordinator().states();
     let shard = states.shard(Some(ID))?;

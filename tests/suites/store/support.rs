@@ -113,8 +113,9 @@ pub(super) fn poll_once<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
     future.poll(&mut Context::from_waker(Waker::noop()))
 }
 
-/// Sends InitProducerId for a transactional id, with a transaction timeout of a minute.
+/// Sends InitProducerId for a transactional id, with a transaction timeout of a minute. It works in any store.
 pub(super) fn init(broker: &Broker, id: &[u8]) -> Result<ProducerIdAndEpoch, StoreError> {
+    let broker = broker.with_abortable_transactions();
     block_on(broker.init_producer_id(Some(id), &InitProducerIdRequest::new(60_000)))
 }
 

@@ -194,7 +194,7 @@ fn a_deletion_of_records_that_a_kill_has_interrupted_leaves_the_old_log_start() 
 
 /// Leaves a client's transaction open in partition 0.
 fn begin_client_transaction(store: &Store, topic: &Topic) -> Outcome {
-    let broker = store.broker();
+    let broker = store.broker().with_abortable_transactions();
     let producer = block_on(broker.init_producer_id(Some(b"client"), &InitProducerIdRequest::new(600_000)))?;
     let mut batch = transactional_batch(producer, 0, SystemClock.now_ms(), &["open"], "v");
     let transaction = Some((&b"client"[..], TransactionVersion::V2));

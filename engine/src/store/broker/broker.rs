@@ -44,6 +44,8 @@ use crate::types::TopicPartition;
 pub struct Broker {
     engine: SharedEngine,
     pub(crate) requests: Requests,
+    /// Whether a client may get a transactional id. Only tests set it in a store whose next open aborts their transactions.
+    pub(crate) accepts_transactions: bool,
 }
 
 impl fmt::Debug for Broker {
@@ -58,6 +60,7 @@ impl Broker {
             Duration::from_millis(engine.context().settings.coordinator.states.hold_ms_max.into());
         Self {
             requests: Requests { retry_timeout, may_be_abandoned: true, ..engine.requests.clone() },
+            accepts_transactions: engine.context().options.keeps_open_transactions,
             engine,
         }
     }
@@ -105,6 +108,9 @@ impl Broker {
     }
 
     /// Handles InitProducerId. An idempotent producer has no transactional id.
+    ///
+    /// A request with a transactional id fails with [`StoreError::InvalidConfig`] unless the store has
+    /// [`keep_open_transactions`](crate::StoreOptions::keep_open_transactions) or is replicated.
     pub async fn init_producer_id(
         &self,
         id: Option<&[u8]>,
@@ -112,6 +118,11 @@ impl Broker {
     ) -> Result<ProducerIdAndEpoch> {
         self.engine.context().check_process()?;
         if let Some(id) = id {
+            if !self.accepts_transactions {
+                let reason = "a restart of this store would abort the transactions of its clients; open it with \
+                              StoreOptions::keep_open_transactions";
+                return Err(StoreError::InvalidConfig(reason.to_owned()));
+            }
             // If one of the store's own producers has this id, a successful request fences it.
             let init = self.requests.init(id, request);
             return crate::store::producer::holder::replace(&self.engine.context().holders, id, init).await;
