@@ -36,6 +36,7 @@ pub use crate::log::owner::LogOwner;
 pub use crate::log::validate::follower::{FollowerAppend, FollowerScan, StoredBatch};
 pub use crate::log::validate::leader::{LeaderAppend, LogValidator, ValidatedBatch};
 pub use crate::log_dir::changed_files::{ChangeTracker, FileChange};
+pub use crate::log_dir::files::guard::GUARD;
 pub use crate::log_dir::files::identity::java_properties;
 pub use crate::log_dir::journal_recovery::mark_compacted_copy;
 pub use crate::log_dir::manager::open_for_recovery;

@@ -16,7 +16,7 @@ const SIMULATED: [(&str, &str); 20] = [
     ),
     (
         "StoreOptions",
-        "open set durability keep_open_transactions replicated read_only on_append storage \
+        "open set durability keep_open_transactions replicated read_only adopt on_append storage \
          producer_ids markers verifications",
     ),
     (

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use redrive::io::FileSystem;
 use redrive::log::LogConfig;
-use redrive::log_dir::files::layout::{CLEAN_SHUTDOWN, RECOVERY_POINTS};
+use redrive::log_dir::files::layout::{CLEAN_SHUTDOWN, META_PROPERTIES, RECOVERY_POINTS};
 use redrive::{Logs, Store, TopicConfig, block_on};
 
 use self::hooked::hooked;
@@ -119,7 +119,7 @@ fn open(b: &mut Bench, partitions: u32) -> Outcome {
                 is_killed.then(|| forget_shutdown(&root)).transpose()?;
                 finish_writeback(b)?;
                 let (name, seconds, records) = if let Some(driver) = driver {
-                    let [_, nanos, records] = driver.ask("open logs")?;
+                    let [_, nanos, records] = without_guard(&root, || driver.ask("open logs"))?;
                     (of_kafka.as_str(), nanos as f64 / 1e9, records)
                 } else {
                     let (logs, seconds) = timed(|| Logs::open(&root, config.clone()));
@@ -132,6 +132,16 @@ fn open(b: &mut Bench, partitions: u32) -> Outcome {
         kafka.is_some().then(|| b.speedup(case, of_kafka));
     }
     Ok(())
+}
+
+/// Hides the file that keeps Kafka out, and puts it back, so that the next open of `Logs` does not have to write it.
+fn without_guard<T>(root: &Path, run: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
+    let guard = root.join(META_PROPERTIES);
+    let hidden = root.with_extension("guard");
+    fs::rename(&guard, &hidden)?;
+    let result = run();
+    fs::rename(&hidden, &guard)?;
+    result
 }
 
 /// Leaves the directory as after a kill before the first flush.

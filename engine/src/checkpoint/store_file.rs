@@ -44,7 +44,7 @@ pub enum StoreFileKind {
     TopicId,
     /// The ends of a topic's logs when it grew.
     PartitionsAdded,
-    /// The properties of the store and its topics.
+    /// The owner of the directory, and the properties of the store and its topics.
     Settings,
     /// The start of the next block of producer ids.
     ProducerIds,
@@ -79,6 +79,10 @@ pub enum StoreFileKind {
     ManifestWitness,
     /// Shows by its presence that a bare log has no replicas. A store keeps it, but never creates it.
     Unreplicated,
+    /// A `meta.properties` that keeps Kafka from starting on the directory.
+    Guard,
+    /// The `meta.properties` of the broker whose directory was adopted.
+    AdoptedIdentity,
 }
 
 /// The meaning of damage to a file, or of its loss.
@@ -152,6 +156,8 @@ impl StoreFileKind {
         Self::Salvaging,
         Self::Staged,
         Self::Removed,
+        Self::Guard,
+        Self::AdoptedIdentity,
     ];
 
     /// The description of this kind.
@@ -232,6 +238,8 @@ impl StoreFileKind {
             Self::Unreplicated => FileFacts::new("09223372036854775799.index.deleted", LosesEvidence),
             Self::CleanShutdown => FileFacts::new(".kafka_cleanshutdown", LosesEvidence),
             Self::SyncFailed => FileFacts::new("redrive-sync-failed", LosesEvidence),
+            Self::Guard => FileFacts::new("meta.properties", LosesEvidence),
+            Self::AdoptedIdentity => FileFacts::new("redrive-adopted-identity", LosesEvidence),
             Self::Compacting => {
                 FileFacts::new("redrive-compacting-#", LosesEvidence).tied_by("the offset in its name")
             }

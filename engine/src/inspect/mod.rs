@@ -39,7 +39,6 @@ mod hanging;
 mod history;
 mod inspector;
 mod markers;
-mod origin;
 mod placement;
 mod producers;
 mod scan;
@@ -54,5 +53,6 @@ pub use hanging::{CheckedReplica, Diagnosis, OpenTransactions, UndecidedReason, 
 pub use history::{HistoryRecord, IdHistory};
 pub use inspector::Inspector;
 pub use markers::MarkerState;
-pub use origin::Origin;
 pub use scan::Decision;
+
+pub use crate::log_dir::view::Origin;

@@ -68,6 +68,13 @@ impl StoreOptions {
         self.active_producers_min = Some(count);
         self
     }
+
+    /// Like `replicated`, for `redrive-server`. The directory does not become a replica's, because the server's own files
+    /// show whether it has peers.
+    pub fn replicated_by_server(mut self) -> Self {
+        self.is_in_server = true;
+        self.replicated()
+    }
 }
 
 #[doc(hidden)]

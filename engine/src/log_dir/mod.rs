@@ -16,24 +16,23 @@ pub(crate) mod manager;
 #[cfg(test)]
 pub(crate) mod test_log;
 mod txn_markers;
-mod view;
+pub(crate) mod view;
 
 pub use crate::error::MissingRecords;
 #[doc(hidden)]
 pub use files::directory_name::{DirectoryName, DirectoryState};
-pub(crate) use files::settings_file::{SETTINGS_HEADER, belongs_to_store};
 pub use journal_recovery::JournalStatus;
 pub(crate) use journal_recovery::{
     AcknowledgedEnds, FileFault, JournalRecovery, expirations, policy_checksum, restore_witness,
 };
 pub use manager::{AddedMarkers, LogDirRecovery, LogManager, OpenOptions, StoppedLog, check_duplicates};
 pub(crate) use manager::{
-    Admission, OpenPlan, create_directory, discard_partition, refuse_foreign_directory, remove_tree, reserve,
-    shortage, sync_parent, take_over,
+    Admission, Claim, OpenPlan, StoreRole, create_directory, discard_partition, refuse_foreign_directory,
+    remove_tree, reserve, shortage, sync_parent, take_over,
 };
 pub use txn_markers::{EndedResult, EndedTransaction, LedLog, MarkerError, WrittenMarker, end_transactions};
 pub use view::{
     Cluster, Completion, Completions, EPOCH_FOR_EACH_TRANSACTION, LogCopy, LogDir, Notice, NoticeKind,
     PartitionDir, PinnedLog, Replica,
 };
-pub(crate) use view::{Lengths, RAFT_LOG, RAFT_STATE, RaftState, RootOwner, lock_root, refuse_symlink};
+pub(crate) use view::{Lengths, ORIGIN_FILES, RaftState, RootOwner, lock_root, refuse_symlink};

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
 use super::options::LogsOptions;
+use super::policies;
 use super::upkeep::{Upkeep, active_base_offset};
 use crate::error::{Error, MissingRecords};
 use crate::io::{FileCache, FileSystem};
@@ -95,7 +96,8 @@ impl Logs {
     /// # Errors
     /// - [`Error::MissingRecords`], [`Error::Inconsistent`] or [`Error::Corrupt`] for a refused log, unless the options
     ///   [skip those](LogsOptions::skip_refused).
-    /// - [`Error::Config`] for an invalid setting, or a directory in which a [`Store`](crate::Store) has stored a topic.
+    /// - [`Error::Config`] for an invalid setting, or one that would remove more records than a topic's [stored policy](LogsOptions).
+    ///   Also for a directory that belongs to a [`Store`](crate::Store), or to Kafka unless the options [adopt](LogsOptions::adopt) it.
     /// - [`Error::Io`] if the open lacks disk space or inodes. The message says which, and how much it needs.
     /// - [`Error::HeldByBroker`] if the directory is open, and the other errors of
     ///   [`LogManager::open`](crate::log_dir::LogManager::open).
@@ -167,8 +169,9 @@ impl Logs {
 
         let topic_id = None;
         let create = || {
-            let created =
-                upkeep.root.create(&name, topic_id, self.options.config_of(topic), upkeep.core.now_ms());
+            let config = self.options.config_of(topic);
+            policies::before_creation(&upkeep.root, &name, &config)?;
+            let created = upkeep.root.create(&name, topic_id, config, upkeep.core.now_ms());
             // A reopen that reports a loss has replaced the log too.
             upkeep.watch_successor(&name, old.as_ref());
             created

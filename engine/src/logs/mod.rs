@@ -7,6 +7,7 @@ pub(crate) mod core;
 mod full_disk;
 mod logs;
 mod options;
+mod policies;
 mod upkeep;
 
 pub use logs::Logs;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::{fmt, thread};
 
 use super::core::CoreSettings;
+use super::policies;
 use crate::compaction::{Cleaner, LogCleanerConfig};
 use crate::coordinator::{Clock, SystemClock};
 use crate::durability::{Durability, GroupCommit};
@@ -15,8 +16,7 @@ use crate::io::Storage;
 use crate::log::{CleanupPolicy, Damage, LogConfig, Opener};
 use crate::log_dir::files::layout::{HIGH_WATERMARKS, RECOVERY_POINTS};
 use crate::log_dir::{
-    Admission, DirectoryName, DirectoryState, LogDir, LogManager, OpenOptions, OpenPlan, belongs_to_store,
-    take_over,
+    Admission, Claim, DirectoryName, DirectoryState, LogDir, LogManager, OpenOptions, OpenPlan, take_over,
 };
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::scheduler::WallClock;
@@ -31,7 +31,11 @@ const PRODUCER_EXPIRATION_INTERVAL_MS: i64 = 300_000;
 /// Syncing 50 logs gains nothing from more threads.
 const SYNC_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
-/// The settings of [`Logs`](crate::Logs). They are not stored, so pass the same ones to each open.
+/// The settings of [`Logs`](crate::Logs).
+///
+/// The directory stores each topic's *policy*: its `cleanup_policy`, `retention_ms`, `retention_bytes`, `delete_retention_ms`
+/// and `min_compaction_lag_ms`. An open is refused if its general settings would remove more records than that. To change a
+/// policy, [name the topic](Self::topic). Milder general settings apply, and are not stored.
 ///
 /// ```
 /// use redrive::log::{CleanupPolicy, LogConfig};
@@ -55,6 +59,7 @@ pub struct LogsOptions {
     pub(super) is_manual: bool,
     pub(super) storage: Option<Arc<dyn Storage>>,
     pub(super) skips_refused: bool,
+    adopts: bool,
 }
 
 impl fmt::Debug for LogsOptions {
@@ -89,10 +94,11 @@ impl LogsOptions {
             is_manual: false,
             storage: None,
             skips_refused: false,
+            adopts: false,
         }
     }
 
-    /// Gives one topic other settings.
+    /// Gives one topic other settings, which replace its stored policy.
     #[must_use]
     pub fn topic(mut self, name: impl Into<String>, config: LogConfig) -> Self {
         self.topics.insert(name.into(), config);
@@ -147,6 +153,16 @@ impl LogsOptions {
         self
     }
 
+    /// Takes over the directory of a stopped Kafka broker, and replaces the stored policy of every topic. Pass it only once,
+    /// because **these settings then apply to all topics at once,** whatever their earlier ones were.
+    ///
+    /// Kafka's `meta.properties` is kept as `redrive-adopted-identity`, and Kafka no longer starts on the directory.
+    #[must_use]
+    pub fn adopt(mut self) -> Self {
+        self.adopts = true;
+        self
+    }
+
     /// Rejects bad settings before the directory is touched.
     pub(super) fn check(&self) -> Result<(), Error> {
         for config in self.topics.values().chain([&self.config]) {
@@ -192,6 +208,14 @@ impl LogsOptions {
         config
     }
 
+    /// Fails unless `Logs` may open the locked directory with these settings. It only reads.
+    fn claim(&self, dir: &LogDir) -> Result<Claim, Error> {
+        let may_replace = |topic: &str| self.adopts || self.topics.contains_key(topic);
+        Claim::of_logs(dir, self.adopts, |stored| {
+            policies::at_open(dir, stored, &|topic| self.config_of(topic), &may_replace)
+        })
+    }
+
     /// Opens the directory with all checks. It adds each loss that it accepts to `losses`, which keep them for a second
     /// attempt.
     pub(super) fn open_root(
@@ -208,12 +232,9 @@ impl LogsOptions {
             progress: None,
         };
 
+        let mut claim = None;
         let mut prepare = |dir: &LogDir| {
-            if belongs_to_store(&**storage, dir.root())? {
-                // Retention with other settings than the store's could delete its records.
-                let reason = format!("{} belongs to a Store; open it with Store::open", dir.root().display());
-                return Err(Error::Config { reason });
-            }
+            claim = Some(self.claim(dir)?);
             take_over(dir)
         };
         let mut absent = Vec::new();
@@ -247,6 +268,7 @@ impl LogsOptions {
                 .any(|new| new.directory == old.directory && new.offsets.contains(&old.offsets.start))
         });
         losses.extend(found);
+        claim.expect("an open prepares its directory").record(&**storage, root.path())?;
 
         // A crash during `LogManager::delete` leaves the partition's checkpoint entries. Once its `-delete` directory is
         // removed, they would look like a lost partition.

@@ -29,7 +29,9 @@ use crate::io::{Entry, EntryKind, FileCache, Storage};
 use crate::journal::{Journal, JournalFiles};
 use crate::log::{Log, LogView, compacting_below, marker_path};
 use crate::log_dir::files::change_file::{self, Action, Change};
+use crate::log_dir::files::guard;
 use crate::log_dir::files::layout::{CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, PARTITION_METADATA};
+use crate::log_dir::files::recorded_owner::RecordedOwner;
 use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, Uuid};
 use crate::log_dir::{LogManager, OpenOptions};
 use crate::producer_state::ProducerStateManager;
@@ -194,7 +196,13 @@ impl Store {
 
         let mut deletions = directory.changes.clone();
         deletions.retain(|change| change.action == Action::Delete && catalog.topic(&change.topic).is_none());
-        Ok(BackupMoment { settings: directory.file.clone(), deletions, sources })
+
+        // A read-only store can back up a replica, and the copy is a single store.
+        let mut settings = directory.file.clone();
+        if settings.owner == RecordedOwner::Replica {
+            settings.owner = RecordedOwner::Store;
+        }
+        Ok(BackupMoment { settings, deletions, sources })
     }
 
     /// Steps 2 to 5: writes everything but the settings file.
@@ -208,6 +216,7 @@ impl Store {
         if !deletions.is_empty() {
             change_file::write(&storage, target, deletions)?;
         }
+        guard::write(&storage, target)?;
         let next_producer_id = copy_producer_ids(&storage, &self.0.path, target)?;
         let checkpoint = |name, offset| write_checkpoint(&storage, &target.join(name), sources, offset);
         checkpoint(LOG_STARTS, Source::raised_log_start)?;

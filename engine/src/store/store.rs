@@ -79,6 +79,9 @@ impl Store {
     /// Opens or creates a log directory. Before returning, it recovers the logs, completes the decided transactions
     /// and aborts the others.
     ///
+    /// It refuses a Kafka broker's directory and a replica's, unless the options [adopt](StoreOptions::adopt) it. It writes a
+    /// `meta.properties` that keeps Kafka from starting on the directory.
+    ///
     /// A topic that no store has configured, such as a broker's, keeps all its records until [`topic`](Self::topic)
     /// sets a policy.
     ///

@@ -12,6 +12,7 @@ use redrive_tests::logs::Rng;
 use super::checks::check_places;
 use super::ledger::{Ledger, PARTITIONS, Survives};
 use super::operations::Step::{Checkpoint, Flush, On, Open};
+use super::ownership;
 use super::session::{Moment, Scrutiny, Session};
 use super::settings::Setting;
 use super::subject::{DIRECTORY, Subject, name_of, store_options};
@@ -136,6 +137,8 @@ fn open_and_check(session: &Arc<Session>, crash: Survives) -> Checked<Option<(Cr
     let setting = session.setting;
     let ledger = session.ledger().clone();
     let refused = |error| Invariant::Availability.violated(format!("the open fails: {error}"));
+
+    ownership::check(&session.disk.storage, setting, ledger.ownership)?;
 
     let may_lose_commits = setting.has_unsynced_journal() && crash == Survives::PowerLoss;
     match session.run(&[Open]) {

@@ -21,6 +21,7 @@ pub(super) struct Ledger {
     pub(super) writes: Vec<Write>,
     /// The number of writes from before the first operation, once that has started.
     pub(super) prepared: Option<usize>,
+    pub(super) ownership: Ownership,
     /// By partition, the highest log start offset that was asked for.
     pub(super) start_max: [i64; PARTITIONS],
     /// Whether a compaction pass may have started.
@@ -106,6 +107,18 @@ pub(super) enum Content {
         key: u8,
         partner: usize,
     },
+}
+
+/// What the directory must say about its owner.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) enum Ownership {
+    /// It is new or from an earlier release, and no open has returned since.
+    #[default]
+    Unrecorded,
+    Recorded,
+    /// No open has returned since Kafka had it, so the next one adopts it.
+    Kafkas,
+    Adopted,
 }
 
 /// The worst crash that a write was promised to survive.
@@ -204,6 +217,18 @@ impl Ledger {
         u8::try_from(128 + self.writes.len()).expect("a short schedule")
     }
 
+    pub(super) fn is_disowned(&self) -> bool {
+        matches!(self.ownership, Ownership::Unrecorded | Ownership::Kafkas)
+    }
+
+    /// Notes that an open has returned.
+    pub(super) fn end_open(&mut self) {
+        self.ownership = match self.ownership {
+            Ownership::Unrecorded | Ownership::Recorded => Ownership::Recorded,
+            Ownership::Kafkas | Ownership::Adopted => Ownership::Adopted,
+        };
+    }
+
     pub(super) fn start_epoch(&mut self) {
         self.has_stale_epoch |= self.writes.iter().any(|write| write.is_in_call);
         self.epoch += 1;
@@ -291,7 +316,7 @@ impl Ledger {
             }
         }
         (self.start_max, self.has_stale_epoch, self.unfinished_deletions, self.was_full).hash(&mut hasher);
-        self.may_be_compacted.hash(&mut hasher);
+        (self.may_be_compacted, self.ownership).hash(&mut hasher);
         hasher.finish()
     }
 }

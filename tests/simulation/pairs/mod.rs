@@ -12,6 +12,7 @@
 //! | `schedule`, `second_fault` | run one schedule |
 //! | `session`, `steps`, `subject` | make the calls |
 //! | `ledger`, `checks` | the model and its rules |
+//! | `ownership` | the files that say who owns the directory |
 //! | `crashes` | checks the crash states |
 //! | `search` | the tests |
 
@@ -19,6 +20,7 @@ mod checks;
 mod crashes;
 mod ledger;
 mod operations;
+mod ownership;
 mod schedule;
 mod search;
 mod second_fault;

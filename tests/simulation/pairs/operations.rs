@@ -13,10 +13,11 @@
 
 use self::Step::{
     Append, AppendAfterGap, AppendThree, Background, Begin, CheckIndexes, Checkpoint, CheckpointRecovery,
-    Close, CloseLog, Commit, Compact, Create, Delete, DeleteSegments, End, Expire, FailWrite, Flush,
-    NewEpoch, On, Open, Publish, Put, RaiseStart, Read, RemoveDeleted, Reset, Roll, SwitchDurability, Sync,
-    SyncAndPublish, Truncate,
+    Close, CloseLog, Commit, Compact, Create, CreateTopic, Delete, DeleteSegments, Disown, End, Expire,
+    FailWrite, FirstOpen, Flush, NewEpoch, On, Open, Publish, Put, RaiseStart, Read, RemoveDeleted, Reset,
+    Roll, SwitchDurability, Sync, SyncAndPublish, Truncate,
 };
+use super::ledger::Ownership::{self, Kafkas, Unrecorded};
 use super::settings::Owner::{self, Logs, Manager, Replica, Store};
 use super::settings::{Feature, Setting};
 use crate::faults::FaultKind;
@@ -72,8 +73,14 @@ pub(super) enum Step {
     Delete,
     /// Gets the partition's log. That creates a missing one, and reopens a bare one that is poisoned.
     Create,
+    /// Creates a partition of a topic that is new.
+    CreateTopic,
     Close,
+    /// Makes the closed directory one of an earlier release, or Kafka's.
+    Disown(Ownership),
     Open,
+    /// Like `Open`, but a schedule can fail each of its storage calls.
+    FirstOpen,
 }
 
 pub(super) const SHORT: usize = 100;
@@ -170,6 +177,13 @@ static OPERATIONS: &[Operation] = &[
     Operation::new("reopen", BARE, &[FailWrite(FaultKind::Io), Create, Append(SHORT), Sync]),
     Operation::new("use-reserve", &[Logs], &[FailWrite(FaultKind::DiskFull), Create, Append(SHORT), Sync]),
     Operation::new("restart", ALL, &[Close, Open, Append(SHORT), Sync]),
+    Operation::new("new-topic", &[Logs], &[CreateTopic]),
+];
+
+/// These pair only with [`Operation::NOTHING`], because no other call can use a directory while it is being opened.
+static FIRST_OPENS: &[Operation] = &[
+    Operation::new("open-old", &[Logs, Store, Replica], &[Close, Disown(Unrecorded), FirstOpen]),
+    Operation::new("open-adopting", &[Logs, Store, Replica], &[Close, Disown(Kafkas), FirstOpen]),
 ];
 
 impl Operation {
@@ -181,5 +195,13 @@ impl Operation {
 
     pub(super) fn all_in(setting: &Setting) -> Vec<&'static Self> {
         OPERATIONS.iter().filter(|operation| operation.owners.contains(&setting.owner)).collect()
+    }
+
+    pub(super) fn first_opens_in(setting: &Setting) -> Vec<&'static Self> {
+        FIRST_OPENS.iter().filter(|operation| operation.owners.contains(&setting.owner)).collect()
+    }
+
+    pub(super) fn is_first_open(&self) -> bool {
+        self.steps.contains(&FirstOpen)
     }
 }

@@ -129,6 +129,8 @@ impl Interrupter {
         match stage {
             // No other call can use a directory while it is being opened.
             Stage::Counting if session.is_opening.load(Relaxed) => {}
+            // Other operations have the points of a close.
+            Stage::Counting if self.schedule.first.is_first_open() && !session.ledger().is_disowned() => {}
             Stage::Counting if phase == Phase::Before || is_sync => {
                 self.count(session, Point { call, phase })
             }

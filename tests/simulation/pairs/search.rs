@@ -242,17 +242,34 @@ impl Search {
 
         for first in operations.iter().filter(|first| pattern.matches(Part::First, first.name)) {
             for second in &seconds {
-                let mut schedules = self.schedules_of(first, second, pattern);
-                if pattern.has_second_fault() {
-                    let expand = |schedule| self.with_second_faults(schedule, pattern);
-                    schedules = schedules.into_iter().flat_map(expand).collect();
-                }
-                for schedule in schedules {
-                    IS_TRACING.store(matches!(crashes, Crashes::Traced), Ordering::Relaxed);
-                    self.run(schedule, crashes);
-                    IS_TRACING.store(false, Ordering::Relaxed);
-                }
+                self.run_pair(first, second, pattern, crashes);
             }
+        }
+
+        let nothing = &Operation::NOTHING;
+        for first in Operation::first_opens_in(self.setting) {
+            if pattern.matches(Part::First, first.name) && pattern.matches(Part::Second, nothing.name) {
+                self.run_pair(first, nothing, pattern, crashes);
+            }
+        }
+    }
+
+    fn run_pair(
+        &mut self,
+        first: &'static Operation,
+        second: &'static Operation,
+        pattern: &Pattern<'_>,
+        crashes: Crashes,
+    ) {
+        let mut schedules = self.schedules_of(first, second, pattern);
+        if pattern.has_second_fault() {
+            let expand = |schedule| self.with_second_faults(schedule, pattern);
+            schedules = schedules.into_iter().flat_map(expand).collect();
+        }
+        for schedule in schedules {
+            IS_TRACING.store(matches!(crashes, Crashes::Traced), Ordering::Relaxed);
+            self.run(schedule, crashes);
+            IS_TRACING.store(false, Ordering::Relaxed);
         }
     }
 
@@ -353,6 +370,12 @@ fn no_pair_of_operations_violates_an_invariant() {
             let with_second_faults = search.with_second_faults(schedule, &Pattern::ALL);
             if !with_second_faults.is_empty() {
                 search.run(*random.pick(&with_second_faults), sampled);
+            }
+        }
+        for first in Operation::first_opens_in(setting) {
+            let schedules = search.schedules_of(first, &Operation::NOTHING, &Pattern::ALL);
+            for seed in seeds(0, 1) {
+                search.run(*Rng::new(seed * SETTINGS.len() as u64 + number).pick(&schedules), sampled);
             }
         }
         failed += search.finish();

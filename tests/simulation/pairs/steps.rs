@@ -15,8 +15,11 @@ use redrive::{
 };
 
 use super::checks::Reading;
-use super::ledger::{Content, NOW_MS, PARTITIONS, Place, Publisher, RETENTION_MS, Survives, Write, commits};
+use super::ledger::{
+    Content, NOW_MS, Ownership, PARTITIONS, Place, Publisher, RETENTION_MS, Survives, Write, commits,
+};
 use super::operations::{PREPARED_END, ROLLING, SHORT, Step};
+use super::ownership::disown;
 use super::session::Session;
 use super::settings::{Feature, Owner};
 use super::subject::{CLEANER_BACKOFF_MS, Handle, Subject, log_config};
@@ -133,9 +136,15 @@ impl Session {
             Step::Close => self.close(),
             Step::Open => {
                 self.is_opening.store(true, Relaxed);
-                self.replace_subject(Some(Subject::open(self.setting, self.disk.mount())?));
-                self.refresh_handles()
+                self.open()
             }
+            Step::FirstOpen => self.open(),
+            Step::Disown(ownership) => {
+                disown(&self.disk.storage, self.setting, ownership);
+                self.ledger().ownership = ownership;
+                Ok(())
+            }
+            Step::CreateTopic => self.with_subject(Subject::create_topic),
             _ => self.run_on_log(step, partition),
         }
     }
@@ -468,6 +477,13 @@ impl Session {
             partitions.iter().for_each(|partition| self.ledger().unfinished_deletions[*partition] -= 1);
         }
         deleted
+    }
+
+    fn open(&self) -> Result<(), StoreError> {
+        let adopts = self.ledger().ownership == Ownership::Kafkas;
+        self.replace_subject(Some(Subject::open(self.setting, self.disk.mount(), adopts)?));
+        self.ledger().end_open();
+        self.refresh_handles()
     }
 
     fn close(&self) -> Result<(), StoreError> {

@@ -135,7 +135,11 @@ fn open_manager(setting: &Setting, storage: Arc<dyn Storage>) -> Result<Subject,
 }
 
 impl Subject {
-    pub(super) fn open(setting: &Setting, mut storage: Arc<dyn Storage>) -> Result<Self, StoreError> {
+    pub(super) fn open(
+        setting: &Setting,
+        mut storage: Arc<dyn Storage>,
+        adopts: bool,
+    ) -> Result<Self, StoreError> {
         if setting.has(Feature::SmallCache) && !setting.is_store() {
             storage = Arc::new(FileCache::new(storage, SMALL_CACHE_FILES));
         }
@@ -145,9 +149,14 @@ impl Subject {
                 let cleaner = cleaner_config(setting.cleaner_threads());
                 let options = LogsOptions::new(log_config(setting)).storage(storage).cleaner(cleaner);
                 let options = options.durability(setting.durability);
+                let options = if adopts { options.adopt() } else { options };
                 Ok(Self::Logs(Box::new(Logs::open(DIRECTORY, options)?)))
             }
-            Owner::Store | Owner::Replica => store_options(setting, storage).open(DIRECTORY).map(Self::Store),
+            Owner::Store | Owner::Replica => {
+                let options = store_options(setting, storage);
+                let options = if adopts { options.adopt() } else { options };
+                options.open(DIRECTORY).map(Self::Store)
+            }
         }
     }
 
@@ -186,6 +195,11 @@ impl Subject {
             Self::Store(store) => drop(store.topic(TOPIC, topic_config(setting))?),
         }
         Ok(())
+    }
+
+    pub(super) fn create_topic(&self) -> Result<(), StoreError> {
+        let Self::Logs(logs) = self else { unreachable!("a step of Logs") };
+        Ok(logs.log("new", 0).map(drop)?)
     }
 
     /// Returns whether there was anything to delete.

@@ -378,9 +378,10 @@ fn a_partition_that_a_store_added_is_predicted_to_become_stray() {
     let dir = crate::shared::empty_topics(&run);
     assert_healthy(&dir);
 
-    let store = redrive::Store::open(&dir).unwrap();
+    let store = redrive::Store::options().adopt().open(&dir).unwrap();
     store.topic("added", redrive::TopicConfig::partitions(1)).unwrap();
     store.close().unwrap();
+    crate::journal::return_to_kafka(&dir).unwrap();
     assert!(redrive("verify", &[&dir], "text").1.contains("a redrive Store has written to"));
 
     // The cluster metadata shows the same without the store's own file.

@@ -23,6 +23,11 @@ pub(crate) fn committed(store: &Store) -> Outcome<Vec<Vec<i64>>> {
     Ok((0..2).map(read).collect::<redrive::Result<_>>()?)
 }
 
+/// Replaces the guard of an adopted directory with the broker's own `meta.properties`.
+pub(crate) fn return_to_kafka(log_dir: &Path) -> std::io::Result<()> {
+    std::fs::rename(log_dir.join("redrive-adopted-identity"), log_dir.join("meta.properties"))
+}
+
 /// Lets a broker read and then append to `money`, and returns the committed offsets before and after.
 pub(crate) fn serve(run: &Run, dir: &Path) -> [Vec<Vec<i64>>; 2] {
     let broker = run.kafka.start(dir);
@@ -41,7 +46,7 @@ pub(crate) fn serve(run: &Run, dir: &Path) -> [Vec<Vec<i64>>; 2] {
 fn a_broker_serves_the_commits_of_a_closed_and_of_a_killed_store() -> Outcome {
     let run = Run::begin();
     let log_dir = shared::empty_topics(&run);
-    let store = Store::open(&log_dir)?;
+    let store = Store::options().adopt().open(&log_dir)?;
     let money = store.get_topic("money").ok_or("a topic")?;
     let producer = store.producer("teller")?;
     for size in [10, 200_000, 10, 10] {
@@ -59,6 +64,7 @@ fn a_broker_serves_the_commits_of_a_closed_and_of_a_killed_store() -> Outcome {
     store.close()?;
 
     for dir in [run.dir.path(), &killed] {
+        return_to_kafka(&dir.join("data"))?;
         let [served, resumed] = serve(&run, dir);
         assert_eq!(served, ours);
         assert_ne!(resumed, ours);
@@ -101,7 +107,7 @@ fn a_log_that_a_broker_has_trimmed_and_compacted_is_not_taken_for_damage() -> Ou
     run.kafka.drive_by(Driver::Store, &broker, "fence", &[OsStr::new("first")]);
     broker.stop();
 
-    let store = Store::options().set("log.cleaner.threads", 0).open(&log_dir)?;
+    let store = Store::options().adopt().set("log.cleaner.threads", 0).open(&log_dir)?;
     let money = store.get_topic("money").ok_or("a topic")?;
     let compacted = store.topic("compacted", TopicConfig::partitions(1).compacted())?;
     let producer = store.producer("teller")?;
@@ -126,8 +132,9 @@ fn a_log_that_a_broker_has_trimmed_and_compacted_is_not_taken_for_damage() -> Ou
     store.close()?;
 
     for dir in [run.dir.path(), &killed] {
-        trim_and_compact(&run, dir)?;
         let log_dir = dir.join("data");
+        return_to_kafka(&log_dir)?;
+        trim_and_compact(&run, dir)?;
         // The second open finds the journal of the first.
         for _ in 0..2 {
             assert_no_alarm(&log_dir)?;

@@ -1,10 +1,12 @@
-//! A store's topic moves to a real broker and back, by the commands in the guide.
+//! A store's topic moves to a real broker and back, by the commands in the guide. A whole directory does not.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use redrive::{Store, TopicConfig};
+use redrive::log::LogConfig;
+use redrive::{Logs, Store, TopicConfig};
+use redrive_tests::files::read_tree;
 
 use crate::harness::Run;
 use crate::journal::{committed, serve};
@@ -57,6 +59,40 @@ fn a_topic_that_moves_as_the_guide_says_is_served_whole_and_comes_back() -> Outc
     let second = run.dir.path().join("second");
     assert!(follow_guide(BACK_TO_STORE, run.dir.path(), &second, &log_dir)?);
     assert_eq!(committed(&Store::open(&second)?)?, resumed);
+    Ok(())
+}
+
+#[test]
+#[ignore = "is slow and needs Java; run by .ci/deep broker"]
+fn kafka_neither_formats_a_directory_of_redrive_nor_starts_on_it() -> Outcome {
+    const SENTENCE: &str = "This directory belongs to redrive";
+    let work = redrive_tests::scale::scratch_dir()?;
+    let [of_store, of_logs] = ["store", "logs"].map(|name| work.path().join(name));
+    Store::open(of_store.join("data"))?.topic(TOPIC, TopicConfig::partitions(1))?;
+    fs::create_dir(&of_logs)?;
+    Logs::open(of_logs.join("data"), LogConfig::default())?.log(TOPIC, 0)?;
+
+    let kafka = redrive_kafka::Kafka::for_test();
+    for node in [of_store, of_logs] {
+        let before = read_tree(&node.join("data"));
+
+        assert!(kafka.start(&node, &[]).is_err());
+        assert!(fs::read_to_string(node.join("broker.log"))?.contains(SENTENCE));
+
+        let mut format = kafka.java(&[]);
+        format.args([
+            "kafka.tools.StorageTool",
+            "format",
+            "--ignore-formatted",
+            "--cluster-id",
+            "AAAAAAAAAAAAAAAAAAAAAQ",
+        ]);
+        let output = format.arg("--config").arg(node.join("server.properties")).output()?;
+        let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
+        assert!(!output.status.success() && printed.contains(SENTENCE), "{printed}");
+
+        assert!(read_tree(&node.join("data")) == before);
+    }
     Ok(())
 }
 

@@ -300,6 +300,37 @@ fn a_replica_opens_with_every_record_and_can_lead() -> Result<(), Box<dyn std::e
 }
 
 #[test]
+fn a_replica_that_has_not_recorded_its_owner_is_refused_by_a_single_store()
+-> Result<(), Box<dyn std::error::Error>> {
+    for name in ["released-26bd1c9d/replica-clean", "released-26bd1c9d/replica-killed"] {
+        let dir = copy(name);
+        let refusal = Store::open(&dir).expect_err(name).to_string();
+        assert!(refusal.contains("belongs to a replica"), "{name}: {refusal}");
+
+        Store::options().adopt().open(&dir)?.close()?;
+        Store::open(&dir)?.close()?;
+    }
+    Ok(())
+}
+
+/// Like a replica, it has neither a journal nor a file of producer ids.
+#[test]
+fn a_first_store_that_has_never_had_a_producer_is_not_taken_for_a_replica()
+-> Result<(), Box<dyn std::error::Error>> {
+    let dir = copy("released-56e8cf9/store-clean");
+    for name in ["redrive-producer-ids", "recovery-point-offset-checkpoint", "replication-offset-checkpoint"]
+    {
+        fs::remove_file(dir.path().join(name))?;
+    }
+    let state = dir.path().join("__transaction_state-0");
+    fs::remove_dir_all(&state)?;
+    fs::create_dir(&state)?;
+    fs::write(state.join("00000000000000000000.log"), [])?;
+
+    Ok(Store::open(&dir)?.close()?)
+}
+
+#[test]
 fn bare_logs_open_with_their_records_and_transactions() -> Result<(), Box<dyn std::error::Error>> {
     let kept = LogConfig { retention_ms: -1, ..LogConfig::default() };
     let compacted = LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..kept.clone() };

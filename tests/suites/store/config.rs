@@ -196,7 +196,7 @@ fn a_released_directory_keeps_everything_until_a_policy_is_set() -> Outcome {
 fn a_brokers_directory_opens_with_every_id_and_no_pending_decision() -> Outcome {
     let quick = ["txn-state-prepared", "txn-state-prepared-v0", "txn-state-2pc", "unclean-torn-data"];
     for case in corpus::cases().into_iter().filter(|case| is_deep() || quick.contains(&&*case.name)) {
-        let options = Store::options().storage(Arc::new(Overlay::new(Arc::new(FileSystem))));
+        let options = Store::options().adopt().storage(Arc::new(Overlay::new(Arc::new(FileSystem))));
         let store = options.open(&case.data_dirs[0]).map_err(|error| format!("{}: {error}", case.name))?;
 
         // The open ends every transaction but the two-phase ones, which have no timeout.

@@ -367,6 +367,7 @@ fn malformed_checkpoints_are_rebuilt_without_a_journal_and_with_replicas() -> Ou
         let storage = restore(&damaged);
         options(&storage).replicated().open(DIR)?.close()?;
         assert_eq!(text(content(&storage, EPOCHS).as_deref()), "0\n1\n0 2\n", "{name}");
+        options(&storage).adopt().open(DIR)?.close()?;
         open_whole(&storage, name)?;
     }
     Ok(())

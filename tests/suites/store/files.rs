@@ -16,13 +16,14 @@ use super::image::{Ending, Image, capture, restore};
 use super::support::{DIR, Outcome, append_as_client, batch, eventually, init, on, text, values};
 
 const IDS: u32 = 8;
-/// The files that only a failure or its repair leaves.
-const AFTER_FAILURES: &[StoreFileKind] = &[
+/// The files that only a failure, its repair or an adoption leaves.
+const AFTER_RARE_EVENTS: &[StoreFileKind] = &[
     StoreFileKind::SyncFailed,
     StoreFileKind::OverlapBackup,
     StoreFileKind::Salvaging,
     StoreFileKind::Staged,
     StoreFileKind::Removed,
+    StoreFileKind::AdoptedIdentity,
 ];
 
 /// A store that has used every feature with a file of its own.
@@ -144,7 +145,7 @@ fn answers(image: &Image) -> Outcome<Vec<String>> {
 
 #[test]
 fn a_store_writes_all_listed_files_and_no_others() {
-    let mut kinds = BTreeSet::from_iter(AFTER_FAILURES.iter().copied());
+    let mut kinds = BTreeSet::from_iter(AFTER_RARE_EVENTS.iter().copied());
     // Only a bare log creates this one.
     kinds.insert(StoreFileKind::Unreplicated);
     for path in &HISTORY.paths {

@@ -55,7 +55,7 @@ fn a_directory_that_has_a_topic_with_the_name_of_the_journal_opens() -> Outcome 
     store.close()?;
 
     for count in 1..=3 {
-        let store = on(&disk).open(DIR)?;
+        let store = on(&disk).adopt().open(DIR)?;
         let topic = store.topic("redrive-journal", TopicConfig::partitions(3))?;
         commit(&store.producer("p")?, &topic, "x")?;
         store.sync()?;

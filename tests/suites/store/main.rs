@@ -64,6 +64,7 @@ mod directories;
 mod files;
 mod flipped_headers;
 mod journal_damage;
+mod owners;
 mod salvage;
 
 // Background work, and the use of the disk.

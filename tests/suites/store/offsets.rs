@@ -469,7 +469,7 @@ fn fetch_row(broker: &Broker, row: &Value, require_stable: bool) -> Outcome<Fetc
 fn a_brokers_directory_gives_the_offsets_that_the_broker_reported() -> Outcome {
     for case in redrive_tests::corpus::offsets_cases() {
         let dir = tempfile::tempdir()?;
-        let broker = eager().open(&case.copy_to(dir.path())?[0])?.broker();
+        let broker = eager().adopt().open(&case.copy_to(dir.path())?[0])?.broker();
         let recorded_rows = |file| -> Outcome<Vec<Value>> {
             let text = case.oracle_text(file).ok_or("no oracle")?;
             let rows: Vec<Value> = text.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;

@@ -47,10 +47,11 @@ impl Unapplied {
         }
     }
 
-    /// Ignores the error unless the directory is known to be a store's. Any other has nothing to apply, and may be the
-    /// unreadable parent of a copied partition.
+    /// Ignores the error unless the directory is known to be one that a store may open. Any other has nothing to apply, and
+    /// may be the unreadable parent of a copied partition.
     fn after_error(dir: &LogDir, error: Error) -> Option<Self> {
-        matches!(Origin::try_of(dir), Ok(Origin::Store | Origin::Server)).then_some(Self::Unknown(error))
+        matches!(Origin::try_of(dir), Ok(Origin::Store | Origin::Server | Origin::Logs))
+            .then_some(Self::Unknown(error))
     }
 
     /// Whether the partition may lack records.

@@ -102,6 +102,26 @@ fn only_the_owner_or_root_may_write() {
 }
 
 #[test]
+fn a_brokers_directory_stays_kafkas() {
+    for (case, line, code) in [
+        ("unclean-torn-data", RECOVER, 1),
+        ("data-hanging", ABORT, 0),
+        ("data-hanging", GENERATE, 0),
+        ("data-hanging", "compact DIR --out DIR.compacted", 0),
+    ] {
+        let (_temp, root) = copy_of(case);
+        let identity = "version=1\nnode.id=1\ncluster.id=AAAAAAAAAAAAAAAAAAAAAQ\n";
+        fs::write(root.join("meta.properties"), identity).unwrap();
+
+        run(line, &root).expect(code);
+
+        assert_eq!(fs::read_to_string(root.join("meta.properties")).unwrap(), identity, "{line}");
+        let refusal = redrive::Store::open(&root).expect_err(line).to_string();
+        assert!(refusal.contains("is a Kafka broker's log directory"), "{line}: {refusal}");
+    }
+}
+
+#[test]
 fn generate_keeps_every_previous_log() {
     let (_temp, root) = copy_of("data-hanging");
     let ids = |root: &Path| -> Vec<_> {

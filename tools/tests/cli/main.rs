@@ -61,6 +61,7 @@ mod offsets_topic_ids;
 mod open_files;
 mod openers;
 mod out_volume;
+mod owners;
 mod process;
 mod producers;
 mod profile;

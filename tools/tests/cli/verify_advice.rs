@@ -118,7 +118,7 @@ fn the_all_clear_needs_a_clean_shutdown_and_matching_cluster_metadata() {
 #[test]
 fn a_directory_of_a_store_server_or_mirror_gets_no_all_clear() {
     let dir = healthy(1, &[1]);
-    let store = Store::open(&dir).unwrap();
+    let store = Store::options().adopt().open(&dir).unwrap();
     store.topic("added", TopicConfig::partitions(1)).unwrap();
     store.close().unwrap();
     assert_unknown(&dir, "a redrive Store has written to");

@@ -9,16 +9,17 @@ use super::kraft::{BOOTSTRAP, check_snapshot};
 use super::report::{Findings, Location};
 use crate::error::Error;
 use crate::inspect::assignment::{METADATA_LOG, has_metadata_log};
-use crate::inspect::origin::ORIGIN_FILES;
 use crate::inspect::server_nodes::RAFT_SNAPSHOT;
 use crate::io::Storage;
 use crate::io::storage::read_small;
 use crate::log::without_remedy;
+use crate::log_dir::files::guard::GUARD;
 use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, META_PROPERTIES, RECOVERY_POINTS,
 };
 use crate::log_dir::files::{IdentityError, MetaProperties, OffsetCheckpoint};
-use crate::log_dir::{FileFault, JournalRecovery, JournalStatus, LogDir, NoticeKind};
+use crate::log_dir::view::Origin;
+use crate::log_dir::{FileFault, JournalRecovery, JournalStatus, LogDir, NoticeKind, ORIGIN_FILES};
 use crate::types::{Offset, TopicPartition};
 
 /// Checkpoints whose offsets must not exceed the log end offset. The log start offset is checked separately.
@@ -139,7 +140,8 @@ fn report_skipped_entries(storage: &dyn Storage, dir: &LogDir, findings: &mut Fi
         if is_foreign_directory {
             // A foreign directory stops a broker. But no broker starts on a log directory that has none of these
             // files, so there it is only a note.
-            let has_broker_files = [META_PROPERTIES, METADATA_LOG, BOOTSTRAP].into_iter().any(has);
+            let has_broker_files =
+                dir.has_broker_identity().unwrap_or(true) || has(METADATA_LOG) || has(BOOTSTRAP);
             let severity = if has_broker_files { Severity::Error } else { Severity::Note };
             findings.push_as(severity, location, FindingKind::ForeignName);
         } else {
@@ -190,7 +192,10 @@ fn later_version(fault: &IdentityError) -> Option<i32> {
 fn check_node_files(storage: &dyn Storage, dir: &LogDir, findings: &mut Findings) {
     let has = |name: &str| storage.resolve(&dir.root().join(name)).is_ok();
     let path = dir.root().join(META_PROPERTIES);
-    if let Some(bytes) = read(storage, dir.root(), &path, META_BYTES_MAX, findings) {
+    let identity = read(storage, dir.root(), &path, META_BYTES_MAX, findings);
+    // No broker is meant to start on a directory of a store or `Logs`, and a damaged guard stops one too.
+    let is_redrives = matches!(Origin::try_of(dir), Ok(Origin::Store | Origin::Server | Origin::Logs));
+    if let Some(bytes) = identity.filter(|bytes| !is_redrives && bytes != GUARD.as_bytes()) {
         let node_id = MetaProperties::parse(&bytes)
             .and_then(|meta| meta.node_id.ok_or(IdentityError::Missing("node.id")));
         if let Err(fault) = node_id {

@@ -41,6 +41,13 @@ impl DirectoryName {
         }
         Some(Self { topic_partition: TopicPartition::new(topic, digits.parse().ok()?), state })
     }
+
+    /// Whether a partition can have a directory of its name.
+    pub(crate) fn is_legal(partition: &TopicPartition) -> bool {
+        Self::parse(&partition.to_string()).is_some_and(|parsed| {
+            parsed.state == DirectoryState::Live && parsed.topic_partition == *partition
+        })
+    }
 }
 
 /// Returns the `topic-number` part of a name, and the state that its suffix shows. A name is either just that part, or

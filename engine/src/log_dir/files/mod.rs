@@ -29,10 +29,13 @@
 
 pub(crate) mod change_file;
 pub(super) mod directory_name;
+pub(crate) mod guard;
 pub(crate) mod identity;
 pub mod layout;
 mod offset_checkpoint;
+pub(crate) mod recorded_owner;
 pub(crate) mod settings_file;
+pub(crate) mod topic_policy;
 
 #[doc(hidden)]
 pub use identity::{CleanShutdown, PartitionMetadata};

@@ -1,7 +1,7 @@
 //! Reads a store's settings file, `redrive-store.conf`, without validating it. Recovery and the read-only view of a log
 //! directory need a few of its values, but cannot depend on the store's code.
 //!
-//! `store/config/file.rs` has the format, and is the only writer.
+//! `store/config/file.rs` has the format, and `recorded_owner.rs` that of its first lines. No other code writes it.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -17,7 +17,7 @@ use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 
-/// The first line of the file.
+/// The first line of the file of a store without replicas.
 pub(crate) const SETTINGS_HEADER: &str = "version=1";
 
 pub(crate) fn path(root: &Path) -> PathBuf {
@@ -35,10 +35,9 @@ pub(crate) fn read(storage: &dyn Storage, root: &Path) -> Result<String, Error> 
 }
 
 /// Whether a store has topics of its own in the directory. A store that has only visited it stores just the internal ones.
-pub(crate) fn belongs_to_store(storage: &dyn Storage, root: &Path) -> Result<bool, Error> {
-    let text = read(storage, root)?;
+pub(crate) fn has_store_topics(storage: &dyn Storage, root: &Path) -> Result<bool, Error> {
     let is_own = |(topic, _)| !matches!(topic, TRANSACTION_STATE_TOPIC | CONSUMER_OFFSETS_TOPIC);
-    Ok(!text.starts_with(SETTINGS_HEADER) || sections(&text).any(is_own))
+    Ok(sections(&read(storage, root)?).any(is_own))
 }
 
 /// The name and the lines of each topic. A topic's section starts with its name in square brackets.

@@ -16,7 +16,8 @@ use crate::error::Error;
 use crate::io::Storage;
 use crate::journal::{Contents, Expirations};
 use crate::log_dir::files::Uuid;
-use crate::log_dir::files::settings_file::{self, SETTINGS_HEADER, properties, sections, stored_topic};
+use crate::log_dir::files::recorded_owner::RecordedOwner;
+use crate::log_dir::files::settings_file::{self, properties, sections, stored_topic};
 use crate::machine::crc::crc32c;
 use crate::types::TopicPartition;
 
@@ -43,7 +44,7 @@ pub(super) fn describe_expirations(times: Expirations) -> String {
 /// already. It also returns `None` if the file lacks its header or is truncated, which is left for the store to refuse.
 pub(super) fn with_expirations(text: &str, recorded: Expirations) -> Option<String> {
     let (store, topics) = text.split_at(store_section_len(text));
-    let is_whole = text.lines().next() == Some(SETTINGS_HEADER) && text.ends_with('\n');
+    let is_whole = RecordedOwner::split(text).is_ok() && text.ends_with('\n');
     if !is_whole || expirations(&properties(store)) == recorded {
         return None;
     }

@@ -387,10 +387,7 @@ impl LogManager {
         if let Some(error) = self.failed.get(partition) {
             return Err(Error::NotRead { path, reason: error.to_string() });
         }
-        let is_legal_name = DirectoryName::parse(&name).is_some_and(|parsed| {
-            parsed.state == DirectoryState::Live && parsed.topic_partition == *partition
-        });
-        if !is_legal_name {
+        if !DirectoryName::is_legal(partition) {
             return Err(Error::NotRead { path, reason: "not a legal partition name".to_owned() });
         }
 

@@ -1,11 +1,12 @@
 //! Writing to a log directory while holding its lock.
 //!
-//! Start with `log_manager`, and `opening` for the calls that open a directory. They use `admission` to decide about each log,
+//! Start with `log_manager`, and `opening` for the calls that open a directory. They use `claim` to decide about its owner, `admission` about each log,
 //! `offset_checkpoints` for the checkpoint files, `reopen` after a failure, `reserve` and `shortage` for a full disk, `retention` and `directories` to
 //! delete data, `inactive` to recover the logs that are not served, and `close` to shut down. `stopped_log` is
 //! separate: it appends markers to one log of a stopped broker.
 
 mod admission;
+mod claim;
 mod close;
 mod directories;
 mod inactive;
@@ -19,6 +20,7 @@ pub(crate) mod shortage;
 mod stopped_log;
 
 pub(crate) use admission::{Admission, OpenPlan};
+pub(crate) use claim::{Claim, StoreRole};
 pub(crate) use directories::{
     create_directory, discard_partition, refuse_foreign_directory, remove_tree, sync_parent,
 };

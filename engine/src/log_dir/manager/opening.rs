@@ -5,13 +5,11 @@ use std::sync::Arc;
 
 use super::admission::{Admission, Admitted, OpenPlan};
 use super::log_manager::{LogDirRecovery, LogManager, OpenOptions};
-use crate::checkpoint::StoreFileKind;
 use crate::error::Error;
 use crate::io::Storage;
-use crate::journal::JournalFiles;
 use crate::log::{Damage, Opener};
+use crate::log_dir::JournalRecovery;
 use crate::log_dir::view::{LogDir, PartitionDir};
-use crate::log_dir::{JournalRecovery, belongs_to_store};
 
 impl LogManager {
     /// **Unlike [`Logs::open`](crate::Logs::open), this misses a removed partition and lost segments without a manifest, and
@@ -125,7 +123,8 @@ pub fn open_for_recovery(
     check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
 ) -> Result<(LogManager, LogDirRecovery), Error> {
     LogManager::open_with(storage, path, options, Opener::Manager, &mut take_over, &mut |dir, plan| {
-        let is_replica = is_replica(dir)?;
+        // A store that is recovered by Kafka's rules has no journal, and so may be a replica that has not recorded that.
+        let is_replica = dir.is_recorded_as_replica()? || dir.is_only_run_by_store()?;
         let opener = if is_replica { Opener::Replica } else { Opener::Manager };
         let admission =
             Admission { accepts_loss: !is_replica, uses_guesses: false, ..Admission::new(dir, opener) };
@@ -145,16 +144,6 @@ pub fn open_for_recovery(
         });
         Ok(())
     })
-}
-
-/// Whether a directory that is recovered by Kafka's rules is that of a replicated store. A store that has only visited the
-/// directory of another program leaves a journal.
-fn is_replica(dir: &LogDir) -> Result<bool, Error> {
-    if dir.meta_properties().is_some() || !dir.has_file(StoreFileKind::Settings.facts().name)? {
-        return Ok(false);
-    }
-    Ok(belongs_to_store(&**dir.storage(), dir.root())?
-        || !JournalFiles::list(dir.storage(), dir.root())?.exist())
 }
 
 /// Applies and removes the journal of a crashed store. Returns no ends that the logs must reach, because recovery by

@@ -75,7 +75,7 @@ pub(crate) enum Lengths {
 /// does not.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RootOwner {
-    /// The root is a store's if it has a store's settings file and no `meta.properties`.
+    /// The root's files show whose it is.
     Detect,
     /// The root is a store's, which may not have written its settings yet.
     Store,
@@ -183,15 +183,17 @@ impl LogDir {
         entries: Vec<Entry>,
         owner: RootOwner,
     ) -> Result<Self, Error> {
-        let has = |name: &str| entries.iter().any(|entry| entry.name == name);
-        let looks_like_store = has(StoreFileKind::Settings.facts().name) && !has(META_PROPERTIES);
+        // This spares a broker's directory the lookups of its origin.
+        let has_settings = entries.iter().any(|entry| entry.name == StoreFileKind::Settings.facts().name);
 
         let mut dir = Self::with_root_files(storage, root, &entries)?;
         dir.add_entries(entries);
         match owner {
             RootOwner::Store => dir.skip_foreign_directories()?,
             // After an error, no subdirectory is skipped. An unreadable one is reported when it is read as a partition.
-            RootOwner::Detect if looks_like_store => _ = dir.skip_foreign_directories(),
+            RootOwner::Detect if has_settings && dir.is_only_run_by_store().unwrap_or(false) => {
+                _ = dir.skip_foreign_directories()
+            }
             RootOwner::Detect => {}
         }
         Ok(dir)
@@ -359,7 +361,7 @@ impl LogDir {
         Ok(entries)
     }
 
-    /// The broker and cluster identity, or `None` if `meta.properties` is missing or unreadable.
+    /// The broker and cluster identity, or `None` if `meta.properties` is missing, unreadable or redrive's own.
     pub fn meta_properties(&self) -> Option<&MetaProperties> {
         self.meta_properties.as_ref()
     }

@@ -3,7 +3,7 @@
 //! Start with `log_dir`, which lists partitions with the help of `segments`, `pinned_log` and `foreign_directories`.
 //! `log_copy` opens a log for reading, `completion` looks up its markers, `missing_segments` detects lost records, and
 //! `cluster` chooses among replicas. `notice` has the remarks about skipped files, and `raft_state` reads a server's
-//! state file.
+//! state file. `origin` tells whose directory it is.
 
 mod cluster;
 mod completion;
@@ -12,6 +12,7 @@ mod log_copy;
 mod log_dir;
 mod missing_segments;
 mod notice;
+mod origin;
 mod pinned_log;
 mod raft_state;
 mod segments;
@@ -25,6 +26,8 @@ pub use log_dir::{LogDir, PartitionDir};
 pub(crate) use log_dir::{lock_root, refuse_symlink};
 pub(crate) use missing_segments::Examined;
 pub use notice::{Notice, NoticeKind};
+pub(crate) use origin::ORIGIN_FILES;
+pub use origin::Origin;
 pub use pinned_log::PinnedLog;
-pub(crate) use raft_state::{RAFT_LOG, RAFT_STATE, RaftState};
+pub(crate) use raft_state::RaftState;
 pub(super) use segments::end_of;

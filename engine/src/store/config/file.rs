@@ -3,7 +3,7 @@
 //! The file is in the log directory, where Kafka's brokers ignore it. It is replaced atomically.
 //!
 //! ```text
-//! version=1
+//! version=1                                  the head, which has the owner
 //! transactional.id.expiration.ms=3600000     store properties
 //!
 //! [orders]                                   one section per topic
@@ -20,7 +20,8 @@ use super::config::{Properties, Settings, TopicConfig};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::io::storage::{read_small, replace_file};
-use crate::log_dir::SETTINGS_HEADER as HEADER;
+use crate::log_dir::Claim;
+use crate::log_dir::files::recorded_owner::{RecordedOwner, SETTINGS_VERSION_MAX};
 use crate::store::error::{Result, StoreError};
 
 pub(crate) const NAME: &str = "redrive-store.conf";
@@ -30,6 +31,7 @@ const BYTES_MAX: usize = 256 << 20;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConfigFile {
+    pub(crate) owner: RecordedOwner,
     pub(crate) properties: Properties,
     pub(crate) topics: BTreeMap<String, TopicConfig>,
     /// The text that [`set_topic`](Self::set_topic) last wrote, if nothing has changed since.
@@ -39,8 +41,8 @@ pub(crate) struct ConfigFile {
 /// Compares the settings, and not the cached text.
 impl PartialEq for ConfigFile {
     fn eq(&self, other: &Self) -> bool {
-        let Self { properties, topics, text: _ } = self;
-        *properties == other.properties && *topics == other.topics
+        let Self { owner, properties, topics, text: _ } = self;
+        *owner == other.owner && *properties == other.properties && *topics == other.topics
     }
 }
 
@@ -83,17 +85,16 @@ impl ConfigFile {
     }
 
     fn parse(text: &str) -> Result<Self, String> {
-        if text.lines().next() != Some(HEADER) {
-            return Err(format!("line 1 is not {HEADER}, so it is damaged or needs a newer release"));
-        }
+        let (owner, rest) = RecordedOwner::split(text)?;
         // Reject a truncated file, because a number that has lost digits could shorten a retention time.
         if !text.ends_with('\n') {
             return Err("the last line is incomplete".to_owned());
         }
 
-        let mut file = Self::default();
+        let head_lines = text.lines().count() - rest.lines().count();
+        let mut file = Self { owner, ..Self::default() };
         let mut topic = None;
-        for (number, line) in (1..).zip(text.lines()).skip(1).filter(|(_, line)| !line.is_empty()) {
+        for (number, line) in (1..).zip(text.lines()).skip(head_lines).filter(|(_, line)| !line.is_empty()) {
             let section_name = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
             let is_valid = match section_name {
                 Some(name) => {
@@ -122,7 +123,7 @@ impl ConfigFile {
     /// an unfinished backup or to a later release, because such a file is not damaged.
     pub(crate) fn intact_sections(text: &str) -> Option<Self> {
         let version = text.lines().next().and_then(|line| line.strip_prefix("version=")?.parse::<u32>().ok());
-        if text == UNFINISHED_BACKUP || version > Some(1) {
+        if text == UNFINISHED_BACKUP || version > Some(SETTINGS_VERSION_MAX) {
             return None;
         }
 
@@ -131,7 +132,8 @@ impl ConfigFile {
         let mut sections = text.split_inclusive("\n\n");
         let mut file = Self::parse(sections.next().unwrap_or_default()).unwrap_or_default();
         for section in sections {
-            file.topics.extend(Self::parse(&format!("{HEADER}\n{section}")).unwrap_or_default().topics);
+            let alone = format!("{}{section}", RecordedOwner::Store);
+            file.topics.extend(Self::parse(&alone).unwrap_or_default().topics);
         }
         Some(file)
     }
@@ -146,6 +148,14 @@ impl ConfigFile {
             (None, _) => _ = self.properties.insert(name.to_owned(), value.to_owned()),
         }
         Some(())
+    }
+
+    /// Records a claim to the directory, which may replace the head of the file.
+    pub(crate) fn record(&mut self, storage: &dyn Storage, directory: &Path, claim: Claim) -> Result<()> {
+        claim.record(storage, directory)?;
+        self.owner = claim.owner;
+        self.text = None;
+        Ok(())
     }
 
     /// Applies a change and writes the file. If the write fails, `self` keeps its old settings.
@@ -196,7 +206,7 @@ impl ConfigFile {
     }
 
     pub(crate) fn encode(&self) -> String {
-        let mut text = format!("{HEADER}\n{}", lines(&self.properties));
+        let mut text = format!("{}{}", self.owner, lines(&self.properties));
         text.extend(self.topics.iter().map(|(name, config)| section(name, config)));
         text
     }

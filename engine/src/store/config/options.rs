@@ -9,11 +9,12 @@ use super::verification_sender::VerificationSender;
 use crate::coordinator::{Authorizer, Clock, CoordinatorObserver, MarkerSender, ProducerIds, SystemClock};
 use crate::durability::{Durability, GroupCommit};
 use crate::io::{FileSystem, Storage};
+use crate::log_dir::StoreRole;
 use crate::types::{Offset, TopicPartition};
 
 type OnAppend = dyn Fn(&TopicPartition) + Send + Sync;
 
-/// Options for opening a [`Store`](crate::store::Store). Only [properties](Self::set) are stored.
+/// Options for opening a [`Store`](crate::store::Store). Only [properties](Self::set) and [`replicated`](Self::replicated) are stored.
 ///
 /// ```
 /// # let dir = tempfile::tempdir()?;
@@ -31,7 +32,10 @@ pub struct StoreOptions {
     pub(crate) is_replicated: bool,
     /// The offset below which a replica cannot get a partition's records back, if there is one.
     pub(crate) durable_ends: BTreeMap<TopicPartition, Offset>,
+    /// Whether the replicated store is that of a `redrive-server`.
+    pub(crate) is_in_server: bool,
     pub(crate) is_read_only: bool,
+    pub(crate) adopts: bool,
     pub(crate) accepts_data_loss: bool,
     /// Overrides how many producers a log always keeps decoded in memory. The others may be kept in an encoded form. A
     /// simulation lowers the number, so that it reaches that code with only a few producers.
@@ -56,7 +60,9 @@ impl Default for StoreOptions {
             keeps_open_transactions: false,
             is_replicated: false,
             durable_ends: BTreeMap::new(),
+            is_in_server: false,
             is_read_only: false,
+            adopts: false,
             accepts_data_loss: false,
             active_producers_min: None,
             on_append: None,
@@ -110,6 +116,16 @@ impl StoreOptions {
         self
     }
 
+    /// Takes over the directory of a stopped Kafka broker, or makes a replica a single store. Only the first open needs this.
+    ///
+    /// The store then acts as the only broker: it ends the open transactions, and skips the markers of partitions that it
+    /// does not have. So copy a directory that its cluster still needs. Kafka's `meta.properties` is kept as
+    /// `redrive-adopted-identity`, and Kafka no longer starts on the directory.
+    pub fn adopt(mut self) -> Self {
+        self.adopts = true;
+        self
+    }
+
     /// Leaves undecided transactions open, for a broker whose clients survive its restart. Opening then does not wait
     /// for the coordinator to load, or to complete the transactions that were already decided.
     pub fn keep_open_transactions(mut self) -> Self {
@@ -119,6 +135,8 @@ impl StoreOptions {
 
     /// Lets the caller control leadership and high watermarks through [`Partition`](crate::store::Partition). Every
     /// partition starts as a follower, and open transactions are kept.
+    ///
+    /// The directory records this, and then refuses a writable open without it, unless that [adopts](Self::adopt) it.
     pub fn replicated(mut self) -> Self {
         self.is_replicated = true;
         self.keep_open_transactions()
@@ -186,6 +204,14 @@ impl StoreOptions {
     pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
         self.storage = storage;
         self
+    }
+
+    pub(crate) fn role(&self) -> StoreRole {
+        match (self.is_in_server, self.is_replicated) {
+            (true, _) => StoreRole::Server,
+            (false, true) => StoreRole::Replica,
+            (false, false) => StoreRole::Single,
+        }
     }
 
     /// Whether the store has clients in other processes. Every replicated store has such clients.

@@ -3,10 +3,10 @@
 //!
 //! The steps of `open_root` are:
 //!
-//! 1. Lock the directory, and check it against the journal and the settings file (`prepare`).
+//! 1. Lock the directory, [claim](Claim) it, and check it against the journal and the settings file (`prepare`).
 //! 2. Repair the small files, and complete the logs from the journal.
 //! 3. Run crash recovery on each log, and sync it.
-//! 4. Check the recovered logs against the journal (`reconcile`), and find their topics.
+//! 4. Check the recovered logs against the journal (`reconcile`), find their topics, and record the claim.
 //!
 //! # When a directory is refused
 //!
@@ -25,7 +25,7 @@
 //!
 //! `accept_data_loss` overrides those checks, but not these:
 //!
-//! - the directory is locked;
+//! - the directory is locked, or has another owner;
 //! - a log has a segment that its manifest does not explain;
 //! - its settings file or file of producer ids is malformed, or has a topic's policy that the store has not written;
 //! - a missing partition is still there, as a `-stray` directory;
@@ -56,7 +56,7 @@ use crate::journal::Journal;
 use crate::log::{Damage, Keeps, LogConfig, LogRecovery, Opener};
 use crate::log_dir::files::change_file::Change;
 use crate::log_dir::{
-    self, AcknowledgedEnds, Admission, JournalRecovery, LogDir, LogManager, OpenOptions, OpenPlan,
+    self, AcknowledgedEnds, Admission, Claim, JournalRecovery, LogDir, LogManager, OpenOptions, OpenPlan,
     PartitionDir,
 };
 use crate::machine::descriptors::reserve_descriptors;
@@ -197,11 +197,15 @@ fn attempt(
     let mut prepared = Prepared::default();
     let mut leftovers = Leftovers::new();
     let mut has_repaired_settings = false;
+    let mut claim = None;
     // `open_with` calls this once it has locked the directory, before it recovers any log.
     let mut before_recovery = |dir: &LogDir| {
         // `file` was read without the directory's lock, so check that no other writer has changed it since.
         if !file.is_stored(&**dir.storage(), dir.root())? {
             return Err(Error::HeldByBroker { path: path.to_owned() });
+        }
+        if matches!(purpose, Purpose::Run) && !options.is_read_only {
+            claim = Some(Claim::of_store(dir, &file.owner, options.role(), options.adopts)?);
         }
         prepared = prepare(dir, options, &settings, &file, phases)?;
         has_repaired_settings = !file.is_stored(&**dir.storage(), dir.root())?;
@@ -251,7 +255,7 @@ fn attempt(
         next_producer_id = above_used_ids.max(unused_from.unwrap_or(ProducerId(0)));
     }
     let journal = next_journal(plan, options, &settings, next_producer_id);
-    let topics = topics::adopt_logs(&root, options, &mut settings, &mut file, &interrupted)?;
+    let topics = topics::adopt_logs(&root, options, &mut settings, &mut file, &interrupted, claim)?;
     Ok(Attempt::Recovered(Box::new(Recovered {
         file,
         settings,

@@ -12,7 +12,7 @@ use crate::io::storage::exists;
 use crate::log::{Damage, Log, Opener};
 use crate::log_dir::files::layout::PARTITION_METADATA;
 use crate::log_dir::files::{Uuid, change_file};
-use crate::log_dir::{LogDir, LogManager, NoticeKind, create_directory};
+use crate::log_dir::{Claim, LogDir, LogManager, NoticeKind, create_directory};
 use crate::store::config::file::{self as config_file, ConfigFile};
 use crate::store::config::options::StoreOptions;
 use crate::store::config::{Settings, TopicConfig};
@@ -110,13 +110,15 @@ pub(super) fn create_missing(dir: &LogDir, file: &ConfigFile) -> Result<(), Erro
 }
 
 /// The last step of recovery: groups the recovered logs by topic, and updates the settings file and the file of topic
-/// changes to match. `root` is the manager of the log directory, and has the open logs.
+/// changes to match. `root` is the manager of the log directory, and has the open logs. A store that is going
+/// to write has a `claim`.
 pub(super) fn adopt_logs(
     root: &LogManager,
     options: &StoreOptions,
     settings: &mut Settings,
     file: &mut ConfigFile,
     interrupted: &Interrupted,
+    claim: Option<Claim>,
 ) -> Result<FoundTopics> {
     let mut wanted = file.clone();
     wanted.properties.extend(options.properties.clone());
@@ -126,6 +128,10 @@ pub(super) fn adopt_logs(
     settings.coordinator.partition_count =
         NonZero::new(partition_count.unsigned_abs()).unwrap_or(NonZero::<u32>::MIN);
 
+    if let Some(claim) = claim {
+        file.record(&*options.storage, root.path(), claim)?;
+        wanted.owner = file.owner.clone();
+    }
     file.update(&*options.storage, root.path(), |file| *file = wanted)?;
     if interrupted.is_recorded {
         // Recovery has finished all interrupted changes, except that the consumer positions in deleted topics must

@@ -31,7 +31,6 @@ use crate::log::LogRecovery;
 use crate::log::{Damage, Opener};
 use crate::log_dir::changed_files::ChangeTracker;
 use crate::log_dir::files::change_file;
-use crate::log_dir::files::layout::META_PROPERTIES;
 use crate::log_dir::{
     Admission, JournalRecovery, LogDir, PartitionDir, RootOwner, create_directory, lock_root, refuse_symlink,
 };
@@ -72,13 +71,13 @@ pub(crate) fn refuse_unfinished(storage: &dyn Storage, root: &Path) -> Result<()
 /// # Errors
 /// [`Error::Io`]
 pub fn can_salvage(dir: &LogDir) -> Result<bool, Error> {
-    if matches!(Origin::try_of(dir)?, Origin::Server | Origin::Mirror) {
+    if matches!(Origin::try_of(dir)?, Origin::Server | Origin::Mirror) || dir.is_recorded_as_replica()? {
         return Ok(false);
     }
     let has_journal = JournalFiles::list(dir.storage(), dir.root())?.exist();
     // A journal alone does not prove that this is a store's directory. A broker that has taken it over leaves the
     // journal, but has a `meta.properties` there and deletes the witness.
-    if has_journal && !dir.has_file(META_PROPERTIES)? {
+    if has_journal && !dir.has_broker_identity()? {
         return Ok(true);
     }
     Ok(has_witness(dir)? || is_unfinished(&**dir.storage(), dir.root())?)
@@ -91,7 +90,7 @@ pub fn can_salvage(dir: &LogDir) -> Result<bool, Error> {
 /// [`Error::Config`] for a missing partition, or an I/O error.
 pub fn check_stored_partitions(dir: &LogDir) -> Result<(), Error> {
     let storage = &**dir.storage();
-    if dir.has_file(META_PROPERTIES)? {
+    if dir.has_broker_identity()? {
         return Ok(());
     }
     // A damaged settings file shows nothing about partitions.

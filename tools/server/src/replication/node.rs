@@ -100,7 +100,7 @@ impl Node {
         let producer_ids =
             ProducerIdManager::new(Arc::new(BlockRequests(block_sender)), Arc::new(SystemClock));
         let store = store
-            .replicated()
+            .replicated_by_server()
             .durability(Durability::PageCache)
             .on_append(move |_| notify.notify_one())
             .producer_ids(Arc::new(producer_ids));
@@ -484,6 +484,7 @@ impl Node {
 }
 
 fn open_store(log_dir: &Path, options: &Options, store: StoreOptions) -> Result<Store> {
+    let store = if options.adopt { store.adopt() } else { store };
     let store = preflight::check(log_dir, options, store)?;
     // The node may be about to receive a copy of its peers' private directories.
     files::create_private_directory(log_dir)

@@ -29,7 +29,7 @@ pub(crate) struct Options {
     /// The target size of a Raft entry. An entry holds at least one batch
     #[arg(long, value_name = "BYTES", default_value_t = 4 << 20, value_parser = value_parser!(u32).range(1..=16 << 20))]
     pub(super) raft_entry_bytes: u32,
-    /// Take over the log directory of a stopped Kafka broker, which cannot use it again. Only the first start needs this
+    /// Take over the log directory of a stopped Kafka broker or replicated store, which cannot use it again. Only the first start needs this
     #[arg(long, help_heading = "Consent")]
     pub(super) adopt: bool,
     /// Remove the records that another program has written since this node crashed, and save them in redrive-removed-* files

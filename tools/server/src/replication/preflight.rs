@@ -11,11 +11,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use redrive::Store;
-use redrive::inspect::Origin;
-use redrive::internals::{FileUsers, StoreFileKind, has_intact_batch, is_open_elsewhere, read_small};
+use redrive::internals::{FileUsers, StoreFileKind, has_intact_batch, is_open_elsewhere};
 use redrive::io::{FileSystem, Overlay, Storage};
 use redrive::log_dir::LogDir;
-use redrive::log_dir::files::MetaProperties;
 use redrive::log_dir::files::layout::{META_PROPERTIES, RECOVERY_POINTS};
 use redrive::store::StoreOptions;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -30,7 +28,6 @@ use super::{files, seed};
 
 /// How long another process gets to close a file. A child process has its parent's files until it starts its program.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
-const META_PROPERTIES_BYTES_MAX: usize = 1 << 20;
 
 /// Fails unless the server may open the directory with the options `store`. Returns the options with which to do so.
 pub(super) fn check(path: &Path, options: &Options, store: StoreOptions) -> Result<StoreOptions> {
@@ -48,10 +45,15 @@ pub(super) fn check(path: &Path, options: &Options, store: StoreOptions) -> Resu
         Err(error) => return Err(error.into()),
     };
 
-    if !options.adopt && belongs_to_kafka(&dir)? {
+    if !options.adopt && dir.belongs_to_kafka()? {
         return Err(Error::Invalid(format!(
             "{path:?} is a Kafka broker's log directory, and Kafka cannot use it again once this server has; stop the \
              broker, keep a copy, and pass --adopt"
+        )));
+    }
+    if !options.adopt && dir.belongs_to_replica()? {
+        return Err(Error::Invalid(format!(
+            "{path:?} belongs to a replicated store, and would diverge from its leader; keep a copy, and pass --adopt"
         )));
     }
     // The store refuses a locked directory by itself.
@@ -103,20 +105,6 @@ fn refuse_nested(path: &Path) -> Result {
             "{path:?} is inside the log directory {outer:?}; choose another --log-dir"
         ))),
         None => Ok(()),
-    }
-}
-
-/// Whether the directory has a valid `meta.properties`, and no store has used it.
-fn belongs_to_kafka(dir: &LogDir) -> Result<bool> {
-    if matches!(Origin::try_of(dir)?, Origin::Store | Origin::Server) {
-        return Ok(false);
-    }
-    // `LogDir` would take an unreadable file for a missing one.
-    let path = dir.root().join(META_PROPERTIES);
-    match read_small(&FileSystem, &path, META_PROPERTIES_BYTES_MAX) {
-        Ok(bytes) => Ok(MetaProperties::parse(&bytes).is_ok()),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(Error::file(&path)(error)),
     }
 }
 

@@ -31,7 +31,7 @@ type Machine = Arc<StateMachine>;
 
 fn store(dir: &Path) -> Store {
     Store::options()
-        .replicated()
+        .replicated_by_server()
         .keep_open_transactions()
         .durability(Durability::PageCache)
         .open(dir)

@@ -95,6 +95,19 @@ fn a_brokers_directory_is_unchanged_until_it_is_stopped_intact_and_adopted() {
     fs::write(dir.join(SEGMENT), [&intact[..], &intact[..30]].concat()).unwrap();
     assert_eq!(served(dir, Some("--adopt")), ["apples"; 2]);
     assert_eq!(served(dir, None), ["apples"; 2]);
+    assert_eq!(fs::read_to_string(dir.join("meta.properties")).unwrap(), redrive::internals::GUARD);
+}
+
+#[test]
+fn a_replicas_directory_needs_adoption_and_is_then_a_single_nodes() {
+    let root = scratch_dir().unwrap();
+    let dir = root.path();
+    Store::options().replicated().open(dir).unwrap().topic("orders", TopicConfig::partitions(1)).unwrap();
+
+    assert!(refusal(dir, &[]).contains("pass --adopt"));
+
+    assert_eq!(served(dir, Some("--adopt")), [""; 0]);
+    Store::open(dir).unwrap().close().unwrap();
 }
 
 #[test]

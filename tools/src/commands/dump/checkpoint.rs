@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use redrive::internals::GUARD;
 use redrive::log_dir::files::layout::{
     CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, META_PROPERTIES,
     PARTITION_METADATA, RECOVERY_POINTS,
@@ -87,6 +88,8 @@ pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Re
                 &[("version", metadata.version.into()), ("topicId", metadata.topic_id.to_string().into())];
             sink.event(DumpEvent::Item("partitionMetadata", fields))?;
         }
+        // The file that keeps Kafka out of a directory of redrive has no identity.
+        CheckpointFile::MetaProperties if bytes == GUARD.as_bytes() => {}
         CheckpointFile::MetaProperties => {
             let properties = MetaProperties::parse(&bytes).map_err(ScanError::damaged_file)?;
             let node_id = if properties.version == 0 { "brokerId" } else { "nodeId" };

@@ -239,7 +239,7 @@ fn check_earlier_mirror(path: &Path, manifests: &Manifests) -> Result<(), Failur
     if dir.is_held() {
         return Ok(());
     }
-    if Origin::try_of(&dir)? != Origin::Mirror || dir.meta_properties().is_some() {
+    if Origin::try_of(&dir)? != Origin::Mirror || dir.has_broker_identity()? {
         return Err(Failure::Input(format!(
             "a server, store or broker has used {}, and an update would erase what it wrote; choose another --out",
             path.display()

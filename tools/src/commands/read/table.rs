@@ -68,7 +68,7 @@ fn mirror_checkpoint(log: &Log, isolation: Isolation) -> Option<TableCheckpoint>
     let directory = log.directory();
     let root = directory.parent()?;
     let is_mirrored = read_manifests(root).ok()?.contains_key(&log.topic_partition().topic);
-    // With `meta.properties`, the mirror has become a broker's log directory, and must not be written to.
+    // With a broker's `meta.properties` or the guard, the mirror has got another owner, and must not be written to.
     if !is_mirrored || root.join(META_PROPERTIES).exists() {
         return None;
     }

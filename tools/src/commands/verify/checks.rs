@@ -143,7 +143,9 @@ impl Scope<'_> {
         {
             return Some(format!("{} has an unknown version", shown_path(&file.path)));
         }
-        let dir = self.inputs.dirs.iter().find(|dir| dir.meta_properties().is_none())?;
+        // No broker is meant to start on another program's directory, so that needs no such file.
+        let lacks_identity = |dir: &&LogDir| dir.meta_properties().is_none() && other_writer(dir).is_none();
+        let dir = self.inputs.dirs.iter().find(lacks_identity)?;
         Some(format!("{} has no meta.properties, which a broker needs", shown_path(dir.root())))
     }
 
@@ -354,6 +356,7 @@ pub(super) fn other_writer(dir: &LogDir) -> Option<String> {
         Ok(Origin::Broker) => return None,
         Ok(Origin::Mirror) => return Some(format!("{root} is a mirror, not a broker's log directory")),
         Ok(Origin::Server) => "redrive-server",
+        Ok(Origin::Logs) => "a program with redrive's Logs",
         _ => "a redrive Store",
     };
     Some(format!(

@@ -524,6 +524,7 @@ impl Remedy<'_> {
         let condition = match self.origin {
             Origin::Broker => "with the broker stopped",
             Origin::Server => "on a single node after a clean shutdown",
+            Origin::Logs => "with the logs closed",
             _ => "with the store closed",
         };
         Step::with_command(format!("{condition}, {action}"), command)

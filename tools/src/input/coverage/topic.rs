@@ -163,10 +163,10 @@ fn stated_count(dir: &LogDir, topic: &str, topic_id: Option<Uuid>) -> Option<u32
         return u32::try_from(manifest.partitions.len()).ok();
     }
     // Each node of a redrive-server has every partition, and so does a store. The exception is a store that has adopted
-    // a broker's directory, which has `meta.properties` and only that broker's partitions.
+    // a broker's directory, which has only that broker's partitions.
     if !dir.is_single_partition()
         && matches!(Origin::try_of(dir), Ok(Origin::Server | Origin::Store))
-        && dir.meta_properties().is_none()
+        && matches!(dir.comes_from_broker(), Ok(false))
     {
         let last = dir.partitions().iter().rfind(|one| one.topic_partition.topic == topic)?;
         return Some(last.topic_partition.partition.unsigned_abs() + 1);

@@ -388,6 +388,18 @@ fn a_power_loss_is_repaired_from_the_raft_log() {
 }
 
 #[test]
+fn a_store_opens_the_directory_of_a_node_with_peers_only_to_read() {
+    let mut cluster = Cluster::running(&[]);
+    cluster.stop(0);
+
+    let refusal = redrive::Store::options().adopt().open(cluster.dir(0)).unwrap_err().to_string();
+
+    assert!(refusal.contains("may have peers"), "{refusal}");
+    assert!(redrive::Store::options().replicated().open(cluster.dir(0)).is_err());
+    redrive::Store::options().read_only().open(cluster.dir(0)).unwrap();
+}
+
+#[test]
 fn a_node_with_another_initial_directory_is_refused() {
     // Only node 2 starts with data.
     let mut cluster = Cluster::new(&[]);
