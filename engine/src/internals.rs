@@ -141,14 +141,3 @@ impl crate::coordinator::TransactionCoordinator {
         self.marker_channels()
     }
 }
-
-impl crate::replay::ReplayedPartition {
-    /// The position of each id's newest record, including tombstones, in log order.
-    ///
-    /// # Errors
-    /// [`Error::Config`](crate::Error::Config) if the map may lack a live record, and the errors of a query of the map.
-    #[doc(hidden)]
-    pub fn live_positions(&self) -> Result<Vec<LivePosition>, crate::Error> {
-        self.find_live_positions()
-    }
-}

@@ -233,7 +233,7 @@ fn clean_index_driven(dir: &Path) -> (f64, f64) {
     let started = Instant::now();
     let live = loaded.partitions[0].live_positions().expect("a map that knows them");
     let report = cleaner
-        .clean_known(&log, end, &live, NOW_MS, &|_| ControlFlow::Continue(()))
+        .clean_by_positions(&log, end, &live, NOW_MS, &|_| ControlFlow::Continue(()))
         .expect("a compaction pass");
     (started.elapsed().as_secs_f64(), bytes_before(&report, VERSIONS))
 }

@@ -152,7 +152,8 @@ impl Cleaner {
     /// # Errors
     /// [`Error::Config`] if the log has producers, whose last batches must be kept, or if positions are unsorted or
     /// name no segment. [`Error::Changed`] if a position has no record. Otherwise as for [`clean`](Self::clean).
-    pub(crate) fn clean_by_positions(
+    #[doc(hidden)]
+    pub fn clean_by_positions(
         &mut self,
         log: &Log,
         end: Offset,

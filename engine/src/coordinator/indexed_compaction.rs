@@ -103,12 +103,12 @@ impl Cleaner {
         pace: &dyn Fn(u64) -> ControlFlow<()>,
     ) -> Result<Option<CleaningReport>, Error> {
         let replay = Replay::open(log.storage(), Vec::<PathBuf>::new())?;
-        let replay = replay.limits(log.limits()).limit_threads(self.threads());
+        let replay = replay.limits(log.limits()).threads_at_most(self.threads());
         // Replay only up to `end`. The index that serves requests has newer records, which may still be truncated and
         // so must not supersede older ones.
         let replay_to_end = || replay.clone().of_log(log, Some(end));
         let Ok(index) = LoadedLog::new(log, &replay_to_end, &mut (), &Cancel::new()) else { return Ok(None) };
-        let Ok(live) = index.outcome.find_live_positions() else { return Ok(None) };
+        let Ok(live) = index.outcome.live_positions() else { return Ok(None) };
 
         let covers_whole_stable_segments = index.end() == end
             && end <= log.last_stable_offset()

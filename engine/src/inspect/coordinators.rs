@@ -190,7 +190,7 @@ impl<'a> Coordinators<'a> {
             |dir, partition| {
                 let replay = Replay::open(Arc::clone(dir.storage()), [&partition.path])?
                     .segments_only()
-                    .limit_threads(threads)
+                    .threads_at_most(threads)
                     .memory_budget(budget)
                     .limits(inspector.limits.clone())
                     .counts_live_bytes(false);

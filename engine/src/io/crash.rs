@@ -287,12 +287,14 @@ impl CrashStorage {
     }
 
     /// Enables a deliberate bug.
-    pub(crate) fn set_sabotage(&self, sabotage: Sabotage) {
+    #[doc(hidden)]
+    pub fn sabotage(&self, sabotage: Sabotage) {
         self.state.lock().sabotage = Some(sabotage);
     }
 
     /// Gives new files an identity that survives a restart, so that checkpoints recognize them without reading them.
-    pub(crate) fn start_birth_times(&self) {
+    #[doc(hidden)]
+    pub fn keep_birth_times(&self) {
         self.state.lock().last_birth.get_or_insert(0);
     }
 

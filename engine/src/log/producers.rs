@@ -91,7 +91,7 @@ impl Log {
     pub(crate) fn has_begun_transaction(&self, producer_id: ProducerId, marker_epoch: i16) -> bool {
         let producers = &self.lock().producers;
         let is_open = producers.transaction_start(producer_id).is_some();
-        let verification = producers.pending_verification(producer_id);
+        let verification = producers.verification_state_entry(producer_id);
         is_open || verification.is_some_and(|entry| !entry.outlives_marker(marker_epoch))
     }
 

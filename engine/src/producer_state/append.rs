@@ -79,7 +79,8 @@ impl AppendAnalysis {
 
 impl ProducerStateManager {
     /// Starts the analysis of one append.
-    pub(crate) fn begin_analysis(&self, origin: ProducerAppendOrigin) -> AppendAnalysis {
+    #[doc(hidden)]
+    pub fn begin_analysis(&self, origin: ProducerAppendOrigin) -> AppendAnalysis {
         let other_producers = HashMap::with_hasher(self.producers.hasher());
         AppendAnalysis {
             origin,
@@ -105,7 +106,8 @@ impl ProducerStateManager {
     /// # Errors
     /// [`ProducerRejection`], which maps to a Kafka error. A replicated batch fails only with
     /// [`NotTransactional`](ProducerRejection::NotTransactional) or for an unreadable marker.
-    pub(crate) fn analyze_batch(
+    #[doc(hidden)]
+    pub fn analyze_batch(
         &self,
         analysis: &mut AppendAnalysis,
         frame: &BatchFrame<'_>,
@@ -166,7 +168,8 @@ impl ProducerStateManager {
     /// [completed](Self::complete_transaction), so a failed transaction index write cannot expose aborted records.
     ///
     /// The state must not have changed since the analysis began.
-    pub(crate) fn apply_analysis(
+    #[doc(hidden)]
+    pub fn apply_analysis(
         &mut self,
         analysis: AppendAnalysis,
         log_end_offset: Offset,
@@ -254,7 +257,8 @@ impl ProducerStateManager {
     /// the transaction index. It stays unstable until its marker is replicated. Returns false if it was not awaiting
     /// completion.
     #[inline(always)]
-    pub(crate) fn complete_transaction(&mut self, transaction: &CompletedTransaction) -> bool {
+    #[doc(hidden)]
+    pub fn complete_transaction(&mut self, transaction: &CompletedTransaction) -> bool {
         self.transactions.complete(transaction)
     }
 
@@ -277,7 +281,8 @@ impl ProducerStateManager {
     /// # Errors
     /// The same as [`analyze_batch`](Self::analyze_batch) for a replicated batch; no leader writes such a batch. The
     /// state is left unchanged.
-    pub(crate) fn replay_batch(
+    #[doc(hidden)]
+    pub fn replay_batch(
         &mut self,
         frame: &BatchFrame<'_>,
     ) -> Result<Option<CompletedTransaction>, ProducerRejection> {

@@ -172,12 +172,14 @@ impl<'a> ProducerStateEntry<'a> {
     }
 
     /// The newest batches of this epoch, at most [`BATCHES_RETAINED`], oldest first.
-    pub(crate) fn cached_batches(&self) -> impl DoubleEndedIterator<Item = &'a CachedBatch> {
+    #[doc(hidden)]
+    pub fn batches(&self) -> impl DoubleEndedIterator<Item = &'a CachedBatch> {
         self.entry.batches()
     }
 
     /// The newest batch of this epoch.
-    pub(crate) fn newest_batch(&self) -> Option<&'a CachedBatch> {
+    #[doc(hidden)]
+    pub fn last_batch(&self) -> Option<&'a CachedBatch> {
         self.entry.last_batch()
     }
 

@@ -209,7 +209,8 @@ impl ProducerStateManager {
     }
 
     /// Sets the number of producers above which some start to become idle.
-    pub(crate) fn set_active_min(&mut self, count: usize) {
+    #[doc(hidden)]
+    pub fn set_active_min(&mut self, count: usize) {
         self.producers.active_min = count;
     }
 
@@ -440,7 +441,8 @@ impl ProducerStateManager {
     }
 
     /// The producer's pending verification, if any.
-    pub(crate) fn pending_verification(&self, producer_id: ProducerId) -> Option<&VerificationStateEntry> {
+    #[doc(hidden)]
+    pub fn verification_state_entry(&self, producer_id: ProducerId) -> Option<&VerificationStateEntry> {
         self.verifications.get(producer_id)
     }
 }

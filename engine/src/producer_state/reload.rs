@@ -24,16 +24,6 @@ pub struct Reload {
     pub outside: Vec<Offset>,
     /// Snapshots to try, newest first. The caller loads the first readable one and deletes unreadable ones.
     pub candidates: Vec<Offset>,
-    log_start: Offset,
-    end: Offset,
-}
-
-impl Reload {
-    /// The batches to replay, once a candidate is loaded or all have failed. Afterwards, pass the range's end
-    /// to [`set_map_end_offset`](ProducerStateManager::set_map_end_offset).
-    pub fn replay_range(&self, state: &ProducerStateManager) -> ReplayRange {
-        ReplayRange::new(state, self.log_start, self.end)
-    }
 }
 
 /// The range of batches from which the producer state must be rebuilt.
@@ -47,7 +37,9 @@ pub struct ReplayRange {
 }
 
 impl ReplayRange {
-    pub(crate) fn new(state: &ProducerStateManager, log_start: Offset, end: Offset) -> Self {
+    /// The batches to replay, once a candidate of the [`Reload`] is loaded or all have failed. Afterwards, pass the
+    /// range's end to [`set_map_end_offset`](ProducerStateManager::set_map_end_offset).
+    pub fn new(state: &ProducerStateManager, log_start: Offset, end: Offset) -> Self {
         let from = state.map_end_offset();
         Self { from, end, is_from_snapshot: from > log_start }
     }
@@ -73,12 +65,13 @@ impl ProducerStateManager {
     ///
     /// Unlike Kafka, this rebuilds even if the state is already at `end`, and replays batches even if no
     /// producers are known: producers that have since expired may have open transactions below `end`.
-    pub(crate) fn plan_reload(&mut self, snapshots: &[Offset], log_start: Offset, end: Offset) -> Reload {
+    #[doc(hidden)]
+    pub fn plan_reload(&mut self, snapshots: &[Offset], log_start: Offset, end: Offset) -> Reload {
         self.truncate_fully_and_start_at(log_start);
         let is_outside = |offset: &Offset| *offset > end || *offset <= log_start;
         let (outside, mut candidates): (Vec<_>, Vec<_>) = snapshots.iter().copied().partition(is_outside);
         candidates.cold_sort_by(|one, other| other.cmp(one));
-        Reload { outside, candidates, log_start, end }
+        Reload { outside, candidates }
     }
 
     /// Whether [`map_end_offset`](Self::map_end_offset) is past the newest snapshot. Never true at offset 0.

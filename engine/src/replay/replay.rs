@@ -156,14 +156,16 @@ impl Replay {
     }
 
     /// Limits the threads, and lets the load take fewer if more would not pay.
-    pub(crate) fn limit_threads(mut self, threads: NonZero<usize>) -> Self {
+    #[doc(hidden)]
+    pub fn threads_at_most(mut self, threads: NonZero<usize>) -> Self {
         self.settings.threads = threads;
         self.settings.are_threads_chosen = false;
         self
     }
 
     /// The most threads that a load may take.
-    pub(crate) fn thread_limit(&self) -> NonZero<usize> {
+    #[doc(hidden)]
+    pub fn threads_max(&self) -> NonZero<usize> {
         self.settings.threads
     }
 
@@ -334,7 +336,8 @@ impl Replay {
 
     /// Like [`memory_budget`](Self::memory_budget), for a caller whose limit also covers the threads' buffers. `budget`
     /// returns what is left for the maps on a number of threads. Set the threads first.
-    pub(crate) fn budget_by_threads(mut self, budget: impl Fn(NonZero<usize>) -> Option<u64>) -> Self {
+    #[doc(hidden)]
+    pub fn memory_budget_by_threads(mut self, budget: impl Fn(NonZero<usize>) -> Option<u64>) -> Self {
         self.settings.memory_budget = budget(self.settings.threads);
         self.settings.one_thread_budget =
             self.settings.memory_budget.and_then(|_| budget(NonZero::<usize>::MIN));

@@ -329,11 +329,6 @@ impl TableSnapshot {
         self.0.scanned_bytes
     }
 
-    /// The bytes of log that it covers, including the whole segment that holds the log start offset.
-    pub fn log_bytes(&self) -> u64 {
-        self.0.segments.parts().iter().map(|part| part.len).sum()
-    }
-
     /// The status of the checkpoint: whether the last load used one and, if not, why. Damage that is found in the
     /// checkpoint after the load also makes it count as rejected.
     pub fn checkpoint(&self) -> &CheckpointStatus {

@@ -26,9 +26,9 @@ fn live(storage: &MemoryStorage, identity: Identity) -> Result<Vec<LivePosition>
     load(storage, IoChoice::Auto, identity).live_positions()
 }
 
-fn clean_known(log: &Log, live: &[LivePosition], now_ms: i64) -> Result<CleaningReport, Error> {
+fn clean_by_positions(log: &Log, live: &[LivePosition], now_ms: i64) -> Result<CleaningReport, Error> {
     let mut cleaner = Cleaner::new(&CleanerConfig::default())?;
-    cleaner.clean_known(log, log.log_end_offset(), live, now_ms, &unthrottled)
+    cleaner.clean_by_positions(log, log.log_end_offset(), live, now_ms, &unthrottled)
 }
 
 /// A batch with one record of `id`, to be appended to `log`.
@@ -66,7 +66,7 @@ fn compaction_by_position_matches_compaction_by_key() {
             let context = format!("seed {seed} at {now_ms}");
             clean(&by_keys, &with_map_for(1000), 0, now_ms).expect("a pass");
             let live = live(&storage, Identity::Exact).expect("every live record");
-            let report = clean_known(&by_positions, &live, now_ms).expect("a pass");
+            let report = clean_by_positions(&by_positions, &live, now_ms).expect("a pass");
             assert!(segments(&by_positions) == segments(&by_keys), "{context}");
             untouched += usize::from(report.replaced == 0);
         }
@@ -110,7 +110,7 @@ fn tombstone_batches_are_compacted_as_by_keys() {
             let context = format!("seed {seed} at {now_ms}");
             clean(&by_keys, &with_map_for(1000), 0, now_ms).expect("a pass by keys");
             let positions = live(&storage, Identity::Exact).expect("every live record");
-            clean_known(&by_positions, &positions, now_ms).expect("a pass by positions");
+            clean_by_positions(&by_positions, &positions, now_ms).expect("a pass by positions");
             assert!(batches(&by_positions) == batches(&by_keys), "{context}");
 
             // Live positions include the tombstones that have not expired.
@@ -129,7 +129,8 @@ fn the_next_pass_finishes_one_that_has_filled_the_disk() {
     let random =
         random_log(7, &Shape { ids: 10, records_per_batch_max: 4, segments_max: 4, ..Shape::broker_like() });
     let fresh = || open(&random, &LogConfig { segment_bytes: 4000, ..compacted() });
-    let pass = |storage: &MemoryStorage, log: &Log| clean_known(log, &live(storage, Identity::Exact)?, NOW);
+    let pass =
+        |storage: &MemoryStorage, log: &Log| clean_by_positions(log, &live(storage, Identity::Exact)?, NOW);
 
     // A pass without faults gives the expected batches, and the operations to fail.
     let (storage, log) = fresh();
@@ -188,7 +189,8 @@ fn a_record_is_kept_if_its_successor_is_truncated_during_the_pass() {
         log.truncate_to(newer, NOW).expect("a truncation");
         ControlFlow::Continue(())
     };
-    let refused = cleaner.clean_known(&log, newer, &live, NOW, &truncate).expect_err("a truncated log");
+    let refused =
+        cleaner.clean_by_positions(&log, newer, &live, NOW, &truncate).expect_err("a truncated log");
     assert!(matches!(refused, Error::Cancelled), "{refused}");
     assert!(records(&log).contains(&older.0));
 }
@@ -226,12 +228,12 @@ fn invalid_positions_are_refused_and_change_nothing() {
     for (number, change) in wrong.iter().enumerate() {
         let mut live = right.clone();
         change(&mut live);
-        let refused = clean_known(&log, &live, NOW);
+        let refused = clean_by_positions(&log, &live, NOW);
         assert!(refused.is_err(), "{number}: {refused:?}");
         assert!(segments(&log) == before, "{number}: {refused:?}");
     }
 
-    assert!(clean_known(&log, &right, NOW).expect("a pass").replaced > 0);
+    assert!(clean_by_positions(&log, &right, NOW).expect("a pass").replaced > 0);
 }
 
 /// The last batch below the high watermark remains as an empty header.
@@ -248,7 +250,7 @@ fn a_segment_that_ends_with_an_empty_batch_is_not_rewritten_again() {
     // The first pass sets the tombstone's horizon, the second removes it, and the third has nothing to do.
     for (after, live, replaced) in [(0, 2, 1), (DELETE_RETENTION_MS, 2, 1), (DELETE_RETENTION_MS, 1, 0)] {
         let live: Vec<_> = (0..live).map(position).collect();
-        let report = cleaner.clean_known(&log, log.log_end_offset(), &live, NOW + after, &unthrottled);
+        let report = cleaner.clean_by_positions(&log, log.log_end_offset(), &live, NOW + after, &unthrottled);
         assert_eq!(report.expect("a pass").replaced, replaced);
     }
     assert_eq!(last_offsets(&log), [0, 1]);

@@ -572,7 +572,7 @@ fn a_data_partition_does_not_expire_a_producer_whose_newer_epoch_has_an_open_tra
     // Epoch 0 commits, and epoch 1 stays open.
     for (batch, ms) in [(data(0, 0), 0), (BatchSpec::marker(1, 1, 0, COMMIT, 0), 0), (data(2, 1), 500)] {
         let batch = BatchSpec { base_timestamp: NOW + ms, ..batch }.encode();
-        state.replay(&BatchFrame::new(&batch).expect("a batch")).expect("in order");
+        state.replay_batch(&BatchFrame::new(&batch).expect("a batch")).expect("in order");
     }
 
     for now_ms in [NOW + PRODUCER_EXPIRATION_MS, NOW + 10 * PRODUCER_EXPIRATION_MS] {

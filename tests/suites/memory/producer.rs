@@ -45,14 +45,14 @@ fn batches(producer_id: i64, count: i32) -> Vec<Vec<u8>> {
 /// A state in which every producer stays active.
 fn state_of(producers: i64, batches_each: i32) -> ProducerStateManager {
     let mut state = ProducerStateManager::new(EXPIRATION_MS);
-    state.keep_active_producers(20_000);
+    state.set_active_min(20_000);
     fill(state, producers, batches_each)
 }
 
 fn fill(mut state: ProducerStateManager, producers: i64, batches_each: i32) -> ProducerStateManager {
     for producer_id in 0..producers {
         for batch in batches(producer_id, batches_each) {
-            state.replay(&BatchFrame::new(&batch).expect("a batch")).expect("in order");
+            state.replay_batch(&BatchFrame::new(&batch).expect("a batch")).expect("in order");
         }
     }
     state
@@ -114,9 +114,9 @@ fn appends_of_a_known_producer_allocate_nothing() {
     let Measured { peak, .. } = measure(|| {
         for (offset, batch) in batches.iter().enumerate().skip(9) {
             let frame = BatchFrame::new(batch).expect("a batch");
-            let mut analysis = state.begin_append(ProducerAppendOrigin::Client);
-            assert_eq!(state.analyze(&mut analysis, &frame, None, 0), Ok(None), "{offset}");
-            assert!(state.apply(analysis, Offset(0)).is_empty());
+            let mut analysis = state.begin_analysis(ProducerAppendOrigin::Client);
+            assert_eq!(state.analyze_batch(&mut analysis, &frame, None, 0), Ok(None), "{offset}");
+            assert!(state.apply_analysis(analysis, Offset(0)).is_empty());
         }
     });
     assert_eq!(peak, 0, "bytes for an append");

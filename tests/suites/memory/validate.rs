@@ -49,9 +49,8 @@ fn validating_a_typical_append_allocates_nothing() {
 
     let bytes = spec(Codec::None).encode();
     let follower = FollowerAppend { config: &config, log_end_offset: Offset(0), leader_epoch: 0 };
-    let mut batches = Vec::with_capacity(1);
     without_allocation("a follower's append", || {
-        follower.scan(&bytes, &mut batches).expect("accepted");
+        follower.scan_up_to(config.segment_bytes, &bytes, |_, _| {}).expect("accepted");
     });
 
     let mut coordinator = CoordinatorBatches::new(Offset(0), 0);

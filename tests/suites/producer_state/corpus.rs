@@ -112,7 +112,8 @@ impl Partition {
         let begin = state.map_end_offset();
         for (segment, frame) in self.batches() {
             if frame.base_offset() >= begin && frame.base_offset().0 < end {
-                let completed = state.replay(&frame).unwrap_or_else(|fault| panic!("{}: {fault}", self.name));
+                let completed =
+                    state.replay_batch(&frame).unwrap_or_else(|fault| panic!("{}: {fault}", self.name));
                 ended.extend(completed.map(|completed| (segment, completed)));
             }
         }
@@ -313,7 +314,7 @@ fn a_restart_removes_the_snapshots_that_brokers_removed() {
             let mut removed_offsets = stray_snapshots(&snapshots, &bases);
             snapshots.retain(|offset| !removed_offsets.contains(offset));
             let mut state = ProducerStateManager::new(i64::MAX);
-            let reload = state.begin_reload(&snapshots, Offset(log_start), Offset(partition.end()));
+            let reload = state.plan_reload(&snapshots, Offset(log_start), Offset(partition.end()));
             removed_offsets.extend(reload.outside);
             let removed_offsets: BTreeSet<_> = removed_offsets.into_iter().map(|offset| offset.0).collect();
 

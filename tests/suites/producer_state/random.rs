@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use redrive::batch::BatchFrame;
-use redrive::internals::{CompletedTransaction, ProducerAppendOrigin};
+use redrive::internals::{CompletedTransaction, ProducerAppendOrigin, ReplayRange};
 use redrive::producer_state::{ProducerSnapshot, ProducerStateManager, VerificationGuard};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, CONTROL, Rng, TRANSACTIONAL};
@@ -98,7 +98,7 @@ impl Pair {
     fn new(seed: u64) -> Self {
         let mut state = ProducerStateManager::new(EXPIRATION_MS);
         // The engine stores idle producers in a compact form. With a low limit, they keep moving in and out of it.
-        state.keep_active_producers([1024, 0, 1, 0, 3][seed as usize % 5]);
+        state.set_active_min([1024, 0, 1, 0, 3][seed as usize % 5]);
         Self {
             state,
             model: ProducerModel::new(EXPIRATION_MS),
@@ -238,7 +238,7 @@ impl Pair {
         let before = format!("{:?}", self.state.snapshot());
         let expected = self.model.append(batches, origin, guard.map(|guard| self.guards[&guard]), version);
 
-        let mut analysis = self.state.begin_append(match origin {
+        let mut analysis = self.state.begin_analysis(match origin {
             Origin::Client => ProducerAppendOrigin::Client,
             Origin::Coordinator => ProducerAppendOrigin::Coordinator,
             Origin::Replication => ProducerAppendOrigin::Replication,
@@ -247,7 +247,7 @@ impl Pair {
         for batch in batches {
             let bytes = encode(batch);
             let frame = BatchFrame::new(&bytes).expect("a batch");
-            verdict = match self.state.analyze(&mut analysis, &frame, guard, version) {
+            verdict = match self.state.analyze_batch(&mut analysis, &frame, guard, version) {
                 Ok(None) => Verdict::Accepted,
                 Ok(Some(same)) => Verdict::Duplicate(same.first_offset.0, same.last_offset.0, same.timestamp),
                 Err(rejection) => Verdict::Refused(rejection.error_name()),
@@ -271,11 +271,11 @@ impl Pair {
             let end = batches.last().expect("a batch").last + 1;
             self.end = end;
             self.log.extend(batches);
-            let completed = self.state.apply(analysis, Offset(end));
+            let completed = self.state.apply_analysis(analysis, Offset(end));
             self.check_completed(&completed, first);
             for transaction in &completed {
-                assert!(self.state.complete(transaction));
-                assert!(!self.state.complete(transaction), "a transaction completes only once");
+                assert!(self.state.complete_transaction(transaction));
+                assert!(!self.state.complete_transaction(transaction), "a transaction completes only once");
             }
         }
     }
@@ -314,7 +314,7 @@ impl Pair {
 
         // Drop the snapshots and batches outside the new log.
         let offsets: Vec<_> = self.snapshots.keys().map(|&offset| Offset(offset)).collect();
-        let reload = self.state.begin_reload(&offsets, Offset(self.log_start), Offset(end));
+        let reload = self.state.plan_reload(&offsets, Offset(self.log_start), Offset(end));
         self.snapshots.retain(|offset, _| !reload.outside.contains(&Offset(*offset)));
         assert!(self.snapshots.keys().all(|&offset| offset > self.log_start && offset <= end));
         self.log.retain(|batch| batch.base < end);
@@ -336,7 +336,7 @@ impl Pair {
         }
 
         // Replay the batches after it.
-        let range = reload.replay_range(&self.state);
+        let range = ReplayRange::new(&self.state, Offset(self.log_start), Offset(end));
         assert_eq!(range.from, Offset(from));
         assert_eq!(range.is_empty(), end <= from);
         for batch in self.log.clone() {
@@ -344,7 +344,7 @@ impl Pair {
             if batch.base >= from {
                 let bytes = encode(&batch);
                 let frame = BatchFrame::new(&bytes).expect("a batch");
-                let completed = self.state.replay(&frame).expect("it is in the log");
+                let completed = self.state.replay_batch(&frame).expect("it is in the log");
                 assert_eq!(self.model.append(&[batch], Origin::Replication, None, 0), Verdict::Accepted);
                 self.check_completed(completed.as_slice(), batch.base);
             }
@@ -559,7 +559,7 @@ fn many_idle_producers_with_extreme_values_have_the_same_state_as_active_ones() 
         // The first state keeps few producers active, and the second all of them.
         let mut states = [[0, 7, 40, 128][seed as usize % 4], 10_000].map(|active| {
             let mut state = ProducerStateManager::new(EXPIRATION_MS);
-            state.keep_active_producers(active);
+            state.set_active_min(active);
             state
         });
 
@@ -578,7 +578,7 @@ fn many_idle_producers_with_extreme_values_have_the_same_state_as_active_ones() 
             };
             let bytes = encode(&batch);
             for state in &mut states {
-                state.replay(&BatchFrame::new(&bytes).expect("a batch")).expect("a valid batch");
+                state.replay_batch(&BatchFrame::new(&bytes).expect("a batch")).expect("a valid batch");
             }
 
             if step % 500 == 499 {

@@ -1,7 +1,7 @@
 //! Rebuilding producer state from snapshots at a restart or truncation. `log/producer_snapshots.rs` has the cases with files.
 
 use redrive::internals::ProducerAppendOrigin::{Client, Coordinator};
-use redrive::internals::gets_snapshot_on_rebuild;
+use redrive::internals::{ReplayRange, gets_snapshot_on_rebuild};
 use redrive::producer_state::{ProducerEntry, ProducerSnapshot, ProducerStateManager};
 use redrive::types::{Offset, ProducerId};
 
@@ -112,12 +112,12 @@ fn a_reload_clears_the_state_and_replays_the_batches_after_the_snapshot() {
         state.load_snapshot(&snapshot, Offset(old_end), 0);
 
         // The log is 10..50. Only a snapshot above its start and not above its end is usable, and the newest comes first.
-        let reload = state.begin_reload(&[10, 30, 20, 60, 5].map(Offset), Offset(10), Offset(50));
+        let reload = state.plan_reload(&[10, 30, 20, 60, 5].map(Offset), Offset(10), Offset(50));
         assert!(state.is_empty());
         assert_eq!(reload.candidates, [30, 20].map(Offset));
         assert_eq!(reload.outside, [10, 60, 5].map(Offset));
 
-        let range = reload.replay_range(&state);
+        let range = ReplayRange::new(&state, Offset(10), Offset(50));
         assert_eq!(range.from, Offset(10));
         assert_eq!(range.end, Offset(50));
         assert!(!range.is_empty());
@@ -128,7 +128,7 @@ fn a_reload_clears_the_state_and_replays_the_batches_after_the_snapshot() {
 
         // With a snapshot, only the batches that start at or after its offset are replayed.
         state.load_snapshot(&snapshot, Offset(30), 0);
-        let range = reload.replay_range(&state);
+        let range = ReplayRange::new(&state, Offset(10), Offset(50));
         assert_eq!(range.from, Offset(30));
         assert_eq!(range.end, Offset(50));
         assert!(!range.is_empty());
@@ -143,11 +143,14 @@ fn a_reload_clears_the_state_and_replays_the_batches_after_the_snapshot() {
 fn truncation_replays_the_log_even_if_the_state_is_empty() {
     let mut state = ProducerStateManager::new(1000);
     state.set_map_end_offset(Offset(50));
-    let reload = state.begin_reload(&[], Offset(0), Offset(40));
-    assert_eq!(reload.replay_range(&state).from, Offset(0));
-    assert!(!reload.replay_range(&state).is_empty());
+    state.plan_reload(&[], Offset(0), Offset(40));
+    let range = ReplayRange::new(&state, Offset(0), Offset(40));
+    assert_eq!(range.from, Offset(0));
+    assert!(!range.is_empty());
+
     // An empty log needs no replay.
-    assert!(state.begin_reload(&[], Offset(40), Offset(40)).replay_range(&state).is_empty());
+    state.plan_reload(&[], Offset(40), Offset(40));
+    assert!(ReplayRange::new(&state, Offset(40), Offset(40)).is_empty());
 }
 
 #[test]

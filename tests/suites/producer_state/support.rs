@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use redrive::batch::BatchFrame;
-use redrive::internals::{DuplicateBatch, ProducerAppendOrigin};
+use redrive::internals::{DuplicateBatch, ProducerAppendOrigin, ReplayRange};
 use redrive::producer_state::{ProducerSnapshot, ProducerStateManager, VerificationGuard};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, CONTROL, RecordSpec, TRANSACTIONAL};
@@ -174,20 +174,23 @@ impl Partition {
     /// Asserts that a client's batch would be accepted, without applying it.
     #[track_caller]
     pub(crate) fn would_accept(&mut self, batch: Batch) {
-        let mut analysis = self.state.begin_append(ProducerAppendOrigin::Client);
+        let mut analysis = self.state.begin_analysis(ProducerAppendOrigin::Client);
         let bytes = batch.encode(self.log_end);
         let frame = BatchFrame::new(&bytes).expect("a batch");
-        assert!(matches!(self.state.analyze(&mut analysis, &frame, batch.guard, batch.version), Ok(None)));
+        assert!(matches!(
+            self.state.analyze_batch(&mut analysis, &frame, batch.guard, batch.version),
+            Ok(None)
+        ));
     }
 
     pub(crate) fn append(&mut self, origin: ProducerAppendOrigin, batches: &[Batch]) -> Outcome {
-        let mut analysis = self.state.begin_append(origin);
+        let mut analysis = self.state.begin_analysis(origin);
         let mut end = self.log_end;
         let mut encoded = Vec::new();
         for batch in batches {
             let bytes = batch.encode(end);
             let frame = BatchFrame::new(&bytes).expect("a batch");
-            match self.state.analyze(&mut analysis, &frame, batch.guard, batch.version) {
+            match self.state.analyze_batch(&mut analysis, &frame, batch.guard, batch.version) {
                 Ok(None) => end = frame.last_offset().next().0,
                 Ok(Some(DuplicateBatch { first_offset, last_offset, .. })) => {
                     return Outcome::Duplicate(first_offset.0, last_offset.0);
@@ -197,11 +200,11 @@ impl Partition {
             encoded.push(bytes);
         }
 
-        let completed = self.state.apply(analysis, Offset(end));
+        let completed = self.state.apply_analysis(analysis, Offset(end));
         self.log_end = end;
         self.log.extend(encoded);
         let ended = completed.iter().map(|one| {
-            assert!(self.state.complete(one));
+            assert!(self.state.complete_transaction(one));
             let first = one.first_offset.0;
             let marker = one.last_offset.0;
             let stable = one.last_stable_offset.0;
@@ -289,7 +292,7 @@ impl Partition {
     /// Truncates the log to `end`, loads the newest readable snapshot, and replays the batches after it.
     fn reload(&mut self, end: i64, now: i64) {
         let offsets: Vec<_> = self.snapshots.keys().map(|&offset| Offset(offset)).collect();
-        let reload = self.state.begin_reload(&offsets, Offset(self.log_start), Offset(end));
+        let reload = self.state.plan_reload(&offsets, Offset(self.log_start), Offset(end));
         self.snapshots.retain(|offset, _| !reload.outside.contains(&Offset(*offset)));
         let frames = self.log.iter().map(|bytes| BatchFrame::new(bytes).expect("a batch"));
         let kept = frames.filter(|frame| frame.base_offset().0 < end).count();
@@ -307,11 +310,11 @@ impl Partition {
             }
         }
 
-        let range = reload.replay_range(&self.state);
+        let range = ReplayRange::new(&self.state, Offset(self.log_start), Offset(end));
         for bytes in &self.log {
             let frame = BatchFrame::new(bytes).expect("a batch");
             if range.contains(frame.base_offset(), frame.last_offset()) {
-                self.state.replay(&frame).expect("it is in the log");
+                self.state.replay_batch(&frame).expect("it is in the log");
             }
         }
 

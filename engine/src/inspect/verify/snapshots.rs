@@ -369,7 +369,7 @@ impl<'a> Snapshots<'a> {
 /// so that timestamp is accepted if `stored` has it.
 fn expected_entry(replayed: &ProducerStateEntry<'_>, stored: &ProducerEntry) -> ProducerEntry {
     let mut expected = replayed.to_snapshot();
-    if stored.last_timestamp == replayed.newest_batch().map_or(-1, |batch| batch.timestamp) {
+    if stored.last_timestamp == replayed.last_batch().map_or(-1, |batch| batch.timestamp) {
         expected.last_timestamp = stored.last_timestamp;
     }
     expected

@@ -77,26 +77,14 @@ impl FollowerAppend<'_> {
     /// Checks each batch's size, header and CRC, and that offsets increase from the log end offset. Gaps are allowed.
     /// Stops at an incomplete batch, or at one with a newer leader epoch than the fetch.
     ///
-    /// Replaces the content of `batches` with the batches to append. After an error its content is unspecified.
-    ///
-    /// Cost: one scan of the bytes; `batches` grows to the number of batches once.
+    /// The append may have up to `bytes_max` bytes. Each batch goes to `accept`. After an error, the caller must discard
+    /// what it has got.
     ///
     /// # Errors
     /// [`AppendRejection`]: `Frame`, `Crc`, `OffsetsOutOfOrder`, `UnexpectedAppendOffset`, `AppendTooLarge`, in this
     /// order of precedence. A header field that is out of range gives `Frame`, whereas Kafka stores such a batch.
-    pub fn scan(
-        &self,
-        bytes: &[u8],
-        batches: &mut Vec<StoredBatch>,
-    ) -> Result<FollowerScan, AppendRejection> {
-        batches.clear();
-        self.scan_up_to(self.config.segment_bytes, bytes, |batch, _| batches.push(*batch))
-    }
-
-    /// Like `scan`, but the append may have up to `bytes_max` bytes, and each batch goes to `accept`. After an error,
-    /// the caller must discard what it has got.
     #[inline(always)]
-    pub(crate) fn scan_up_to(
+    pub fn scan_up_to(
         &self,
         bytes_max: u32,
         bytes: &[u8],

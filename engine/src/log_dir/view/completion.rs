@@ -168,7 +168,7 @@ fn is_written_since(frame: &BatchFrame<'_>, producer_id: ProducerId, epoch: i16,
 ///
 /// A marker that bumps the epoch leaves no such data. The epoch then tells it from earlier markers.
 fn follows_data_of(frame: &BatchFrame<'_>, producer: &ProducerStateEntry<'_>) -> bool {
-    producer.newest_batch().is_none_or(|data| frame.base_offset() > data.metadata.last_offset)
+    producer.last_batch().is_none_or(|data| frame.base_offset() > data.metadata.last_offset)
 }
 
 /// Decodes a control batch. `None` if it is corrupt or was emptied by compaction.

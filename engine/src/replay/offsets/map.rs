@@ -177,14 +177,12 @@ impl OffsetMap {
     /// Every group id in the log, in the order of its UTF-8 bytes. The call allocates about 300 bytes for each group,
     /// and 40 bytes for every 16 partitions (or fewer) of each of its topics. The iterator decodes one group at a time.
     pub fn groups(&self) -> impl Iterator<Item = Group> + '_ {
-        self.groups_accepted_by(&|_| true)
+        self.selected_groups(&|_| true)
     }
 
     /// Like [`Self::groups`], but decodes only the groups whose ids are wanted.
-    pub(crate) fn groups_accepted_by(
-        &self,
-        is_wanted: &dyn Fn(&str) -> bool,
-    ) -> impl Iterator<Item = Group> + use<'_> {
+    #[doc(hidden)]
+    pub fn selected_groups(&self, is_wanted: &dyn Fn(&str) -> bool) -> impl Iterator<Item = Group> + use<'_> {
         let mut groups: BTreeMap<Cow<'_, str>, GroupParts<'_>> = BTreeMap::new();
         for row in self.tables.iter().flat_map(OffsetTable::rows) {
             // The stored key of a group or member has one byte appended, so that it shares its row with no other key.

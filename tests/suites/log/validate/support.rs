@@ -149,7 +149,7 @@ pub(crate) fn scan(
 ) -> Result<Scanned, AppendRejection> {
     let append = FollowerAppend { config, log_end_offset: Offset(log_end_offset), leader_epoch };
     let mut batches = vec![];
-    let scan = append.scan(bytes, &mut batches)?;
+    let scan = append.scan_up_to(config.segment_bytes, bytes, |batch, _| batches.push(*batch))?;
     assert_eq!(scan.valid_bytes, batches.iter().map(|batch| batch.size).sum::<usize>());
     Ok(Scanned { valid_bytes: scan.valid_bytes, batches, skipped_newer_epoch: scan.skipped_newer_epoch })
 }

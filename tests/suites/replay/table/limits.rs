@@ -126,7 +126,7 @@ fn an_estimate_of_the_keys_changes_neither_the_answers_nor_the_memory() {
     append(&log, &batches);
 
     let table = TableSnapshot::load(&log, &settings(1)).expect("a table");
-    assert!(table.log_bytes() > 1_000_000);
+    assert!(log.size() > 1_000_000);
     assert_eq!(table.memory_bytes(), 16 << 10);
     Model::of(&batches, &log, Isolation::ReadCommitted).check(&table, "an estimated log");
 }

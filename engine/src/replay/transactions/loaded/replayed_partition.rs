@@ -112,7 +112,8 @@ impl ReplayedPartition {
     /// # Errors
     /// [`Error::Config`] if the map may lack a live record, because ids were compared by hash or records were skipped;
     /// [`Error::Io`] or [`Error::Changed`] if a tombstone batch cannot be read again.
-    pub(crate) fn find_live_positions(&self) -> Result<Vec<LivePosition>, Error> {
+    #[doc(hidden)]
+    pub fn live_positions(&self) -> Result<Vec<LivePosition>, Error> {
         let (map, _) = self.require_every_record_indexed()?;
         let stack = map.stack();
         let layer = stack.whole()?;
