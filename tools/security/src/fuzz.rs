@@ -3,7 +3,8 @@
 
 use std::collections::HashMap;
 
-use crate::encoding::{decode_plain, latin1};
+use encoding_rs::mem::decode_latin1;
+
 use crate::properties::Properties;
 use crate::{keystore, sasl, tls};
 
@@ -24,9 +25,8 @@ pub fn target(name: &str) -> Option<fn(&[u8])> {
 }
 
 fn properties(bytes: &[u8]) {
-    assert!(!decode_plain(bytes).contains(['\u{a0}', '\u{feff}']));
     let message = match Properties::parse(bytes, split_lines) {
-        Ok(properties) => properties.unused().unwrap_or_default() + &properties.warnings.concat(),
+        Ok(properties) => properties.unused().unwrap_or_default(),
         Err(error) => error,
     };
     // The fuzz tests use "hunter2" as their secret.
@@ -35,7 +35,7 @@ fn properties(bytes: &[u8]) {
 
 /// Stands in for the engine's parser of Java's syntax, which has a target of its own.
 fn split_lines(bytes: &[u8]) -> HashMap<String, String> {
-    let text = latin1(bytes);
+    let text = decode_latin1(bytes);
     let pairs = text.lines().filter_map(|line| line.split_once('='));
     pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
 }

@@ -2,22 +2,18 @@
 //!
 //! Each part of this crate *takes* the settings that it understands, so that the caller can warn about those that
 //! remain. Any value may be a secret, so messages name only keys and file paths.
-//!
-//! Text that was pasted from a web page may have *odd spaces*: no-break or invisible characters that look like a plain
-//! space, or like nothing. Kafka's clients take them for part of a key or value. This module removes them where that is
-//! safe, and otherwise warns or fails.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use crate::encoding::{decode, latin1, plain_spaces, trim_odd_spaces};
+use encoding_rs::mem::decode_latin1;
+
+use crate::encoding::decode;
 use crate::text::counted;
 
 const FILE_BYTES_MAX: u64 = 4 << 20;
-/// The setting that can turn off the check of the server's host name.
-pub(crate) const NAME_CHECK: &str = "ssl.endpoint.identification.algorithm";
 /// Prefixes of settings that only librdkafka has.
 const LIBRDKAFKA_KEYS: [&str; 13] = [
     "https.ca.",
@@ -63,35 +59,23 @@ impl Properties {
             return Err("this is a binary or UTF-16 file; pass client properties in ASCII".to_owned());
         }
         let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
-
-        // Parse the file twice: as it is written, which is what Kafka's clients see, and with the odd spaces in its
-        // keys replaced.
-        let as_written = java_properties(bytes);
-        let has_odd_spaces = has_odd_space(&decode(bytes));
-        let cleaned = with_plain_keys(bytes);
-        let mut values: BTreeMap<_, _> = java_properties(&cleaned).into_iter().collect();
+        let mut values: BTreeMap<_, _> = java_properties(bytes).into_iter().collect();
 
         let has = |keys: &[&str]| values.keys().any(|key| keys.iter().any(|known| key.starts_with(known)));
         let is_librdkafka = has(&LIBRDKAFKA_KEYS) && !has(&JAVA_KEYS);
         if is_librdkafka {
-            values = parse_librdkafka(&decode(&cleaned))?;
+            let text = decode(bytes);
+            values = parse_librdkafka(&text)?;
+            check_keys(&values, &text)?;
         } else {
+            check_keys(&values, &decode_latin1(bytes))?;
             check_escapes(&values)?;
         }
 
         // As in Kafka's tools, the command line overrides the servers.
         values.retain(|key, _| !["bootstrap.servers", "metadata.broker.list"].contains(&key.as_str()));
 
-        let mut warnings = trim_values(&mut values);
-        if has_odd_spaces {
-            refuse_unclear_name_check(&values, &as_written)?;
-            if as_written.iter().any(|(key, value)| is_read_differently(key, value)) {
-                let warning = "Kafka's clients may read this file differently: it has no-break spaces";
-                warnings.push(warning.to_owned());
-            }
-        }
-
-        Ok(Self { values, is_librdkafka, warnings, ..Self::default() })
+        Ok(Self { values, is_librdkafka, ..Self::default() })
     }
 
     /// Fails if one of these is set. Ignoring them would change the credentials or weaken the connection.
@@ -129,7 +113,7 @@ impl Properties {
     /// Removes a setting that must be one of `choices`. The first is the default.
     pub fn take_choice(&mut self, key: &str, choices: &[&'static str]) -> Result<&'static str, String> {
         let Some(value) = self.values.remove(key) else { return Ok(choices[0]) };
-        let choice = choices.iter().find(|choice| choice.eq_ignore_ascii_case(value.trim()));
+        let choice = choices.iter().find(|choice| choice.eq_ignore_ascii_case(trim(&value)));
         choice
             .copied()
             .ok_or_else(|| format!("this value of {key} is not supported; choose from {choices:?}"))
@@ -176,47 +160,20 @@ fn check_escapes(values: &BTreeMap<String, String>) -> Result<(), String> {
     }
 }
 
-/// Removes odd spaces from both ends of each value, and returns warnings. A secret is not changed, because the space
-/// may really belong to it. It gets a warning instead.
-fn trim_values(values: &mut BTreeMap<String, String>) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for (key, value) in values {
-        if !is_secret(key) {
-            *value = trim_odd_spaces(value).to_owned();
-        } else if is_name(key) && trim_odd_spaces(value) != value.as_str() {
-            warnings.push(format!(
-                "{key} starts or ends with a no-break or invisible space, which counts as part of it"
-            ));
-        }
-    }
-    warnings
-}
+/// Fails if a key is not ASCII. A line that was pasted from a web page can have a no-break or invisible space, and ignoring
+/// such a line with `security.protocol` would turn TLS off. `text` is the file, decoded as the keys were.
+fn check_keys(values: &BTreeMap<String, String>, text: &str) -> Result<(), String> {
+    let Some(key) = values.keys().find(|key| !key.is_ascii()) else { return Ok(()) };
 
-/// Fails if the host name check is turned off by a line with an odd space. The user's own client may not understand
-/// that line, and may keep the check. Turning the check off here would then weaken the connection.
-///
-/// `values` has the settings without odd spaces, and `as_written` has them as Kafka's clients see them.
-fn refuse_unclear_name_check(
-    values: &BTreeMap<String, String>,
-    as_written: &HashMap<String, String>,
-) -> Result<(), String> {
-    let is_turned_off =
-        values.get(NAME_CHECK).is_some_and(|value| !trim(value).eq_ignore_ascii_case("https"));
-    // If the key has an odd space, `as_written` does not have the setting at all.
-    let is_line_plain = as_written.get(NAME_CHECK).is_some_and(|value| !has_odd_space(value));
-    if is_turned_off && !is_line_plain {
-        return Err(format!("{NAME_CHECK} has a no-break or invisible space; type its line again"));
-    }
-    Ok(())
-}
-
-/// Whether an odd space may make this module read a setting differently from Kafka's clients. The value of a secret is
-/// never changed, so only its key matters.
-fn is_read_differently(key: &str, value: &str) -> bool {
-    if has_odd_space(key) {
-        return true;
-    }
-    !is_secret(key) && has_odd_space(value)
+    // Such a space can also stand between the key and a secret, so only the first part may be quoted.
+    let first_part = key.split(|c: char| !c.is_ascii()).find(|part| !part.is_empty());
+    let name = first_part.filter(|part| is_name(part)).unwrap_or("a key");
+    // A key with an escape is not found.
+    let line = text.lines().position(|line| trim(line).starts_with(key));
+    let place = line.map_or_else(String::new, |index| format!(" in line {}", index + 1));
+    Err(format!(
+        "{name}{place} has a character that is not ASCII, such as a no-break space; type its line again"
+    ))
 }
 
 /// Parses librdkafka's format: lines of `key=value`, without escapes.
@@ -229,34 +186,14 @@ fn parse_librdkafka(text: &str) -> Result<BTreeMap<String, String>, String> {
         let (key, value) = pair.ok_or_else(|| {
             format!("line {number} is not key=value, which a file with librdkafka's settings needs")
         })?;
+        if line.contains(char::REPLACEMENT_CHARACTER) {
+            return Err(format!(
+                "line {number} is not in UTF-8, which a file with librdkafka's settings needs"
+            ));
+        }
         values.insert(trim(key).to_owned(), value.to_owned());
     }
     Ok(values)
-}
-
-/// Replaces the no-break and invisible spaces before each line's value with plain spaces. With such a space, a key like
-/// `security.protocol` would go unrecognised, which would turn TLS off.
-fn with_plain_keys(file: &[u8]) -> Vec<u8> {
-    let mut plain = Vec::with_capacity(file.len());
-    for line in file.split_inclusive(|byte| b"\r\n".contains(byte)) {
-        let key_len = line.iter().position(|byte| b"=:\"'".contains(byte)).unwrap_or(line.len());
-        let (key, rest) = line.split_at(key_len);
-        let plain_key = plain_spaces(&latin1(key));
-        // If the result is still not ASCII, the text is not a key. What looked like a space may then be part of another
-        // character, so keep the original bytes.
-        plain.extend_from_slice(if plain_key.is_ascii() { plain_key.as_bytes() } else { key });
-        plain.extend_from_slice(rest);
-    }
-    plain
-}
-
-/// Whether the text has a no-break or invisible space.
-fn has_odd_space(text: &str) -> bool {
-    plain_spaces(text) != text
-}
-
-fn is_secret(key: &str) -> bool {
-    key.ends_with(".password") || key.ends_with(".secret")
 }
 
 /// Whether a key looks like the name of a setting, and so is safe to quote in a message.

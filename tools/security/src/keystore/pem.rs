@@ -5,17 +5,16 @@ use base64::engine::general_purpose::STANDARD;
 
 use super::error::StoreError;
 use super::store::{Store, StoredKey};
-use crate::encoding::{decode_plain, plain_spaces};
+use crate::encoding;
 
 /// Parses a PEM file. Lines that start with `#` are ignored, so a block whose first line is commented out is skipped.
 pub(super) fn parse_file(bytes: &[u8]) -> Result<Store, StoreError> {
-    let text = decode_plain(bytes);
+    let text = encoding::decode(bytes);
     let lines = text.split_inclusive(['\r', '\n']).filter(|line| !line.trim_start().starts_with('#'));
     parse(&lines.collect::<String>())
 }
 
 pub(super) fn parse(text: &str) -> Result<Store, StoreError> {
-    let text = plain_spaces(text);
     let mut store = Store::default();
     let mut blocks = text.split("-----BEGIN ").skip(1).peekable();
     blocks.peek().ok_or(StoreError::Malformed)?;

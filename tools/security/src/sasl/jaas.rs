@@ -4,17 +4,12 @@
 
 use std::collections::HashMap;
 
-use crate::encoding::strip_odd_space;
-
 type Options = HashMap<String, String>;
 
 /// Returns the options of the login module. An error never quotes the text.
 ///
 /// The text is first parsed by Kafka's rules. If that fails, it is parsed in *lenient* mode, which also accepts a
 /// missing final semicolon, and an unquoted value with any characters.
-///
-/// In both modes, a no-break space outside quotes separates words. Kafka takes it for a letter instead, so that it
-/// becomes part of the next option's name.
 pub(super) fn options(config: &str) -> Result<Options, &'static str> {
     parse(config, Mode::Strict).or_else(|_| parse(config, Mode::Lenient))
 }
@@ -37,6 +32,10 @@ fn parse(config: &str, mode: Mode) -> Result<Options, &'static str> {
 
     loop {
         match tokens.next()? {
+            // Kafka takes a no-break space for a letter. Ignoring the option that it hides could change the credentials.
+            Token::Text(name) if !name.is_ascii() => {
+                return Err("has an option whose name is not ASCII, such as one after a no-break space");
+            }
             Token::Text(name) => {
                 let separator = tokens.next()?;
                 let value = tokens.value()?;
@@ -82,7 +81,7 @@ impl Tokens<'_> {
                 self.take_while(|c| !"\r\n".contains(c));
             } else if self.rest.starts_with(starts_word) {
                 return Ok(Token::Text(
-                    self.take_word(|c| starts_word(c) || c.is_ascii_digit() || ".-".contains(c)),
+                    self.take_while(|c| starts_word(c) || c.is_ascii_digit() || ".-".contains(c)),
                 ));
             } else {
                 return match self.take_char() {
@@ -99,7 +98,7 @@ impl Tokens<'_> {
         self.skip_spaces();
         let is_bare = |c: char| c > ' ' && !";\"'".contains(c);
         if self.is_lenient && self.rest.starts_with(is_bare) && !self.rest.starts_with("/*") {
-            return Ok(Token::Text(self.take_word(is_bare)));
+            return Ok(Token::Text(self.take_while(is_bare)));
         }
         self.next()
     }
@@ -142,20 +141,7 @@ impl Tokens<'_> {
     }
 
     fn skip_spaces(&mut self) {
-        while let Some(rest) = self.rest.strip_prefix(|c| c <= ' ').or_else(|| strip_odd_space(self.rest)) {
-            self.rest = rest;
-        }
-    }
-
-    /// Takes characters while `accepts` allows them, but stops at a no-break or invisible space.
-    fn take_word(&mut self, accepts: impl Fn(char) -> bool) -> String {
-        let mut word = String::new();
-        while strip_odd_space(self.rest).is_none()
-            && let Some(c) = self.take_if(&accepts)
-        {
-            word.push(c);
-        }
-        word
+        self.rest = self.rest.trim_start_matches(|c| c <= ' ');
     }
 
     fn take_char(&mut self) -> Option<char> {
@@ -221,6 +207,7 @@ mod tests {
             ("password;", "without a value"),
             ("password=\"a\"b\";", "unclosed quote"),
             (", password=a;", "stray character"),
+            ("password='a'\u{a0}awsProfileName=b;", "name is not ASCII"),
             ("password=a; Second required;", "one login module"),
         ] {
             assert!(password(rest, true).unwrap_err().contains(cause), "{rest}");

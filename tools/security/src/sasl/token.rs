@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::cache::Lease;
 use crate::cancel::Cancel;
-use crate::encoding::decode_plain;
+use crate::encoding::decode;
 use crate::error::LoginError;
 use crate::properties::read_file;
 use crate::text::now_ms;
@@ -40,7 +40,7 @@ impl Stored {
         match self {
             Self::Inline(secret) => Ok(secret.clone()),
             Self::File { key, path } => match read_file(Path::new(path)) {
-                Ok(bytes) => Ok(decode_plain(&bytes).trim().to_owned()),
+                Ok(bytes) => Ok(decode(&bytes).trim().to_owned()),
                 // Hide the path, because the setting may hold the secret itself by mistake.
                 Err(error) => Err(LoginError::Fatal(error.replacen(path, &format!("the file in {key}"), 1))),
             },
@@ -60,7 +60,7 @@ pub(super) fn bearer_message(token: &str, extensions: &[(String, String)]) -> Ve
 
 /// Parses a bare token, or a token endpoint's JSON.
 pub(super) fn parse(text: &[u8]) -> Option<Lease<String>> {
-    match decode_plain(text).trim() {
+    match decode(text).trim() {
         json if json.starts_with('{') => parse_response(json.as_bytes()),
         bare => lease(bare, None),
     }
@@ -68,7 +68,7 @@ pub(super) fn parse(text: &[u8]) -> Option<Lease<String>> {
 
 /// Parses a token endpoint's JSON. As in Kafka, an `id_token` stands in for a missing `access_token`.
 pub(super) fn parse_response(json: &[u8]) -> Option<Lease<String>> {
-    let response: Value = serde_json::from_str(&decode_plain(json)).ok()?;
+    let response: Value = serde_json::from_str(&decode(json)).ok()?;
     let field = |name: &str| response[name].as_str().map(str::trim).filter(|token| !token.is_empty());
     lease(field("access_token").or_else(|| field("id_token"))?, milliseconds(&response["expires_in"]))
 }

@@ -12,7 +12,7 @@ use super::explain::Peer;
 use super::identity::Identities;
 use super::verifier::Verifier;
 use crate::keystore::{keystore, truststore};
-use crate::properties::{NAME_CHECK, Properties};
+use crate::properties::Properties;
 
 /// The trusted CAs and client certificates for one kind of peer.
 pub struct Tls {
@@ -24,7 +24,9 @@ impl Tls {
     /// Takes the `ssl.*` settings, and reads the stores that they name.
     pub fn new(properties: &mut Properties, peer: Peer) -> Result<Self, String> {
         properties.refuse(&["security.providers", "ssl.crl.location", "ssl.engine.factory.class"])?;
-        let checks_name = properties.take_choice(NAME_CHECK, &["https", "", "none"])? == "https";
+        let checks_name = properties
+            .take_choice("ssl.endpoint.identification.algorithm", &["https", "", "none"])?
+            == "https";
         let (trusted, rules) = truststore(properties)?;
         let peer =
             if properties.is_librdkafka { Peer { truststore: "ssl.ca.location", ..peer } } else { peer };

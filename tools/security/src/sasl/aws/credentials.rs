@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::profile::{Profile, selected_name, variable};
 use crate::cancel::Cancel;
-use crate::encoding::decode_plain;
+use crate::encoding::decode;
 use crate::error::LoginError;
 use crate::sasl::cache::Lease;
 use crate::sasl::command::{BeforeSpawn, Command};
@@ -179,7 +179,7 @@ fn from_process(command: &Command, name: &str, before_spawn: BeforeSpawn, cancel
 }
 
 pub(super) fn parse_process_output(output: &[u8]) -> Option<Lease<Credentials>> {
-    let json: Value = serde_json::from_str(&decode_plain(output)).ok()?;
+    let json: Value = serde_json::from_str(&decode(output)).ok()?;
     // `aws sts assume-role` prints the same fields inside an object.
     let json = json.get("Credentials").unwrap_or(&json);
     let field = |name: &str| json[name].as_str().filter(|text| !text.is_empty()).map(str::to_owned);

@@ -2,10 +2,10 @@
 
 use super::credentials::parse_process_output;
 use super::profile::Profile;
-use crate::encoding::decode_plain;
+use crate::encoding::decode;
 
 pub(crate) fn aws(bytes: &[u8]) {
-    let text = decode_plain(bytes);
+    let text = decode(bytes);
     for is_config in [false, true] {
         let mut profile = Profile::default();
         profile.add(&text, "ops", is_config);

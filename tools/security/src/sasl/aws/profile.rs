@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::env;
 use std::path::PathBuf;
 
-use crate::encoding::decode_plain;
+use crate::encoding::decode;
 use crate::error::LoginError;
 use crate::properties::read_file;
 
@@ -29,7 +29,7 @@ impl Profile {
         for (key, file) in [("AWS_CONFIG_FILE", "config"), ("AWS_SHARED_CREDENTIALS_FILE", "credentials")] {
             if let Some(path) = file_path(key, file).filter(|path| path.exists()) {
                 let bytes = read_file(&path).map_err(LoginError::Fatal)?;
-                profile.add(&decode_plain(&bytes), name, file == "config");
+                profile.add(&decode(&bytes), name, file == "config");
             }
         }
         Ok(profile)

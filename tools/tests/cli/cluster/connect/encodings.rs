@@ -1,6 +1,8 @@
-//! A login's files as Windows saves them, and as they are pasted from a web page.
+//! A login's files as Linux and Windows save them, and settings that were pasted from a web page.
 
 use std::fs;
+
+use kafka_protocol::messages::ApiKey;
 
 use super::{ClientCertificate, MIRROR, SASL, SSL, serve_tls};
 use crate::cluster::issuer::Issuer;
@@ -8,25 +10,16 @@ use crate::cluster::mock::Mock;
 
 type Encode = fn(&str) -> Vec<u8>;
 
-/// UTF-8 from Windows, pasted UTF-8, and pasted ISO-8859-1.
-const BYTE_ENCODINGS: [Encode; 3] = [
-    |text| windows(text).into_bytes(),
-    |text| pasted(text).into_bytes(),
-    |text| pasted(text).chars().map(|c| u8::try_from(c).unwrap()).collect(),
-];
-/// Big-endian and little-endian with a byte order mark, and little-endian without one.
-const UTF_16: [Encode; 3] = [
+/// Plain, and with a byte order mark and CRLF.
+const UTF_8: [Encode; 2] = [|text| text.into(), |text| windows(text).into_bytes()];
+/// Big-endian, and little-endian as PowerShell writes it.
+const UTF_16: [Encode; 2] = [
     |text| windows(text).encode_utf16().flat_map(u16::to_be_bytes).collect(),
     |text| windows(text).encode_utf16().flat_map(|unit| unit.swap_bytes().to_be_bytes()).collect(),
-    |text| text.bytes().flat_map(|byte| [byte, 0]).collect(),
 ];
 
 fn windows(text: &str) -> String {
     format!("\u{feff}{}", text.replace('\n', "\r\n"))
-}
-
-fn pasted(text: &str) -> String {
-    text.replace(' ', "\u{a0}")
 }
 
 #[test]
@@ -35,7 +28,7 @@ fn tokens_and_assertions_are_read_in_every_encoding() {
     let issuer = Issuer::start("http");
     let oauth = "sasl.mechanism=OAUTHBEARER";
     let url = format!("sasl.oauthbearer.token.endpoint.url={}", issuer.url);
-    for encode in BYTE_ENCODINGS.into_iter().chain(UTF_16) {
+    for encode in UTF_8.into_iter().chain(UTF_16) {
         fs::write(session.path("token"), encode("hunter2.a \n")).unwrap();
         session.configure(&[SASL, oauth, "sasl.oauthbearer.token.endpoint.url=file:token"]);
         for option in ["", "--token-command cat<token"] {
@@ -58,7 +51,7 @@ fn aws_profiles_and_process_output_are_read_in_every_encoding() {
         "sasl.mechanism=AWS_MSK_IAM",
         "sasl.jaas.config=M required awsProfileName=ops;",
     ]);
-    for encode in BYTE_ENCODINGS.into_iter().chain(UTF_16) {
+    for encode in UTF_8.into_iter().chain(UTF_16) {
         for (file, text) in [
             (".aws/config", "[profile ops]\nregion = eu-west-1 # Ireland\n"),
             (".aws/credentials", "[ops]\ncredential_process = cat keys\n"),
@@ -79,7 +72,7 @@ fn pem_files_are_read_in_every_encoding() {
     serve_tls(&mock, &session, "node", ClientCertificate::Required);
     fs::create_dir(session.path("saved")).unwrap();
     session.env.push(("SSL_CERT_FILE", "saved/ca.pem".to_owned()));
-    for encode in BYTE_ENCODINGS.into_iter().chain(UTF_16) {
+    for encode in UTF_8.into_iter().chain(UTF_16) {
         for file in ["ca.pem", "node.pem", "node.key"] {
             fs::write(session.path("saved").join(file), encode(&session.read(file))).unwrap();
         }
@@ -98,31 +91,55 @@ fn pem_files_are_read_in_every_encoding() {
 }
 
 #[test]
-fn no_break_spaces_in_properties_hide_no_setting_and_change_no_password() {
+fn properties_are_read_with_a_byte_order_mark_crlf_and_any_comment() {
     let (mock, session) = Mock::start();
     mock.state().credentials = b"\0a\0hunter2";
     for login in [
         "sasl.jaas.config = M required \\\n  username=a password=\"hunter2\" ; \n",
         "sasl.username = a \nsasl.password=hunter2\n",
     ] {
-        let text = format!(
-            "  security.protocol = SASL_PLAINTEXT \n \n # a comment\nsasl.mechanism = PLAIN\n{login}"
-        );
-        for encode in BYTE_ENCODINGS {
+        let text =
+            format!("  security.protocol = SASL_PLAINTEXT \n \n # Zürich\nsasl.mechanism = PLAIN\n{login}");
+        let latin_1: Encode = |text| text.chars().map(|c| u8::try_from(c).unwrap()).collect();
+        for encode in UTF_8.into_iter().chain([latin_1]) {
             fs::write(session.path("client.properties"), encode(&text)).unwrap();
-            let stderr = session.run("mirror @ --out copy").expect(0).stderr;
-            assert!(!stderr.contains("ignoring"), "{stderr}");
-            assert_eq!(stderr.contains("it has no-break spaces"), encode(&text).contains(&0xa0), "{stderr}");
+            let logins = mock.requests(1, ApiKey::SaslAuthenticate);
+            assert_eq!(session.run("mirror @ --out copy").expect(0).stderr, "");
+            assert!(mock.requests(1, ApiKey::SaslAuthenticate) > logins);
+        }
+    }
+}
+
+#[test]
+fn a_pasted_line_is_refused_instead_of_weakening_the_connection() {
+    let (_mock, session) = Mock::start();
+    let protocol = "security.protocol in line 2 has a character that is not ASCII";
+    let other_key = "a key in line 2 has a character that is not ASCII";
+    let rows = [
+        ("a no-break space comes before the key", "\u{a0}security.protocol=SSL", protocol),
+        ("one comes after the key", "security.protocol\u{a0}= SSL", protocol),
+        ("a zero-width space does", "security.protocol\u{200b}=SSL", protocol),
+        ("two files were concatenated", "\u{feff}security.protocol=SSL", protocol),
+        ("the key has a Cyrillic letter", "s\u{435}curity.protocol=SSL", other_key),
+        ("a secret follows the space", "sasl.password\u{a0}hunter2=", "sasl.password in line 2 has"),
+        ("the line is part of a secret", "hunter2\u{a0}=", other_key),
+        ("the value has the space", "security.protocol=\u{a0}SSL", "security.protocol is not supported"),
+        (
+            "an empty value would turn the check of the host name off",
+            "security.protocol=SSL\nssl.endpoint.identification.algorithm=\u{a0}",
+            "ssl.endpoint.identification.algorithm is not supported",
+        ),
+    ];
+
+    // The first line decides whether the file is Java's or librdkafka's.
+    for first_line in ["ssl.keystore.type=PEM", "sasl.username=a"] {
+        for (condition, line, message) in rows {
+            fs::write(session.path("client.properties"), format!("{first_line}\n{line}\n")).unwrap();
+            let stderr = session.run(MIRROR).expect(2).stderr;
+            assert!(stderr.contains(message) && !stderr.contains("hunter2"), "{condition}: {stderr}");
         }
     }
 
-    // A no-break space in a password is sent, with a warning.
-    mock.state().credentials = "\0a\0hunter2\u{a0}".as_bytes();
-    session.configure(&[SASL, "sasl.mechanism=PLAIN", "sasl.username=a", "sasl.password=hunter2\u{a0}"]);
-    session.says(MIRROR, 0, "sasl.password starts or ends with a no-break");
-
-    for line in [" ssl.endpoint.identification.algorithm=", "ssl.endpoint.identification.algorithm= "] {
-        session.configure(&[SSL, &pasted(line)]);
-        session.says(MIRROR, 2, "type its line again");
-    }
+    fs::write(session.path("client.properties"), b"sasl.username=a\nsasl.password=\xe4\n").unwrap();
+    session.says(MIRROR, 2, "line 2 is not in UTF-8");
 }
