@@ -24,7 +24,7 @@ pub enum Status {
 
 impl Status {
     /// The exit status.
-    pub fn code(self) -> u8 {
+    pub(crate) fn code(self) -> u8 {
         match self {
             Self::Fine => 0,
             Self::FoundWrong => 1,
@@ -56,7 +56,7 @@ impl Status {
 
 /// An error that stopped a command. It displays as one line.
 #[derive(Debug)]
-pub enum Failure {
+pub(crate) enum Failure {
     /// The command line is invalid.
     Usage(String),
     /// The engine failed.
@@ -78,7 +78,7 @@ pub enum Failure {
 
 impl Failure {
     /// Converts an error from writing to standard output, which may wrap an engine error from reading the data.
-    pub fn stdout(source: io::Error) -> Self {
+    pub(crate) fn stdout(source: io::Error) -> Self {
         match source.downcast::<Error>() {
             Ok(error) => Self::Engine(error),
             Err(source) => Self::Output { to: "to standard output".to_owned(), source },
@@ -91,7 +91,7 @@ impl Failure {
     }
 
     /// Classifies an error from reading one log. Corruption is a finding, with exit status 1.
-    pub fn of_log(error: Error) -> Self {
+    pub(crate) fn of_log(error: Error) -> Self {
         match error {
             Error::Corrupt(_)
             | Error::Index { .. }
@@ -103,7 +103,7 @@ impl Failure {
     }
 
     /// The exit status.
-    pub fn code(&self) -> u8 {
+    pub(crate) fn code(&self) -> u8 {
         match self {
             Self::Damaged(_) => 1,
             Self::Usage(_) => 2,

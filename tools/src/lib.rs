@@ -1,12 +1,16 @@
 //! The `redrive` command line tool. [`run`] executes a command line.
 //!
-//! | modules | purpose |
+//! This crate has no stable Rust API. It exports only what this workspace's programs and tests use.
+//!
+//! | module | purpose |
 //! |---|---|
-//! | [`cli`] | parsing and dispatch |
-//! | [`replay`], [`list`], [`describe`], [`read`], [`describe_producers`], [`find_hanging`], [`abort`], [`dump`], [`mod@generate`], [`profile`], [`verify`], [`recover`], [`compact`], [`manual`] | the subcommands |
-//! | [`load`], [`partition`] | input: loading the transaction log, opening one partition |
-//! | [`console`], [`text`], [`json`], [`row`], [`markers`] | output that is safe for a terminal |
-//! | [`failure`] | errors and exit statuses |
+//! | `cli` | parsing and dispatch |
+//! | `commands` | the subcommands |
+//! | `input` | paths, the load of a coordinator's log, and the coverage of an answer |
+//! | `output` | text that is safe for a terminal, JSON, HTML and files |
+//! | `cluster` | the client for a live cluster |
+//! | `generator` | synthetic logs |
+//! | `failure` | errors and exit statuses |
 //!
 //! | exit status | meaning |
 //! |---|---|
@@ -18,12 +22,12 @@
 
 #![deny(unsafe_code)]
 
-pub mod cli;
+mod cli;
 mod cluster;
 mod commands;
 mod decoders;
 mod exit;
-pub mod failure;
+mod failure;
 mod generator;
 mod input;
 mod load_model;
@@ -33,14 +37,25 @@ mod process;
 mod progress;
 mod restart;
 
-pub use cli::{manual, run};
-pub use commands::{
-    abort, compact, describe, describe_producers, dump, find_hanging, generate, list, markers, profile, read,
-    recover, replay, verify,
-};
-pub use input::{load, partition};
-#[doc(hidden)]
+pub use cli::{run, run_bounded};
 pub use load_model::{scattered_updates, scrubbed_collections};
+pub use output::{html, text};
+
+/// Writes reproducible coordinator logs of any size. The output does not depend on the number of threads.
+pub mod generate {
+    pub use crate::generator::{
+        EndShares, GenerateError, IdShape, Observer, OffsetsSpec, PARTITIONS_MAX, PartitionSummary, Progress,
+        Scenario, Spec, Summary, ValueVersions, Volume, generate, generate_into, generate_offsets,
+        generate_offsets_into,
+    };
+}
+
+/// What the tests call in their own process.
 #[doc(hidden)]
-pub use output::html;
-pub use output::{console, json, row, text};
+pub mod internals {
+    pub use crate::cli::run_into;
+    pub use crate::commands::dump::{DumpArgs, dump_files};
+    pub use crate::failure::Status;
+    pub use crate::output::json::write_line;
+    pub use crate::output::row::Row;
+}

@@ -10,5 +10,5 @@ use redrive::internals::BoundedAllocator;
 static ALLOCATOR: BoundedAllocator = BoundedAllocator;
 
 fn main() -> ExitCode {
-    redrive_tools::cli::run_bounded(std::env::args_os())
+    redrive_tools::run_bounded(std::env::args_os())
 }

@@ -10,7 +10,6 @@ use std::process::{Command, ExitCode};
 use redrive::types::TopicPartition;
 use redrive_tests::corpus;
 use redrive_tests::files::copy_tree;
-use redrive_tools::failure::Status;
 
 use crate::harness::{Driver, Run};
 use crate::logs::strays;
@@ -33,10 +32,10 @@ fn a_non_root_broker_starts_after_each_command() {
     let hang = TopicPartition::new("hang", 0);
 
     let start = || run.kafka.start_with_old_transactions(home, &["transaction.state.log.num.partitions=1"]);
-    let redrive = |line: &str, expected: Status| {
+    let redrive = |line: &str, expected: u8| {
         let words =
             line.split(' ').map(|word| OsString::from(word.replace("DIR", log_dir.to_str().unwrap())));
-        assert_eq!(redrive_tools::run(words), ExitCode::from(expected.code()), "{line}");
+        assert_eq!(redrive_tools::run(words), ExitCode::from(expected), "{line}");
     };
     // Starts a broker, which must load as many transactional ids as redrive. Returns it, the topic `hang` and that count.
     let serve = || {
@@ -79,17 +78,17 @@ fn a_non_root_broker_starts_after_each_command() {
         let mut segment = fs::File::options().append(true).open(torn.join(format!("{:020}.log", 0))).unwrap();
         segment.write_all(&[0xff; 40]).unwrap();
     }
-    redrive("redrive recover DIR --in-place", Status::FoundWrong);
+    redrive("redrive recover DIR --in-place", 1);
     let (broker, recovered, recovered_ids) = serve();
     assert_eq!((&recovered, recovered_ids), (&original, ids));
     broker.stop();
 
-    redrive("redrive abort DIR hang-0 --producer-id 8 --in-place", Status::Fine);
+    redrive("redrive abort DIR hang-0 --producer-id 8 --in-place", 0);
     let (broker, aborted, _) = serve();
     assert_eq!((aborted[&hang].ends, &aborted[&hang].records), (ENDS_AFTER_ABORT, &original[&hang].records));
     broker.stop();
 
-    redrive("redrive generate flink --ids 100 --tombstones 0 --into DIR --accept-data-loss", Status::Fine);
+    redrive("redrive generate flink --ids 100 --tombstones 0 --into DIR --accept-data-loss", 0);
     let backup = home.join("data.redrive-backup.1");
     // A backup can also be inside a partition's directory, where it must not disturb the broker either.
     copy_tree(&backup, &state.join("redrive-backup.1")).expect("a copy");
@@ -103,8 +102,8 @@ fn a_non_root_broker_starts_after_each_command() {
         fs::rename(from.join("__transaction_state-0"), &state).unwrap();
     };
     replace_state(&backup);
-    redrive("redrive recover DIR --in-place --accept-data-loss", Status::FoundWrong);
-    redrive("redrive compact DIR --out DIR.compacted", Status::Fine);
+    redrive("redrive recover DIR --in-place --accept-data-loss", 1);
+    redrive("redrive compact DIR --out DIR.compacted", 0);
     replace_state(&home.join("data.compacted"));
     let (_broker, restored, restored_ids) = serve();
     assert_eq!((restored, restored_ids), (aborted, ids));

@@ -1,16 +1,13 @@
 //! The read-only commands under a busy broker, and the remedies that `verify` prints.
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use clap::Parser;
 use redrive_tests::files::files_in;
-use redrive_tools::cli::{Cli, Command};
-use redrive_tools::console::{ColorChoice, Console};
-use redrive_tools::{find_hanging, list, replay, verify};
+use redrive_tools::internals::run_into;
 use serde_json::Value;
 
 use crate::harness::{Broker, Driver, Run, say, wait_for};
@@ -18,23 +15,11 @@ use crate::harness::{Broker, Driver, Run, say, wait_for};
 /// Runs a command, and returns its exit status and both of its output streams.
 fn redrive(command: &str, dirs: &[&Path], format: &str) -> (u8, String) {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let stream = || Box::new(file.as_file().try_clone().unwrap());
-    let console = &mut Console { out: stream(), err: stream(), ..Console::new(ColorChoice::Never, true) };
+    let stream = || file.as_file().try_clone().unwrap();
 
-    let args = ["redrive", command, "--format", format]
-        .into_iter()
-        .chain(dirs.iter().map(|dir| dir.to_str().unwrap()));
-    let result = match Cli::parse_from(args).command {
-        Command::Verify(args) => verify::run(&args, console),
-        Command::Replay(args) => replay::run(&args, console),
-        Command::List(args) => list::run(&args, console),
-        Command::FindHanging(args) => find_hanging::run(&args, console),
-        other => panic!("{other:?}"),
-    };
-    match result {
-        Ok(status) => (status.code(), fs::read_to_string(file.path()).unwrap()),
-        Err(failure) => (failure.code(), failure.to_string()),
-    }
+    let words = ["redrive", command, "--format", format].map(OsString::from);
+    let status = run_into(words.into_iter().chain(dirs.iter().map(OsString::from)), stream(), stream());
+    (status, fs::read_to_string(file.path()).unwrap())
 }
 
 fn drive(run: &Run, broker: &Broker, mode: &str, args: &[&str]) -> String {

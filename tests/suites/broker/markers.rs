@@ -10,7 +10,6 @@ use crate::harness::{Broker, Driver, Run, say};
 use crate::logs::{
     Ends, Partitions, assert_opened, broker_epoch, ends_when_loaded, now_ms, open, parse_served, strays,
 };
-use clap::Parser as _;
 use redrive::batch::{BatchFrame, EndTransactionMarker, TransactionMarker};
 use redrive::internals::MARKER_LEN;
 use redrive::io::FileSystem;
@@ -19,9 +18,7 @@ use redrive::transaction_log::TransactionState;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::corpus::{self, Case};
 use redrive_tests::files::{copy_tree, files_in};
-use redrive_tools::abort;
-use redrive_tools::cli::{Cli, Command};
-use redrive_tools::console::{Console, Paint};
+use redrive_tools::internals::run_into;
 use serde_json::Value;
 
 // ---- logs of other brokers ----
@@ -319,21 +316,10 @@ fn interrupt_abort(log_dir: &Path) {
 fn redrive_abort(log_dir: &Path, args: &[&str]) -> Value {
     let start = ["redrive".as_ref(), "abort".as_ref(), log_dir.as_os_str()];
     let args = start.into_iter().chain(args.iter().map(AsRef::as_ref)).chain(["--format=json".as_ref()]);
-    let Command::Abort(args) = Cli::try_parse_from(args).expect("a command line").command else {
-        panic!("another command")
-    };
 
     let file = tempfile::NamedTempFile::new().expect("a file");
-    let mut console = Console {
-        out: Box::new(file.reopen().expect("the file")),
-        err: Box::new(std::io::sink()),
-        out_is_terminal: false,
-        paint_out: Paint(false),
-        paint_err: Paint(false),
-        shows_progress: false,
-    };
-
-    abort::run(&args, &mut console).expect("an answer");
+    let messages = tempfile::tempfile().expect("a file");
+    run_into(args.map(OsStr::to_owned), file.reopen().expect("the file"), messages);
     serde_json::from_slice(&fs::read(file.path()).expect("the file")).expect("JSON")
 }
 

@@ -2,15 +2,15 @@
 
 use std::path::PathBuf;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{Arg, Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
-use super::flags;
-use super::help::{self, EXIT_STATUS};
+use super::help::{self, EXIT_STATUS, with_examples};
 use crate::commands::{
     abort, checkpoint, compact, describe, describe_producers, dump, find_hanging, generate, list, mirror,
     offsets, probe, profile, read, recover, replay, verify,
 };
+use crate::input::memory_flags::MemoryFlags;
 use crate::output::console::ColorChoice;
 
 /// Load, inspect and repair Kafka's transaction logs
@@ -23,23 +23,28 @@ use crate::output::console::ColorChoice;
 /// log directory.
 #[derive(Debug, Parser)]
 #[command(name = "redrive", version, max_term_width = 100, after_help = EXIT_STATUS)]
-pub struct Cli {
+// The global options come last in each command's help.
+#[command(mut_args(|arg| arg.display_order(900)))]
+pub(crate) struct Cli {
     /// When to use colours
     #[arg(long, global = true, value_enum, value_name = "WHEN", default_value_t, hide_short_help = true)]
-    pub color: ColorChoice,
+    pub(crate) color: ColorChoice,
 
     /// Hide the progress bar
     #[arg(long, short, global = true)]
-    pub quiet: bool,
+    pub(crate) quiet: bool,
+
+    /// Log to standard error (-vv for more; or set RUST_LOG)
+    #[arg(long, short, global = true, action = clap::ArgAction::Count)]
+    pub(crate) verbose: u8,
 
     #[command(subcommand)]
-    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
-    pub command: Command,
+    pub(crate) command: Command,
 }
 
 /// The subcommands.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Load the transaction log and print a summary
     #[command(after_help = EXIT_STATUS)]
     Replay(replay::ReplayArgs),
@@ -96,7 +101,7 @@ pub enum Command {
     /// with a fix for each. Also times redrive on the same log, and lists the largest and busiest ids. It covers the
     /// transaction coordinator (__transaction_state) and the group coordinator (__consumer_offsets).
     #[command(after_help = EXIT_STATUS)]
-    Profile(profile::ProfileArgs),
+    Profile(Box<profile::ProfileArgs>),
     /// Check whether a broker will start with all its data
     ///
     /// Checks CRCs, records, offsets, leader epochs, indexes, snapshots, checkpoints, identity files, KRaft's files and
@@ -121,15 +126,6 @@ pub enum Command {
     /// whose directories can replace those of a stopped broker. LOG_DIR is never changed.
     #[command(after_help = compact::EXIT_STATUS)]
     Compact(compact::CompactArgs),
-    /// Print a shell completion script
-    Completions(CompletionsArgs),
-    /// Print a manual page, or write all of them
-    Man(ManArgs),
-}
-
-// Other programs may match on the public `Command` exhaustively, so new subcommands go here instead.
-#[derive(Debug, Subcommand)]
-pub(super) enum AddedCommand {
     #[command(after_help = EXIT_STATUS)]
     Checkpoint(checkpoint::CheckpointArgs),
     /// List the committed offsets of consumer groups
@@ -153,31 +149,47 @@ pub(super) enum AddedCommand {
     /// groups, and never changes the cluster. If the cluster hides that topic, name the ids to watch instead.
     #[command(after_help = help::CLUSTER_EXIT_STATUS)]
     Probe(probe::ProbeArgs),
+    /// Print a shell completion script
+    Completions(CompletionsArgs),
+    /// Print a manual page, or write all of them
+    Man(ManArgs),
 }
 
 /// Options of `redrive completions`.
 #[derive(Clone, Debug, clap::Args)]
-pub struct CompletionsArgs {
+pub(crate) struct CompletionsArgs {
     /// Shell to generate completions for
     #[arg(value_name = "SHELL", value_enum)]
-    pub shell: Shell,
+    pub(crate) shell: Shell,
 }
 
 /// Options of `redrive man`.
 #[derive(Clone, Debug, clap::Args)]
-pub struct ManArgs {
+pub(crate) struct ManArgs {
     /// Command whose page is printed [default: redrive itself]
     #[arg(value_name = "COMMAND", conflicts_with = "out")]
-    pub command: Option<String>,
+    pub(crate) command: Option<String>,
 
     /// Write all pages into this directory, creating it if needed
     #[arg(long, value_name = "DIR")]
-    pub out: Option<PathBuf>,
+    pub(crate) out: Option<PathBuf>,
 }
 
 /// Returns the complete definition of the command line.
 pub(crate) fn definition() -> clap::Command {
-    let root = AddedCommand::augment_subcommands(Cli::command());
-    let list_last = |command: clap::Command| command.display_order(900);
-    flags::definition(root.mut_subcommand("completions", list_last).mut_subcommand("man", list_last))
+    let complete = |command: clap::Command| with_examples(command.mut_args(ignoring_case));
+    complete(Cli::command()).mut_subcommands(|command| complete(with_memory(command)))
+}
+
+/// Gives `--memory` to each command that reads or writes a log, unless it has the option.
+fn with_memory(command: clap::Command) -> clap::Command {
+    let has_option = command.get_arguments().any(|arg| arg.get_id() == "memory");
+    let is_manual = ["completions", "man"].contains(&command.get_name());
+    if has_option || is_manual { command } else { MemoryFlags::augment_args(command.next_help_heading(None)) }
+}
+
+/// Makes an option accept its named values, such as `json`, in any case.
+fn ignoring_case(arg: Arg) -> Arg {
+    let takes_values = arg.get_action().takes_values();
+    arg.ignore_case(takes_values)
 }

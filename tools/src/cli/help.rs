@@ -86,14 +86,14 @@ pub(super) fn with_examples(command: clap::Command) -> clap::Command {
 #[cfg(test)]
 mod tests {
     use super::EXAMPLES;
-    use crate::cli::{definition, flags};
+    use crate::cli::{definition, lists};
 
     #[test]
     fn examples_are_valid_command_lines() {
         definition().debug_assert();
         for example in EXAMPLES.lines() {
             let words = example.split(' ').take_while(|word| !["|", ">"].contains(word));
-            let args = flags::expand_lists(["redrive"].into_iter().chain(words).map(Into::into));
+            let args = lists::expand_lists(["redrive"].into_iter().chain(words).map(Into::into));
             definition().try_get_matches_from(args).unwrap_or_else(|error| panic!("{example}: {error}"));
         }
     }

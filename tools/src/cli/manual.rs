@@ -7,8 +7,7 @@ use std::path::Path;
 
 use clap_mangen::Man;
 
-use super::definition::definition;
-pub use super::definition::{CompletionsArgs, ManArgs};
+use super::definition::{CompletionsArgs, ManArgs, definition};
 use crate::failure::{Failure, Status};
 use crate::output::console::Console;
 use crate::output::destination::check_outside_logs;
@@ -17,7 +16,7 @@ use crate::output::destination::check_outside_logs;
 ///
 /// # Errors
 /// [`Failure::Output`].
-pub fn completions(args: &CompletionsArgs, console: &mut Console) -> Result<Status, Failure> {
+pub(crate) fn completions(args: &CompletionsArgs, console: &mut Console) -> Result<Status, Failure> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut definition(), "redrive", &mut script);
     let written = console.out.write_all(&script);
@@ -28,7 +27,7 @@ pub fn completions(args: &CompletionsArgs, console: &mut Console) -> Result<Stat
 ///
 /// # Errors
 /// [`Failure::Usage`] for a command that does not exist, [`Failure::Output`].
-pub fn man(args: &ManArgs, console: &mut Console) -> Result<Status, Failure> {
+pub(crate) fn man(args: &ManArgs, console: &mut Console) -> Result<Status, Failure> {
     let pages = pages();
     if let Some(dir) = &args.out {
         write_pages(dir, &pages)?;

@@ -1,37 +1,32 @@
 //! Parses the command line, prepares the process, and runs the command.
 //!
-//! `definition` declares the commands. `flags` adds further options to them, and `help` adds examples. After parsing,
+//! `definition` declares the commands, `help` adds examples, and `lists` prepares the arguments. After parsing,
 //! `logging` starts, `resolve` turns path arguments into log directories, and `dispatch` below calls the command.
 
-pub(crate) mod definition;
-mod flags;
+mod definition;
 mod help;
+mod lists;
 mod logging;
-pub mod manual;
+mod manual;
 mod resolve;
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
-use clap::{ArgMatches, Subcommand};
+use clap::{ArgMatches, FromArgMatches};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-use self::definition::{AddedCommand, definition};
-pub use self::definition::{Cli, Command};
-use self::flags::{GlobalFlags, parsed};
-use crate::commands::dump::DumpStatus;
+use self::definition::{Cli, Command, definition};
 use crate::commands::{
     abort, checkpoint, compact, describe, describe_producers, dump, find_hanging, generate, list, mirror,
     offsets, probe, profile, read, recover, replay, verify,
 };
 use crate::failure::{Failure, Status};
-use crate::input::journal;
-use crate::input::paths::{self, Access};
 use crate::output::console::{ColorChoice, Console, Style};
 use crate::output::text::{is_hostile, sanitize};
-use crate::process::signals::end_on_interrupt;
 use crate::process::{memory, signals};
 use crate::restart;
 
@@ -40,13 +35,26 @@ use crate::restart;
 /// It installs handlers for SIGINT, SIGTERM and SIGHUP. It cannot bound the memory of the calling program, so
 /// `--memory` limits only the maps that a load builds.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    execute(flags::expand_lists(args), MemoryScope::MapsOnly)
+    execute(args, MemoryScope::MapsOnly, Console::new).into()
 }
 
 /// Like [`run`], and `--memory` bounds the whole process. The global allocator must be `BoundedAllocator`.
-#[doc(hidden)]
 pub fn run_bounded(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    execute(flags::expand_lists(args), MemoryScope::Process)
+    execute(args, MemoryScope::Process, Console::new).into()
+}
+
+/// Like [`run`], but writes the command's results to `out` and its messages to `err`.
+pub fn run_into(args: impl IntoIterator<Item = OsString>, out: File, err: File) -> u8 {
+    let console = |_, _| {
+        let is_quiet = true;
+        Console {
+            out: Box::new(out),
+            err: Box::new(err),
+            out_is_terminal: false,
+            ..Console::new(ColorChoice::Never, is_quiet)
+        }
+    };
+    execute(args, MemoryScope::MapsOnly, console)
 }
 
 /// The memory that `--memory` limits.
@@ -58,20 +66,26 @@ enum MemoryScope {
     Process,
 }
 
-fn execute(args: Vec<OsString>, memory_scope: MemoryScope) -> ExitCode {
-    let matches = match definition().try_get_matches_from(&args) {
-        Ok(matches) => matches,
+/// Returns the exit status. `new_console` gets the values of `--color` and `--quiet`.
+fn execute(
+    args: impl IntoIterator<Item = OsString>,
+    memory_scope: MemoryScope,
+    new_console: impl FnOnce(ColorChoice, bool) -> Console,
+) -> u8 {
+    let args = lists::expand_lists(args);
+    let parsed = definition().try_get_matches_from(&args);
+    let (cli, matches) = match parsed.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches))) {
+        Ok(parsed) => parsed,
         Err(error) => return explain(&error, ColorChoice::guess(&args)),
     };
 
     raise_open_file_limit();
-    let color = matches.get_one("color").copied().unwrap_or_default();
-    let mut console = Console::new(color, matches.get_flag("quiet"));
+    let mut console = new_console(cli.color, cli.quiet);
 
-    match prepare_process(&matches, memory_scope).and_then(|()| dispatch(&matches, &mut console)) {
+    match prepare_process(&matches, memory_scope).and_then(|()| dispatch(cli, &matches, &mut console)) {
         Ok(status) => {
             memory::closing_advice().into_iter().for_each(|advice| console.say(Style::Warning, advice));
-            ExitCode::from(status.code())
+            status.code()
         }
         Err(failure) => {
             let lacks_memory = memory::is_cause_of(&failure);
@@ -85,7 +99,7 @@ fn execute(args: Vec<OsString>, memory_scope: MemoryScope) -> ExitCode {
                 Some(advice) => console.say(Style::Bad, format!("{failure}; {advice}")),
                 None => console.say(Style::Bad, &failure),
             }
-            ExitCode::from(failure.code())
+            failure.code()
         }
     }
 }
@@ -127,56 +141,33 @@ fn names_stream(matches: &ArgMatches) -> bool {
     })
 }
 
-/// Runs the subcommand. `parsed(matches)` extracts the options that `flags` has added to it.
-fn dispatch(root: &ArgMatches, console: &mut Console) -> Result<Status, Failure> {
-    let (name, matches) = root.subcommand().unwrap_or(("", root));
-    logging::start(parsed::<GlobalFlags>(matches)?.verbose, console);
+/// Runs the subcommand. `root` has the matches from which `cli` was built.
+fn dispatch(mut cli: Cli, root: &ArgMatches, console: &mut Console) -> Result<Status, Failure> {
+    logging::start(cli.verbose, console);
+    let matches = root.subcommand().map_or(root, |(_, matches)| matches);
+    resolve::inputs(&mut cli.command, matches, console)?;
 
-    if AddedCommand::has_subcommand(name) {
-        return match parsed(root)? {
-            AddedCommand::Checkpoint(args) => checkpoint::run(&args, console),
-            AddedCommand::Mirror(args) => mirror::run(&args, console),
-            AddedCommand::Offsets(args) => offsets::run(&args, console),
-            AddedCommand::Probe(args) => probe::run(&args, console),
-        };
+    match cli.command {
+        Command::Replay(args) => replay::run(&args, console),
+        Command::List(args) => list::run(&args, console),
+        Command::Describe(args) => describe::run(&args, console),
+        Command::Read(args) => read::run(&args, console),
+        Command::DescribeProducers(args) => describe_producers::run(&args, console),
+        Command::FindHanging(args) => find_hanging::run(&args, console),
+        Command::Abort(args) => abort::run(&args, console),
+        Command::Dump(args) => dump::run(args, console),
+        Command::Generate(args) => generate::run(&args, console),
+        Command::Profile(args) => profile::run(&args, console),
+        Command::Verify(args) => verify::run(&args, console),
+        Command::Recover(args) => recover::run(&args, console),
+        Command::Compact(args) => compact::run(&args, console),
+        Command::Checkpoint(args) => checkpoint::run(&args, console),
+        Command::Offsets(args) => offsets::run(&args, console),
+        Command::Mirror(args) => mirror::run(&args, console),
+        Command::Probe(args) => probe::run(&args, console),
+        Command::Completions(args) => manual::completions(&args, console),
+        Command::Man(args) => manual::man(&args, console),
     }
-
-    let mut command = parsed(root)?;
-    resolve::inputs(&mut command, matches, console)?;
-    match &command {
-        Command::Replay(args) => replay::run_with(args, &parsed(matches)?, console),
-        Command::List(args) => list::run_with(args, &parsed(matches)?, console),
-        Command::Describe(args) => describe::run_with(args, &parsed(matches)?, console),
-        Command::Read(args) => read::run_with(args, &parsed(matches)?, console),
-        Command::Profile(args) => run_profile(args.clone(), matches, console),
-        Command::DescribeProducers(args) => describe_producers::run(args, console),
-        Command::FindHanging(args) => find_hanging::run_with(args, &parsed(matches)?, console),
-        Command::Dump(args) => run_dump(args, parsed(matches)?, console),
-        Command::Abort(args) => abort::run_with(args, &parsed(matches)?, console),
-        Command::Generate(args) => generate::run_with(args, &parsed(matches)?, console),
-        Command::Verify(args) => {
-            let arguments = Vec::from_iter(matches.get_many("directories").into_iter().flatten().cloned());
-            verify::run_with(args, &arguments, &parsed(matches)?, console)
-        }
-        Command::Recover(args) => recover::run_with(args, &parsed(matches)?, console),
-        Command::Compact(args) => compact::run_with(args, &parsed(matches)?, console),
-        Command::Completions(args) => manual::completions(args, console),
-        Command::Man(args) => manual::man(args, console),
-    }
-}
-
-fn run_profile(
-    mut args: profile::ProfileArgs,
-    matches: &ArgMatches,
-    console: &mut Console,
-) -> Result<Status, Failure> {
-    let mut flags = parsed::<profile::ProfileFlags>(matches)?.with_defaults(matches);
-    flags.take_broker_logs(&mut args.directories);
-    if !args.directories.is_empty() && matches.contains_id("bootstrap_server") {
-        return Err(Failure::Usage("LOG_DIR cannot be used with --bootstrap-server; omit one".to_owned()));
-    }
-    args.directories = paths::resolve(&args.directories, Access::Partitions, console)?;
-    profile::run_with(&args, &flags, console)
 }
 
 /// Raises the open file limit to its maximum, because an open log holds a descriptor per segment.
@@ -190,7 +181,7 @@ fn raise_open_file_limit() {
 }
 
 /// Prints help, the version or a usage error.
-fn explain(error: &clap::Error, color: ColorChoice) -> ExitCode {
+fn explain(error: &clap::Error, color: ColorChoice) -> u8 {
     let uses_stderr = error.use_stderr();
     let is_terminal = if uses_stderr { io::stderr().is_terminal() } else { io::stdout().is_terminal() };
     let plain = error.render().to_string();
@@ -219,26 +210,8 @@ fn explain(error: &clap::Error, color: ColorChoice) -> ExitCode {
         io::stdout().write_all(text.as_bytes())
     };
     match error.kind() {
-        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => ExitCode::SUCCESS,
-        _ => ExitCode::from(2),
-    }
-}
-
-fn run_dump(args: &dump::DumpArgs, flags: dump::DumpFlags, console: &mut Console) -> Result<Status, Failure> {
-    end_on_interrupt()?;
-    let flags = flags.resolved(console)?;
-    let unapplied_status = journal::check_files(args.paths(&flags), console);
-    match dump::run_with(args, &flags, console.out_is_terminal, &mut *console.out, &mut *console.err) {
-        Ok(status) => {
-            let status = match status {
-                DumpStatus::Clean => Status::Fine,
-                DumpStatus::FoundWrong => Status::FoundWrong,
-                DumpStatus::Usage => Status::BadUsage,
-                DumpStatus::Unreadable => Status::Unreadable,
-            };
-            console.finish(Ok(()), status.or(unapplied_status))
-        }
-        Err(e) => console.finish(Err(e), unapplied_status),
+        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Status::Fine.code(),
+        _ => Status::BadUsage.code(),
     }
 }
 

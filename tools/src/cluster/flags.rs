@@ -37,6 +37,21 @@ pub(crate) struct ClusterFlags {
     timeout: Option<Duration>,
 }
 
+/// For a command that reads either files or a live cluster: makes each of the [`ClusterFlags`] conflict with the arguments
+/// that need files.
+///
+/// `--timeout` requires `--bootstrap-server`, so `LOG_DIR --timeout 5s` should be an error. But clap does not require an
+/// option that conflicts with a given argument, as `--bootstrap-server` does with LOG_DIR. So every option declares the
+/// conflict itself.
+pub(crate) fn conflicts_with_files(needs_files: &'static [&'static str]) -> impl Fn(clap::Arg) -> clap::Arg {
+    move |arg| match arg.get_id().as_str() {
+        "bootstrap_server" | "command_config" | "token_command" | "timeout" => {
+            arg.conflicts_with_all(needs_files)
+        }
+        _ => arg,
+    }
+}
+
 impl ClusterFlags {
     /// Reads the settings, without connecting. A signal cancels the client.
     pub(crate) fn client(&self, console: &mut Console) -> Result<Client, Failure> {

@@ -22,7 +22,7 @@ use redrive_security::{properties, tls};
 pub(crate) use client::{Broker, Client};
 pub(crate) use configs::Configs;
 pub(crate) use error::ClusterError;
-pub(crate) use flags::ClusterFlags;
+pub(crate) use flags::{ClusterFlags, conflicts_with_files};
 pub(crate) use log_dirs::StoredReplica;
 pub(crate) use log_starts::{CONSUMER_REPLICA_ID, EARLIEST, LATEST, MAX_TIMESTAMP, ReplicaId};
 pub(crate) use redrive_security::socket::Wait;

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use crate::failure::{Failure, Status};
 use crate::input::coverage::Coverage;
-use crate::input::load::{Format, IdentityArg, LoadArgs, LoadFlags, shown_path};
+use crate::input::load::{Format, IdentityArg, LoadArgs, shown_path};
 use crate::input::paths::{Access, resolve};
 use crate::output::console::{Console, Style};
 use crate::output::destination::{check_outside_logs, create_private_directory, with_private_files};
@@ -26,6 +26,9 @@ use crate::process::memory;
 /// Writes one file per partition and replaces older ones atomically. Pass the directory to --checkpoint. Only flushed
 /// records below the high watermark are covered. LOG_DIR is never changed.
 #[derive(Debug, clap::Args)]
+// These options are hidden, because a checkpoint needs an exact replay of the whole log.
+#[command(mut_arg("lenient", |arg| arg.hide(true)), mut_arg("identity", |arg| arg.hide(true)))]
+#[command(mut_arg("checkpoint", |arg| arg.hide(true)))]
 pub(crate) struct CheckpointArgs {
     /// Log directories, partitions or server.properties
     #[arg(value_name = "LOG_DIR", required = true)]
@@ -41,9 +44,6 @@ pub(crate) struct CheckpointArgs {
 
     #[command(flatten)]
     load: LoadArgs,
-
-    #[command(flatten)]
-    flags: LoadFlags,
 }
 
 #[derive(Serialize)]
@@ -74,7 +74,7 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
     }
 
     let directories = resolve(&args.directories, Access::Partitions, console)?;
-    let mut loader = args.load.open(&directories, &args.flags, console)?;
+    let mut loader = args.load.open(&directories, console)?;
     let inputs = loader.replay.directories()?;
     let out = check_outside_logs(&args.out, &Vec::from_iter(inputs.iter().map(|dir| dir.root())))?;
 

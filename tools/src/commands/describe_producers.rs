@@ -17,20 +17,19 @@ use crate::process::signals::end_on_interrupt;
 
 /// Options of `redrive describe-producers`.
 #[derive(Clone, Debug, clap::Args)]
-pub struct DescribeProducersArgs {
-    #[command(flatten)]
-    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
-    pub partition: PartitionArgs,
-
+pub(crate) struct DescribeProducersArgs {
     /// Show only producers with an open transaction
     #[arg(long)]
-    pub open: bool,
+    pub(crate) open: bool,
 
     /// Output format
     ///
     /// json and ndjson use Kafka's field names, with -1 for absent values.
     #[arg(long, value_enum, default_value_t)]
-    pub format: Format,
+    pub(crate) format: Format,
+
+    #[command(flatten)]
+    pub(crate) partition: PartitionArgs,
 }
 
 /// A producer, with the fields of Kafka's DescribeProducersResponse.
@@ -62,10 +61,10 @@ impl From<ProducerStateEntry<'_>> for ProducerJson {
 ///
 /// # Errors
 /// As [`PartitionArgs::open`]; [`Failure::Output`].
-pub fn run(args: &DescribeProducersArgs, console: &mut Console) -> Result<Status, Failure> {
+pub(crate) fn run(args: &DescribeProducersArgs, console: &mut Console) -> Result<Status, Failure> {
     end_on_interrupt()?;
     // The coverage lists the offsets that the input cannot show, and why.
-    let (partition, mut coverage) = args.partition.open_checked(console)?;
+    let (partition, mut coverage) = args.partition.open(console)?;
     // Deleted segments do not matter here, because a producer snapshot has the state that their records left.
     coverage.ignore_before(partition.copy.log.log_start_offset());
     coverage.report(console);

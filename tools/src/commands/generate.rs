@@ -1,8 +1,4 @@
-//! `redrive generate`: writes reproducible coordinator logs of any size.
-//!
-//! [`generate()`] creates a log directory from a [`Spec`], and [`generate_into`] replaces a stopped broker's
-//! transaction log. [`generate_offsets`] and [`generate_offsets_into`] write `__consumer_offsets`. The output
-//! does not depend on the thread count.
+//! `redrive generate`: writes a reproducible coordinator log of any size, with the [generator](crate::generate).
 
 use std::io::{self, Write};
 use std::num::NonZero;
@@ -19,16 +15,15 @@ use redrive::transaction_log::TransactionState;
 use serde::Serialize;
 
 use crate::failure::{Failure, Status};
-pub use crate::generator::{
-    EndShares, GenerateError, IdShape, Observer, OffsetsSpec, PARTITIONS_MAX, PartitionSummary, Progress,
+use crate::generator::{
+    GenerateError, IdShape, Observer, OffsetsSpec, PARTITIONS_MAX, PartitionSummary, Progress, SEGMENT_BYTES,
     Scenario, Spec, Summary, ValueVersions, Volume, generate, generate_into, generate_offsets,
-    generate_offsets_into,
+    generate_offsets_into, log_bytes, partitions_of,
 };
-use crate::generator::{SEGMENT_BYTES, log_bytes, partitions_of};
 use crate::input::coordinator::{Coordinator, Coordinators};
 use crate::input::load::{Format, shown_path};
 use crate::input::preflight::Consent;
-use crate::input::values::parse_size;
+use crate::input::values::{parse_count, parse_size, parse_time};
 use crate::output::console::{Console, Paint, Style};
 use crate::output::json::write_line;
 use crate::output::text::{count, counted, duration, now_ms, size};
@@ -38,126 +33,28 @@ use crate::progress::Bar;
 
 /// Options of `redrive generate`.
 #[derive(Clone, Debug, clap::Args)]
-pub struct GenerateArgs {
+pub(crate) struct GenerateArgs {
     /// Workload to simulate
     #[arg(value_name = "SPEC", value_enum)]
-    pub scenario: Scenario,
+    pub(crate) scenario: Scenario,
 
     /// Create a log directory here; must be new or empty
     #[arg(long, value_name = "DIR", required_unless_present = "into")]
-    pub out: Option<PathBuf>,
+    pub(crate) out: Option<PathBuf>,
 
     /// Replace a stopped broker's transaction or offsets log, keeping a backup
     ///
     /// BROKER_DIR is an entry of log.dirs that has all partitions of that topic. The topic id and the latest
     /// leader epochs are kept. A log with records needs --accept-data-loss. The path of the backup is printed.
     #[arg(long, value_name = "BROKER_DIR", conflicts_with = "out")]
-    pub into: Option<PathBuf>,
+    pub(crate) into: Option<PathBuf>,
 
     /// Output format
     ///
     /// json prints one document, ndjson one partition per line.
     #[arg(long, value_enum, default_value_t)]
-    pub format: Format,
+    pub(crate) format: Format,
 
-    #[command(flatten)]
-    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
-    pub size: SizeArgs,
-
-    #[command(flatten)]
-    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
-    pub content: ContentArgs,
-}
-
-/// Size options.
-#[derive(Clone, Debug, clap::Args)]
-#[command(next_help_heading = "Size")]
-pub struct SizeArgs {
-    /// Transactional ids [default: 100000, streams 256]
-    #[arg(long, value_name = "N", conflicts_with = "bytes")]
-    pub ids: Option<u64>,
-
-    /// Approximate log size instead of --ids, such as 4G
-    ///
-    /// Scales the number of ids, or for streams the number of transactions.
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-    pub bytes: Option<u64>,
-
-    /// Transactions per id [default: 5, streams 1000, distinct and flink 1]
-    #[arg(long, value_name = "N")]
-    pub transactions: Option<NonZero<u32>>,
-
-    /// Partitions, at most 200 [default: 50, or the broker's]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(PARTITIONS_MAX)))]
-    pub partitions: Option<u32>,
-
-    /// Maximum segment size
-    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value_t = u64::from(SEGMENT_BYTES), hide_short_help = true)]
-    pub segment_bytes: u64,
-
-    /// Threads to write with [default: available cores]
-    #[arg(long, value_name = "N", hide_short_help = true)]
-    pub threads: Option<NonZero<usize>>,
-}
-
-/// Content options.
-#[derive(Clone, Debug, clap::Args)]
-#[command(next_help_heading = "Content")]
-pub struct ContentArgs {
-    /// Random seed
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    pub seed: u64,
-
-    /// Time at which the log ends [default: now]
-    ///
-    /// Unix time in ms, or an ISO date. The same seed and time give the same bytes.
-    #[arg(long, value_name = "MS")]
-    pub now: Option<i64>,
-
-    /// Record value version
-    #[arg(long, value_enum, value_name = "VERSION", default_value_t = ValueVersions::V1, hide_short_help = true)]
-    pub value_version: ValueVersions,
-
-    /// Format of the ids [default: prefix, streams and flink real]
-    #[arg(long, value_enum, value_name = "SHAPE", hide_short_help = true)]
-    pub id_shape: Option<IdShape>,
-
-    /// Transactions open at once [default: 2000, flink 64, streams all ids]
-    #[arg(long, value_name = "N", hide_short_help = true)]
-    pub window: Option<NonZero<u32>>,
-
-    /// Share of superseded records removed by compaction, leaving offset gaps [default: 0, distinct 1]
-    #[arg(long, value_name = "SHARE", hide_short_help = true)]
-    pub gaps: Option<f64>,
-
-    /// Share of transactions that are aborted [default: 0.04]
-    #[arg(long, value_name = "SHARE", hide_short_help = true)]
-    pub aborts: Option<f64>,
-
-    /// Share of ids that end in a tombstone [default: 0.01]
-    #[arg(long, value_name = "SHARE", hide_short_help = true)]
-    pub tombstones: Option<f64>,
-
-    /// Share of ids that end in Ongoing [default: 0.02]
-    #[arg(long, value_name = "SHARE", hide_short_help = true)]
-    pub ongoing: Option<f64>,
-
-    /// Share of ids that end in PrepareCommit [default: 0.001]
-    #[arg(long, value_name = "SHARE", hide_short_help = true)]
-    pub prepare_commit: Option<f64>,
-
-    /// Share of ids that end in PrepareAbort [default: 0.0005]
-    #[arg(long, value_name = "SHARE", hide_short_help = true)]
-    pub prepare_abort: Option<f64>,
-
-    /// Share of ids that end in Empty [default: 0.01]
-    #[arg(long, value_name = "SHARE", hide_short_help = true)]
-    pub empty: Option<f64>,
-}
-
-/// The consent for `--into`, and the options for `__consumer_offsets`.
-#[derive(Clone, Debug, Default, clap::Args)]
-pub(crate) struct GenerateFlags {
     /// Let --into replace a log that has records
     #[arg(long)]
     accept_data_loss: bool,
@@ -194,11 +91,104 @@ pub(crate) struct GenerateFlags {
     /// Write offset commits without topic ids, as Kafka 4.0 and older do
     #[arg(long, hide_short_help = true)]
     no_topic_ids: bool,
+
+    #[command(flatten)]
+    pub(crate) size: SizeArgs,
+
+    #[command(flatten)]
+    pub(crate) content: ContentArgs,
 }
 
-impl GenerateFlags {
+/// Size options.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Size")]
+pub(crate) struct SizeArgs {
+    /// Transactional ids [default: 100000, streams 256]
+    #[arg(long, value_name = "N", value_parser = parse_count::<u64>, conflicts_with = "bytes")]
+    pub(crate) ids: Option<u64>,
+
+    /// Approximate log size instead of --ids, such as 4G
+    ///
+    /// Scales the number of ids, or for streams the number of transactions.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub(crate) bytes: Option<u64>,
+
+    /// Transactions per id [default: 5, streams 1000, distinct and flink 1]
+    #[arg(long, value_name = "N")]
+    pub(crate) transactions: Option<NonZero<u32>>,
+
+    /// Partitions, at most 200 [default: 50, or the broker's]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(PARTITIONS_MAX)))]
+    pub(crate) partitions: Option<u32>,
+
+    /// Maximum segment size
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value_t = u64::from(SEGMENT_BYTES), hide_short_help = true)]
+    pub(crate) segment_bytes: u64,
+
+    /// Threads to write with [default: available cores]
+    #[arg(long, value_name = "N", hide_short_help = true)]
+    pub(crate) threads: Option<NonZero<usize>>,
+}
+
+/// Content options.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Content")]
+pub(crate) struct ContentArgs {
+    /// Random seed
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    pub(crate) seed: u64,
+
+    /// Time at which the log ends [default: now]
+    ///
+    /// Unix time in ms, or an ISO date. The same seed and time give the same bytes.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub(crate) now: Option<i64>,
+
+    /// Record value version
+    #[arg(long, value_enum, value_name = "VERSION", default_value_t = ValueVersions::V1, hide_short_help = true)]
+    pub(crate) value_version: ValueVersions,
+
+    /// Format of the ids [default: prefix, streams and flink real]
+    #[arg(long, value_enum, value_name = "SHAPE", hide_short_help = true)]
+    pub(crate) id_shape: Option<IdShape>,
+
+    /// Transactions open at once [default: 2000, flink 64, streams all ids]
+    #[arg(long, value_name = "N", hide_short_help = true)]
+    pub(crate) window: Option<NonZero<u32>>,
+
+    /// Share of superseded records removed by compaction, leaving offset gaps [default: 0, distinct 1]
+    #[arg(long, value_name = "SHARE", hide_short_help = true)]
+    pub(crate) gaps: Option<f64>,
+
+    /// Share of transactions that are aborted [default: 0.04]
+    #[arg(long, value_name = "SHARE", hide_short_help = true)]
+    pub(crate) aborts: Option<f64>,
+
+    /// Share of ids that end in a tombstone [default: 0.01]
+    #[arg(long, value_name = "SHARE", hide_short_help = true)]
+    pub(crate) tombstones: Option<f64>,
+
+    /// Share of ids that end in Ongoing [default: 0.02]
+    #[arg(long, value_name = "SHARE", hide_short_help = true)]
+    pub(crate) ongoing: Option<f64>,
+
+    /// Share of ids that end in PrepareCommit [default: 0.001]
+    #[arg(long, value_name = "SHARE", hide_short_help = true)]
+    pub(crate) prepare_commit: Option<f64>,
+
+    /// Share of ids that end in PrepareAbort [default: 0.0005]
+    #[arg(long, value_name = "SHARE", hide_short_help = true)]
+    pub(crate) prepare_abort: Option<f64>,
+
+    /// Share of ids that end in Empty [default: 0.01]
+    #[arg(long, value_name = "SHARE", hide_short_help = true)]
+    pub(crate) empty: Option<f64>,
+}
+
+impl GenerateArgs {
     /// Returns the chosen coordinator. Fails if an option was given that applies only to the other coordinator's log.
-    fn coordinator(&self, content: &ContentArgs) -> Result<Coordinator, Failure> {
+    fn coordinator(&self) -> Result<Coordinator, Failure> {
+        let content = &self.content;
         let &[coordinator] = self.coordinator.list() else {
             return Err(Failure::Usage(
                 "generate writes one log; pass --coordinator transaction or group".to_owned(),
@@ -232,18 +222,9 @@ impl GenerateFlags {
             None => Ok(coordinator),
         }
     }
-}
 
-/// Overrides a default if the user has given the option.
-fn set<T>(field: &mut T, given: Option<T>) {
-    if let Some(given) = given {
-        *field = given;
-    }
-}
-
-impl GenerateArgs {
     /// Builds the specification for `__consumer_offsets`. The options that both logs have come from `common`.
-    fn offsets_spec(&self, flags: &GenerateFlags, common: &Spec) -> OffsetsSpec {
+    fn offsets_spec(&self, common: &Spec) -> OffsetsSpec {
         let mut spec = OffsetsSpec::new(self.scenario, common.seed, common.now_ms);
         spec.partitions = common.partitions;
         spec.segment_bytes = common.segment_bytes;
@@ -255,12 +236,12 @@ impl GenerateArgs {
         set(&mut spec.commits, self.size.transactions);
         set(&mut spec.window, self.content.window);
         set(&mut spec.tombstones, self.content.tombstones);
-        set(&mut spec.batch_records, flags.batch_records);
-        set(&mut spec.transactional, flags.transactional);
-        set(&mut spec.group_keys, flags.group_keys);
-        set(&mut spec.topic_partitions, flags.topic_partitions);
-        set(&mut spec.metadata_bytes, flags.metadata_bytes);
-        spec.has_topic_ids = !flags.no_topic_ids;
+        set(&mut spec.batch_records, self.batch_records);
+        set(&mut spec.transactional, self.transactional);
+        set(&mut spec.group_keys, self.group_keys);
+        set(&mut spec.topic_partitions, self.topic_partitions);
+        set(&mut spec.metadata_bytes, self.metadata_bytes);
+        spec.has_topic_ids = !self.no_topic_ids;
         spec
     }
 
@@ -302,27 +283,26 @@ impl GenerateArgs {
     }
 }
 
+/// Overrides a default if the user has given the option.
+fn set<T>(field: &mut T, given: Option<T>) {
+    if let Some(given) = given {
+        *field = given;
+    }
+}
+
 /// Runs the command.
 ///
 /// # Errors
 /// As [`generate`] and [`generate_into`].
-pub fn run(args: &GenerateArgs, console: &mut Console) -> Result<Status, Failure> {
-    run_with(args, &GenerateFlags::default(), console)
-}
-
-pub(crate) fn run_with(
-    args: &GenerateArgs,
-    flags: &GenerateFlags,
-    console: &mut Console,
-) -> Result<Status, Failure> {
+pub(crate) fn run(args: &GenerateArgs, console: &mut Console) -> Result<Status, Failure> {
     let cancel = cancel_on_interrupt()?;
-    let coordinator = flags.coordinator(&args.content)?;
+    let coordinator = args.coordinator()?;
     let spec = args.spec(coordinator.topic())?;
-    let offsets_spec = (coordinator == Coordinator::Group).then(|| args.offsets_spec(flags, &spec));
+    let offsets_spec = (coordinator == Coordinator::Group).then(|| args.offsets_spec(&spec));
     if let Some(broker_dir) = &args.into
         && let Some(loss) = loss_in(broker_dir, coordinator.topic())?
     {
-        let consent = Consent { is_given: flags.accept_data_loss, is_dry_run: false };
+        let consent = Consent { is_given: args.accept_data_loss, is_dry_run: false };
         consent.require(&loss, "do that on a test broker, and keep a backup", console)?;
     }
 

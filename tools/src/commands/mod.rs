@@ -1,28 +1,26 @@
-//! One module per subcommand, and four that several commands share:
+//! One module per subcommand, and three that several commands share:
 //!
 //! - `facts` gathers a topic's settings, replicas and other facts that its records do not show.
 //! - `markers` implements the `--markers` option.
-//! - `memory_flags` declares the `--memory` option.
 //! - `temporary_mirror` copies a live cluster's log, so that a command can read it as files.
 
-pub mod abort;
+pub(crate) mod abort;
 pub(crate) mod checkpoint;
-pub mod compact;
-pub mod describe;
-pub mod describe_producers;
-pub mod dump;
+pub(crate) mod compact;
+pub(crate) mod describe;
+pub(crate) mod describe_producers;
+pub(crate) mod dump;
 mod facts;
-pub mod find_hanging;
-pub mod generate;
-pub mod list;
-pub mod markers;
-pub(crate) mod memory_flags;
+pub(crate) mod find_hanging;
+pub(crate) mod generate;
+pub(crate) mod list;
+pub(crate) mod markers;
 pub(crate) mod mirror;
 pub(crate) mod offsets;
 pub(crate) mod probe;
-pub mod profile;
-pub mod read;
-pub mod recover;
-pub mod replay;
+pub(crate) mod profile;
+pub(crate) mod read;
+pub(crate) mod recover;
+pub(crate) mod replay;
 mod temporary_mirror;
-pub mod verify;
+pub(crate) mod verify;

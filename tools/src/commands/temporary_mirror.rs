@@ -19,7 +19,7 @@ use crate::cluster::{Client, ClusterFlags};
 use crate::exit::DeleteOnExit;
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
-use crate::input::load::{LoadArgs, Loader, QueryFlags};
+use crate::input::load::{LoadArgs, Loader};
 use crate::output::console::Console;
 use crate::output::destination::{PRIVATE, check_outside_logs};
 
@@ -93,11 +93,10 @@ pub(super) fn open<'a>(
     mirror: Option<&TemporaryMirror>,
     directories: &[PathBuf],
     args: &'a LoadArgs,
-    flags: &QueryFlags,
     console: &mut Console,
 ) -> Result<Loader<'a>, Failure> {
-    let Some(mirror) = mirror else { return args.open(directories, &flags.load, console) };
-    let mut loader = args.open(std::slice::from_ref(&mirror.path), &flags.load, console)?;
+    let Some(mirror) = mirror else { return args.open(directories, console) };
+    let mut loader = args.open(std::slice::from_ref(&mirror.path), console)?;
     loader.cancel = mirror.client.cancel.clone();
     Ok(loader)
 }

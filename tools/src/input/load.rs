@@ -23,16 +23,14 @@ use super::clock::Clock;
 use super::coverage::{Coverage, Reason};
 use super::inactive::warn_about_former_topic;
 use super::segment::storage_for;
-use super::values::{LimitFlags, parse_size, parse_time};
+use super::values::{LimitFlags, parse_partition_number, parse_size, parse_time};
 use super::view::LoadView;
-use crate::failure::{Failure, Status};
+use crate::failure::Failure;
 use crate::output::console::{Console, Style};
-use crate::output::json::RefusedJson;
 use crate::output::text::{sanitize, size};
 use crate::parallel::{pool, threads_or_cores};
 use crate::process::memory;
 use crate::process::signals::cancel_on_interrupt;
-pub use crate::process::signals::end_on_interrupt;
 use crate::progress::Bar;
 
 /// The warning for a directory whose files can change while they are read.
@@ -47,33 +45,33 @@ const REJECTIONS_MAX: usize = 3;
 /// Options of the commands that load the transaction log.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Loading")]
-pub struct LoadArgs {
+pub(crate) struct LoadArgs {
     /// Topic to load; it must have the format of __transaction_state
     #[arg(long, value_name = "NAME", default_value = "__transaction_state", hide_short_help = true)]
-    pub topic: String,
+    pub(crate) topic: String,
 
     /// Load only these partitions, such as 4 or 0-2,7
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
-    pub partition: Vec<i32>,
+    #[arg(long, value_name = "N", value_parser = parse_partition_number)]
+    pub(crate) partition: Vec<i32>,
 
     /// Number of threads [default: available cores; a small log is loaded on fewer]
     #[arg(long, value_name = "N")]
-    pub threads: Option<NonZero<usize>>,
+    pub(crate) threads: Option<NonZero<usize>>,
 
     /// I/O mode
     #[arg(long, value_enum, default_value_t = IoArg::Auto, hide_short_help = true)]
-    pub io: IoArg,
+    pub(crate) io: IoArg,
 
     /// Order in which partitions are loaded
     #[arg(long, value_enum, default_value_t = OrderArg::LargestFirst, hide_short_help = true)]
-    pub order: OrderArg,
+    pub(crate) order: OrderArg,
 
     /// How ids are compared
     ///
     /// Hashes need less memory during the load, because ids are not copied, and are about as fast. The probability
     /// of a collision among 10 million ids is about 1 in 10^11.
     #[arg(long, value_enum, default_value_t = IdentityArg::Exact, hide_short_help = true)]
-    pub identity: IdentityArg,
+    pub(crate) identity: IdentityArg,
 
     /// Memory limit, such as 512M or 8G
     ///
@@ -81,23 +79,18 @@ pub struct LoadArgs {
     /// refused; if anything else does not, the exit status is 3. The default is the container's free memory, less a
     /// reserve.
     #[arg(long, value_name = "SIZE", value_parser = parse_size, hide_short_help = true)]
-    pub memory: Option<u64>,
+    pub(crate) memory: Option<u64>,
 
     /// Skip corrupt ranges instead of refusing a partition
     ///
     /// The result may be wrong, because a skipped record may be the latest of its id.
     #[arg(long)]
-    pub lenient: bool,
-}
+    pub(crate) lenient: bool,
 
-/// Load options that are not in [`LoadArgs`].
-#[derive(Clone, Debug, Default, clap::Args)]
-#[command(next_help_heading = "Loading")]
-pub(crate) struct LoadFlags {
     /// Instruction set of the replay loop [default: auto]
     #[arg(long, value_name = "PATH")]
     #[arg(value_parser = PossibleValuesParser::new(CpuPath::ALL.map(CpuPath::name)).try_map(|name| parse_cpu(&name)))]
-    cpu: Option<CpuPath>,
+    pub(crate) cpu: Option<CpuPath>,
 
     /// Start from index checkpoints
     ///
@@ -128,22 +121,19 @@ fn parse_cpu(name: &str) -> Result<CpuPath, String> {
     })
 }
 
-/// Options of the commands that load the log and show ages.
+/// The option of the commands that show ages.
 #[derive(Clone, Debug, Default, clap::Args)]
-pub(crate) struct QueryFlags {
+pub(crate) struct AgeFlags {
     /// Count ages from this date, Unix time, or "now"
     ///
     /// The default is the current time for a live cluster or a running broker, and otherwise the last write to the transaction log.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub(crate) now: Option<i64>,
-
-    #[command(flatten)]
-    pub(crate) load: LoadFlags,
 }
 
 /// The I/O mode for reading segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum IoArg {
+pub(crate) enum IoArg {
     /// mmap if the log is fully cached, uring if it is uncached and io_uring is available, otherwise pread;
     /// always pread under a running broker, and for many cached segments of under 64 KiB
     Auto,
@@ -158,7 +148,7 @@ pub enum IoArg {
 
 /// The order in which partitions are loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum OrderArg {
+pub(crate) enum OrderArg {
     /// Keeps all threads busy until the end
     LargestFirst,
     /// Makes many partitions available early
@@ -169,7 +159,7 @@ pub enum OrderArg {
 
 /// How ids are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum IdentityArg {
+pub(crate) enum IdentityArg {
     /// Compare the full ids
     Exact,
     /// Compare keyed hashes
@@ -178,7 +168,7 @@ pub enum IdentityArg {
 
 /// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Format {
+pub(crate) enum Format {
     /// Human-readable text
     #[default]
     Text,
@@ -190,33 +180,18 @@ pub enum Format {
 
 /// A finished load and its inputs.
 #[derive(Debug)]
-pub struct Load {
+pub(crate) struct Load {
     /// The opened directories.
-    pub replay: Replay,
+    pub(crate) replay: Replay,
     /// The result.
-    pub loaded: Loaded,
+    pub(crate) loaded: Loaded,
     /// Set by Ctrl-C, also after the load.
-    pub cancel: Cancel,
+    pub(crate) cancel: Cancel,
 }
 
 impl LoadArgs {
-    /// Loads the transaction log.
-    ///
-    /// # Errors
-    /// A directory is unusable, or a requested partition does not exist. A refused partition is not an error:
-    /// see [`Load::status`].
-    pub fn load(&self, directories: &[PathBuf], console: &mut Console) -> Result<Load, Failure> {
-        let counts_live_bytes = true;
-        self.open(directories, &LoadFlags::default(), console)?.run(counts_live_bytes, console)
-    }
-
     /// Opens the directories and configures a load.
-    pub(crate) fn open(
-        &self,
-        paths: &[PathBuf],
-        flags: &LoadFlags,
-        console: &mut Console,
-    ) -> Result<Loader<'_>, Failure> {
+    pub(crate) fn open(&self, paths: &[PathBuf], console: &mut Console) -> Result<Loader<'_>, Failure> {
         let cancel = cancel_on_interrupt()?;
         // If the paths are segment files outside a partition directory, they are read as this partition.
         let partition = TopicPartition::new(&self.topic, self.partition.first().copied().unwrap_or(0));
@@ -224,9 +199,9 @@ impl LoadArgs {
         let threads = threads_or_cores(self.threads);
         let mut replay = Replay::open(Arc::clone(&storage), directories)?
             .skip_refused()
-            .cpu(flags.cpu.unwrap_or(CpuPath::Auto))
-            .checkpoints(flags.checkpoint.clone())
-            .limits(flags.limit.limits())
+            .cpu(self.cpu.unwrap_or(CpuPath::Auto))
+            .checkpoints(self.checkpoint.clone())
+            .limits(self.limit.limits())
             .topic(&self.topic)
             .lenient(self.lenient)
             .io(match self.io {
@@ -254,7 +229,7 @@ impl LoadArgs {
         }
 
         warn_about_former_topic(&replay.directories()?, &self.topic, console);
-        Ok(Loader { topic: &self.topic, storage, replay, limits: flags.limit.limits(), cancel })
+        Ok(Loader { topic: &self.topic, storage, replay, limits: self.limit.limits(), cancel })
     }
 }
 
@@ -303,19 +278,8 @@ pub(crate) fn warn_about_running_broker(console: &mut Console) {
 }
 
 impl Load {
-    /// [`Status::FoundWrong`] if a partition is damaged or a lenient load skipped something, and
-    /// [`Status::Unreadable`] if a limit or a failed read refused one, a log starts before its first segment, or a
-    /// mirror is likely to lack a tombstone.
-    pub fn status(&self) -> Status {
-        LoadView::from(&self.loaded).status()
-    }
-
-    /// Reports refused partitions, skipped records, torn tails and replica differences on standard error.
-    pub fn warn(&self, console: &mut Console) {
-        self.report(console);
-    }
-
-    /// Like [`Self::warn`], and returns the view whose coverage it reported.
+    /// Reports refused partitions, skipped records, torn tails and replica differences on standard error. Returns the view
+    /// whose coverage it reported.
     pub(crate) fn report(&self, console: &mut Console) -> LoadView<'_> {
         let view = LoadView::from(&self.loaded);
         warn_about_load(&view, console);
@@ -401,16 +365,11 @@ impl Load {
         pool(memory::threads_holding(ids_max * ENTRY_BYTES, threads))
     }
 
-    /// The refused partitions for JSON.
-    pub fn refused_json(&self) -> Vec<RefusedJson> {
-        LoadView::from(&self.loaded).refused_json()
-    }
-
     /// Checks for Ctrl-C.
     ///
     /// # Errors
     /// [`Failure::Interrupted`] if it was pressed.
-    pub fn check_interrupt(&self) -> Result<(), Failure> {
+    pub(crate) fn check_interrupt(&self) -> Result<(), Failure> {
         if self.cancel.is_cancelled() { Err(Failure::Interrupted) } else { Ok(()) }
     }
 }
@@ -452,6 +411,6 @@ pub(crate) fn warn_about_replicas<'a>(notices: impl IntoIterator<Item = &'a Noti
 }
 
 /// Formats a path safely for a terminal.
-pub fn shown_path(path: &Path) -> String {
+pub(crate) fn shown_path(path: &Path) -> String {
     sanitize(&path.display().to_string())
 }

@@ -14,11 +14,11 @@ use redrive::log_dir::{Cluster, DirectoryName, DirectoryState, LogCopy, LogDir, 
 use redrive::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use redrive::types::{Offset, TopicPartition};
 
-use super::coverage::{Coverage, Evidence, Reason};
+use super::coverage::{Coverage, Evidence};
 use super::inactive::warn_about_former_topic;
 use super::paths::{Access, resolve};
 use super::segment::storage_for;
-use super::values::parse_topic_partition;
+use super::values::{parse_partition_number, parse_topic_partition};
 use crate::failure::Failure;
 use crate::input::load::{warn_about_replicas, warn_about_running_broker};
 use crate::output::console::Console;
@@ -26,39 +26,36 @@ use crate::output::json::write_json;
 
 /// The arguments that select a partition.
 #[derive(Clone, Debug, clap::Args)]
-pub struct PartitionArgs {
+pub(crate) struct PartitionArgs {
     /// Log directory, partition or server.properties
     #[arg(value_name = "LOG_DIR")]
-    pub directory: PathBuf,
+    pub(crate) directory: PathBuf,
 
     /// Partition, such as orders-0; optional if LOG_DIR is the partition
     #[arg(value_name = "TOPIC-N", value_parser = parse_partition)]
-    pub partition: Option<TopicPartition>,
-}
+    name: Option<TopicPartition>,
 
-/// The partition as Kafka's tools name it.
-#[derive(Debug, Default, clap::Args)]
-pub(crate) struct PartitionFlags {
     /// Topic; with --partition, replaces TOPIC-N
-    #[arg(long, value_name = "NAME", requires = "number", conflicts_with = "partition")]
+    #[arg(long, value_name = "NAME", requires = "number", conflicts_with = "name")]
     topic: Option<String>,
 
     /// Partition number; use with --topic
-    #[arg(long = "partition", value_name = "N", requires = "topic", conflicts_with = "partition")]
-    #[arg(value_parser = clap::value_parser!(i32).range(0..))]
+    #[arg(long = "partition", value_name = "N", requires = "topic", conflicts_with = "name")]
+    #[arg(value_parser = parse_partition_number)]
     number: Option<i32>,
 }
 
-impl PartitionFlags {
+impl PartitionArgs {
     /// The topic, if no partition of it is named.
     pub(crate) fn whole_topic(&self) -> Option<&str> {
         self.topic.as_deref().filter(|_| self.number.is_none())
     }
 
-    pub(crate) fn apply(self, args: &mut PartitionArgs) {
-        if let (Some(topic), Some(number)) = (self.topic, self.number) {
-            args.partition = Some(TopicPartition::new(topic, number));
-        }
+    /// The partition that the user has named, in either form.
+    pub(crate) fn partition(&self) -> Option<TopicPartition> {
+        let as_in_kafka =
+            self.topic.as_ref().zip(self.number).map(|(topic, number)| TopicPartition::new(topic, number));
+        as_in_kafka.or_else(|| self.name.clone())
     }
 }
 
@@ -90,11 +87,11 @@ pub(crate) fn open_root(storage: Arc<dyn Storage>, directory: &Path) -> Result<L
 
 /// A partition's log that is open for reading.
 #[derive(Debug)]
-pub struct OpenPartition {
+pub(crate) struct OpenPartition {
     /// The log. Its files are never modified.
-    pub copy: LogCopy,
+    pub(crate) copy: LogCopy,
     /// A running broker holds the directory.
-    pub is_moving: bool,
+    pub(crate) is_moving: bool,
 }
 
 /// The directories that a `LOG_DIR` argument stands for.
@@ -155,20 +152,12 @@ impl Inputs {
 }
 
 impl PartitionArgs {
-    /// Opens the log of the authoritative replica. Warnings go to standard error.
+    /// Opens the log of the authoritative replica, and returns it with its coverage, which the caller reports.
     ///
     /// # Errors
     /// [`Failure::Usage`] if no partition is specified, [`Failure::Damaged`] if a broker could not open the log,
     /// and [`Failure::Input`] or [`Failure::Engine`] if it is missing or unreadable.
-    pub fn open(&self, console: &mut Console) -> Result<OpenPartition, Failure> {
-        let (partition, coverage) = self.open_checked(console)?;
-        // Truncations are left out here, because the caller reports them.
-        coverage.report_if(|reason| matches!(reason, Reason::Lost | Reason::Remote), console);
-        Ok(partition)
-    }
-
-    /// Like [`open`](Self::open), but returns the log's coverage instead of reporting it.
-    pub(crate) fn open_checked(&self, console: &mut Console) -> Result<(OpenPartition, Coverage), Failure> {
+    pub(crate) fn open(&self, console: &mut Console) -> Result<(OpenPartition, Coverage), Failure> {
         let (inputs, name) = self.open_inputs(console)?;
         inputs.open_partition(&name, console)
     }
@@ -176,10 +165,10 @@ impl PartitionArgs {
     /// Opens the directories, and returns them with the partition that the arguments select.
     pub(crate) fn open_inputs(&self, console: &mut Console) -> Result<(Inputs, TopicPartition), Failure> {
         // A segment file outside a partition directory needs some name, even if the user has given none.
-        let wanted = self.partition.clone().unwrap_or_else(|| TopicPartition::new("segment", 0));
+        let wanted = self.partition().unwrap_or_else(|| TopicPartition::new("segment", 0));
         let inputs = Inputs::open(&self.directory, &wanted, console)?;
-        let name = match (&self.partition, &inputs.cluster()?.partitions().collect::<Vec<_>>()[..]) {
-            (Some(name), _) => name.clone(),
+        let name = match (self.partition(), &inputs.cluster()?.partitions().collect::<Vec<_>>()[..]) {
+            (Some(name), _) => name,
             (None, &[only]) if inputs.is_partition => only.clone(),
             (None, _) => return Err(self.unspecified()),
         };
@@ -194,8 +183,8 @@ impl PartitionArgs {
     ///
     /// # Errors
     /// [`Failure::Usage`] if no partition is specified, and [`Failure::Engine`] if it does not exist.
-    pub fn find<'d>(&self, dir: &'d LogDir) -> Result<&'d PartitionDir, Failure> {
-        match (&self.partition, dir.partitions()) {
+    pub(crate) fn find<'d>(&self, dir: &'d LogDir) -> Result<&'d PartitionDir, Failure> {
+        match (&self.partition(), dir.partitions()) {
             (Some(wanted), all) => {
                 all.iter().find(|partition| partition.topic_partition == *wanted).ok_or_else(|| {
                     let TopicPartition { topic, partition } = wanted.clone();
@@ -215,7 +204,7 @@ impl PartitionArgs {
 impl OpenPartition {
     /// Describes the log's offsets. The whole log counts as replicated; the checkpointed high watermark, which
     /// can be a few seconds older, is added if it differs.
-    pub fn offsets(&self) -> String {
+    pub(crate) fn offsets(&self) -> String {
         let LogOffsets { log_start_offset, last_stable_offset, high_watermark, log_end_offset } =
             self.copy.log.offsets();
         let checkpoint = match self.copy.checkpointed_high_watermark {
@@ -232,7 +221,7 @@ impl OpenPartition {
     ///
     /// # Errors
     /// The writer's error.
-    pub fn write_head(&self, out: &mut dyn Write) -> io::Result<()> {
+    pub(crate) fn write_head(&self, out: &mut dyn Write) -> io::Result<()> {
         let TopicPartition { topic, partition } = self.copy.log.topic_partition();
         let offsets = self.copy.log.offsets();
         out.write_all(b"{\"topic\":")?;
@@ -250,22 +239,22 @@ impl OpenPartition {
 
 /// A range of a log that is ignored because recovery would truncate it.
 #[derive(Clone, Debug)]
-pub struct LeftOut {
+pub(crate) struct LeftOut {
     /// Its location, cause and size.
-    pub sentence: String,
+    pub(crate) sentence: String,
     /// Whether it is only an incomplete append.
-    pub is_torn: bool,
+    pub(crate) is_torn: bool,
 }
 
 /// Returns the parts of a log that are omitted when it is read.
-pub fn cuts(dir: &LogDir, copy: &LogCopy) -> Vec<LeftOut> {
+pub(crate) fn cuts(dir: &LogDir, copy: &LogCopy) -> Vec<LeftOut> {
     redrive::internals::truncations(dir, copy)
         .map(|(sentence, is_torn)| LeftOut { sentence, is_torn })
         .collect()
 }
 
 /// Returns the path of one of a segment's files.
-pub fn segment_path(dir: &Path, base_offset: Offset, kind: SegmentFileKind) -> PathBuf {
+pub(crate) fn segment_path(dir: &Path, base_offset: Offset, kind: SegmentFileKind) -> PathBuf {
     let name = SegmentFileName { offset: base_offset, kind, state: SegmentFileState::Live };
     dir.join(name.to_string())
 }

@@ -42,7 +42,7 @@ impl LimitFlags {
 ///
 /// # Errors
 /// A message that shows the accepted forms.
-pub fn parse_size(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     if let Ok(bytes) = parse_count(text.trim_end_matches("bytes")) {
         return Ok(bytes);
     }
@@ -63,7 +63,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 ///
 /// # Errors
 /// A message that shows the accepted forms.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let invalid = || format!("{text:?} is not a duration; write it like 90s, 15m, 6h or 1d12h");
     // jiff would read the comma of "1,000ms" as a decimal point.
     if text.contains(',') {

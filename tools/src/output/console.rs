@@ -6,14 +6,13 @@ use std::fmt;
 use std::io::{self, BufWriter, IsTerminal, Write};
 
 use crate::failure::{Failure, Status};
-pub use crate::output::shell::shell_word;
 use crate::output::text::sanitize;
 use crate::output::wrap::Wrap;
 use crate::restart::FinalOutput;
 
 /// When to use colours.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum ColorChoice {
+pub(crate) enum ColorChoice {
     /// On a terminal, unless NO_COLOR is set
     #[default]
     Auto,
@@ -26,7 +25,7 @@ pub enum ColorChoice {
 impl ColorChoice {
     /// Whether a stream gets colours. `NO_COLOR` counts if it is set to anything but the empty string
     /// (<https://no-color.org>).
-    pub fn applies(self, is_terminal: bool) -> bool {
+    pub(crate) fn applies(self, is_terminal: bool) -> bool {
         match self {
             Self::Always => true,
             Self::Never => false,
@@ -35,7 +34,7 @@ impl ColorChoice {
     }
 
     /// Finds `--color` in a command line that failed to parse, so that the usage error can respect it.
-    pub fn guess(args: &[OsString]) -> Self {
+    pub(crate) fn guess(args: &[OsString]) -> Self {
         let mut choice = Self::default();
         for (i, arg) in args.iter().enumerate() {
             let value = match arg.to_str() {
@@ -55,7 +54,7 @@ impl ColorChoice {
 
 /// A text style.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Style {
+pub(crate) enum Style {
     /// Key information.
     Bold,
     /// Secondary information.
@@ -70,11 +69,11 @@ pub enum Style {
 
 /// Whether a stream uses colours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Paint(pub bool);
+pub(crate) struct Paint(pub(crate) bool);
 
 impl Paint {
     /// Applies a style to text that is already safe for a terminal.
-    pub fn style(self, style: Style, text: impl fmt::Display) -> String {
+    pub(crate) fn style(self, style: Style, text: impl fmt::Display) -> String {
         let code = match style {
             Style::Bold => "1",
             Style::Dim => "2",
@@ -87,19 +86,19 @@ impl Paint {
 }
 
 /// The output streams of a command.
-pub struct Console {
+pub(crate) struct Console {
     /// Results. Buffered: [`finish`](Self::finish) flushes.
-    pub out: Box<dyn Write>,
+    pub(crate) out: Box<dyn Write>,
     /// Messages.
-    pub err: Box<dyn Write>,
+    pub(crate) err: Box<dyn Write>,
     /// Whether results go to a terminal.
-    pub out_is_terminal: bool,
+    pub(crate) out_is_terminal: bool,
     /// Colours of `out`.
-    pub paint_out: Paint,
+    pub(crate) paint_out: Paint,
     /// Colours of `err`.
-    pub paint_err: Paint,
+    pub(crate) paint_err: Paint,
     /// Whether a progress bar may be drawn on standard error.
-    pub shows_progress: bool,
+    pub(crate) shows_progress: bool,
 }
 
 impl fmt::Debug for Console {
@@ -114,7 +113,7 @@ impl fmt::Debug for Console {
 
 impl Console {
     /// The streams of this process.
-    pub fn new(color: ColorChoice, quiet: bool) -> Self {
+    pub(crate) fn new(color: ColorChoice, quiet: bool) -> Self {
         let stdout = io::stdout();
         let stderr = io::stderr();
         Self {
@@ -129,7 +128,7 @@ impl Console {
     }
 
     /// Prints a message on standard error, prefixed with the program name and with control characters escaped.
-    pub fn say(&mut self, style: Style, sentence: impl fmt::Display) {
+    pub(crate) fn say(&mut self, style: Style, sentence: impl fmt::Display) {
         let name = self.paint_err.style(style, "redrive:");
         let wrap = Wrap::of(io::stderr().is_terminal());
         let indent = 2;
@@ -149,7 +148,7 @@ impl Console {
     ///
     /// # Errors
     /// [`Failure::Output`] for any other write error.
-    pub fn finish(&mut self, written: io::Result<()>, status: Status) -> Result<Status, Failure> {
+    pub(crate) fn finish(&mut self, written: io::Result<()>, status: Status) -> Result<Status, Failure> {
         match written.and_then(|()| self.out.flush()) {
             Ok(()) => Ok(status),
             Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(status),

@@ -20,7 +20,7 @@ use crate::output::text::is_hostile;
 ///
 /// # Errors
 /// The writer's error.
-pub fn write_json(out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {
+pub(crate) fn write_json(out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {
     value.serialize(&mut serde_json::Serializer::with_formatter(out, SafeFormatter)).map_err(io::Error::from)
 }
 
@@ -35,7 +35,7 @@ pub fn write_line(out: &mut dyn Write, value: &impl Serialize) -> io::Result<()>
 
 /// Streams the elements of a JSON array.
 #[derive(Debug, Default)]
-pub struct Elements {
+pub(crate) struct Elements {
     any: bool,
 }
 
@@ -44,7 +44,7 @@ impl Elements {
     ///
     /// # Errors
     /// The writer's error.
-    pub fn push(&mut self, out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {
+    pub(crate) fn push(&mut self, out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {
         let has_predecessor = std::mem::replace(&mut self.any, true);
         if has_predecessor {
             out.write_all(b",")?;
@@ -70,17 +70,17 @@ impl Formatter for SafeFormatter {
 }
 
 /// Returns the bytes in base64 if they are not valid UTF-8.
-pub fn base64_unless_text(stored: &[u8]) -> Option<String> {
+pub(crate) fn base64_unless_text(stored: &[u8]) -> Option<String> {
     str::from_utf8(stored).is_err().then(|| STANDARD.encode(stored))
 }
 
 /// Bytes in standard base64.
-pub fn base64(bytes: &[u8]) -> String {
+pub(crate) fn base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
 /// A path as text for JSON. Bytes that are not UTF-8 become U+FFFD.
-pub fn path_text(path: &OsStr) -> String {
+pub(crate) fn path_text(path: &OsStr) -> String {
     String::from_utf8_lossy(path.as_bytes()).into_owned()
 }
 
@@ -96,7 +96,7 @@ pub(crate) fn as_map<S: Serializer>(counts: &[(&str, u64)], serializer: S) -> Re
 
 /// A notice about a skipped or suspicious entry of a log directory.
 #[derive(Debug, Serialize)]
-pub struct NoticeJson {
+pub(crate) struct NoticeJson {
     path: String,
     reason: String,
 }
@@ -110,7 +110,7 @@ impl From<&Notice> for NoticeJson {
 /// The error that refused a partition: its location and cause, and what a broker would do.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct ErrorJson {
+pub(crate) struct ErrorJson {
     kind: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     path: Option<String>,
@@ -195,11 +195,11 @@ impl From<&Error> for ErrorJson {
 
 /// A refused partition.
 #[derive(Debug, Serialize)]
-pub struct RefusedJson {
+pub(crate) struct RefusedJson {
     /// The partition number.
-    pub partition: i32,
+    pub(crate) partition: i32,
     /// The cause.
-    pub error: ErrorJson,
+    pub(crate) error: ErrorJson,
 }
 
 #[cfg(test)]

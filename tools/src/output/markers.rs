@@ -16,7 +16,7 @@ const PARTITIONS_CHARS_MAX: usize = 80;
 
 /// A transaction's marker in one partition.
 #[derive(Clone, Debug)]
-pub struct Marker {
+pub(crate) struct Marker {
     pub(crate) partition: TopicPartition,
     pub(crate) found: MarkerState,
     /// The coordinator's decision.
@@ -80,7 +80,7 @@ impl fmt::Display for Marker {
 }
 
 /// Summarises the outstanding markers on one line.
-pub fn summary(markers: &[Marker]) -> String {
+pub(crate) fn summary(markers: &[Marker]) -> String {
     let named = [
         (MarkerStatus::Missing, "missing"),
         (MarkerStatus::Unknown, "unknown"),
@@ -98,7 +98,7 @@ pub fn summary(markers: &[Marker]) -> String {
 /// A marker in JSON.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct MarkerJson<'a> {
+pub(crate) struct MarkerJson<'a> {
     topic: &'a str,
     partition: i32,
     marker: MarkerStatus,
@@ -141,32 +141,32 @@ impl<'a> From<&'a Marker> for MarkerJson<'a> {
 
 /// Marker counts for one partition.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct PartitionMarkers<'a> {
+pub(crate) struct PartitionMarkers<'a> {
     /// Its topic.
-    pub topic: &'a str,
+    pub(crate) topic: &'a str,
     /// Its number.
-    pub partition: i32,
+    pub(crate) partition: i32,
     /// Counts by state.
     #[serde(flatten)]
-    pub counts: MarkerCounts,
+    pub(crate) counts: MarkerCounts,
 }
 
 /// Number of markers in each state.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct MarkerCounts {
+pub(crate) struct MarkerCounts {
     /// Present in the partition.
-    pub written: u64,
+    pub(crate) written: u64,
     /// Not yet written.
-    pub missing: u64,
+    pub(crate) missing: u64,
     /// The partition does not know the producer, or is unreadable.
-    pub unknown: u64,
+    pub(crate) unknown: u64,
     /// The partition is in none of the directories.
-    pub absent: u64,
+    pub(crate) absent: u64,
 }
 
 impl MarkerCounts {
     /// Sums the counts of several partitions.
-    pub fn sum<'a>(partitions: impl IntoIterator<Item = &'a PartitionMarkers<'a>>) -> Self {
+    pub(crate) fn sum<'a>(partitions: impl IntoIterator<Item = &'a PartitionMarkers<'a>>) -> Self {
         partitions.into_iter().fold(Self::default(), |sum, PartitionMarkers { counts, .. }| Self {
             written: sum.written + counts.written,
             missing: sum.missing + counts.missing,

@@ -8,14 +8,14 @@
 //!   option, and `backup` keeps the logs that a command replaces.
 
 pub(crate) mod backup;
-pub mod console;
+pub(crate) mod console;
 pub(crate) mod destination;
 pub(crate) mod hlog;
 pub mod html;
-pub mod json;
+pub(crate) mod json;
 pub(crate) mod markers;
 pub(crate) mod metrics;
-pub mod row;
+pub(crate) mod row;
 pub(crate) mod shell;
 pub(crate) mod staging;
 pub mod text;

@@ -4,12 +4,9 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use redrive::replay::TransactionEntry;
 use redrive::transaction_log::{TaggedFields, TransactionView, ValueError, decode_utf8};
-use serde::ser::SerializeMap;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 use crate::output::json::{base64, base64_unless_text};
 use crate::output::markers::{Marker, MarkerJson};
@@ -22,85 +19,87 @@ pub(crate) const TAG_LAST_PRODUCER_EPOCH: u32 = 4;
 #[serde(rename_all = "camelCase")]
 pub struct Row<'a> {
     /// Partition of the transaction log.
-    pub partition: i32,
+    pub(crate) partition: i32,
     /// Offset of the record that the value comes from.
-    pub offset: i64,
+    pub(crate) offset: i64,
     /// Schema version of the value.
-    pub value_version: i16,
+    pub(crate) value_version: i16,
     /// The id.
     #[serde(flatten)]
-    pub id: Id<'a>,
+    pub(crate) id: Id<'a>,
     /// The value.
     #[serde(flatten)]
-    pub fields: Fields<'a>,
+    pub(crate) fields: Fields<'a>,
     /// The marker status of each partition, if it was requested and the transaction is pending completion.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub markers: Option<Vec<MarkerJson<'a>>>,
+    pub(crate) markers: Option<Vec<MarkerJson<'a>>>,
 }
 
 /// A transactional id as text, with its stored bytes where they are not UTF-8.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Id<'a> {
+pub(crate) struct Id<'a> {
     /// The id as Kafka decodes it, with U+FFFD for malformed bytes.
-    pub transactional_id: Cow<'a, str>,
+    pub(crate) transactional_id: Cow<'a, str>,
     /// The stored bytes in base64, if they are not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub transactional_id_base64: Option<String>,
+    pub(crate) transactional_id_base64: Option<String>,
 }
 
 impl<'a> Id<'a> {
     /// Decodes the id of a key.
-    pub fn new(stored: &'a [u8]) -> Self {
+    pub(crate) fn new(stored: &'a [u8]) -> Self {
         Self { transactional_id: decode_utf8(stored), transactional_id_base64: base64_unless_text(stored) }
     }
 }
 
-/// The fields of a value.
+/// The fields of a value, with the names of [`ValueFields`](redrive::transaction_log::ValueFields).
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[expect(missing_docs, reason = "the names are Kafka's, documented at ValueFields")]
-pub struct Fields<'a> {
-    pub producer_id: i64,
-    pub previous_producer_id: i64,
-    pub next_producer_id: i64,
-    pub producer_epoch: i16,
-    pub next_producer_epoch: i16,
-    pub transaction_timeout_ms: i32,
-    pub transaction_status: &'static str,
+pub(crate) struct Fields<'a> {
+    pub(crate) producer_id: i64,
+    pub(crate) previous_producer_id: i64,
+    pub(crate) next_producer_id: i64,
+    pub(crate) producer_epoch: i16,
+    pub(crate) next_producer_epoch: i16,
+    pub(crate) transaction_timeout_ms: i32,
+    pub(crate) transaction_status: &'static str,
     /// Sorted by the bytes of the topic name, without duplicates. Empty if the stored list is null.
-    pub transaction_partitions: Vec<Topic<'a>>,
-    pub transaction_last_update_timestamp_ms: i64,
-    pub transaction_start_timestamp_ms: i64,
-    pub client_transaction_version: i16,
+    pub(crate) transaction_partitions: Vec<Topic<'a>>,
+    pub(crate) transaction_last_update_timestamp_ms: i64,
+    pub(crate) transaction_start_timestamp_ms: i64,
+    pub(crate) client_transaction_version: i16,
+    /// The tagged field [`TAG_LAST_PRODUCER_EPOCH`], which is also one of the unknown ones.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) last_producer_epoch: Option<i16>,
     /// Tagged fields of the value that the schema of Kafka 4.4 does not know.
-    #[serde(flatten, serialize_with = "serialize_tagged")]
-    pub unknown_tagged_fields: Vec<Tagged>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) unknown_tagged_fields: Vec<Tagged>,
     /// How the value differs from what Kafka writes.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub warning: Option<String>,
+    pub(crate) warning: Option<String>,
 }
 
 /// The partitions of one topic.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Topic<'a> {
+pub(crate) struct Topic<'a> {
     /// The name as Kafka decodes it.
-    pub topic: Cow<'a, str>,
+    pub(crate) topic: Cow<'a, str>,
     /// The stored bytes in base64, if they are not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub topic_base64: Option<String>,
+    pub(crate) topic_base64: Option<String>,
     /// The partition numbers.
-    pub partition_ids: BTreeSet<i32>,
+    pub(crate) partition_ids: BTreeSet<i32>,
 }
 
 /// A tagged field that the schema does not know.
 #[derive(Clone, Debug, Serialize)]
-pub struct Tagged {
+pub(crate) struct Tagged {
     /// Its tag.
-    pub tag: u32,
+    pub(crate) tag: u32,
     /// Its bytes, base64.
-    pub data: String,
+    pub(crate) data: String,
 }
 
 impl<'a> Row<'a> {
@@ -122,7 +121,7 @@ impl<'a> Row<'a> {
 
     /// Adds the status of the transaction's markers.
     #[must_use]
-    pub fn with_markers(mut self, markers: Option<&'a [Marker]>) -> Self {
+    pub(crate) fn with_markers(mut self, markers: Option<&'a [Marker]>) -> Self {
         self.markers = markers.map(|markers| markers.iter().map(MarkerJson::from).collect());
         self
     }
@@ -130,7 +129,7 @@ impl<'a> Row<'a> {
 
 impl<'a> Fields<'a> {
     /// The fields of a value.
-    pub fn new(view: &TransactionView<'a>) -> Self {
+    pub(crate) fn new(view: &TransactionView<'a>) -> Self {
         let fields = view.fields();
         Self {
             producer_id: fields.producer_id.0,
@@ -144,6 +143,7 @@ impl<'a> Fields<'a> {
             transaction_last_update_timestamp_ms: fields.last_update_timestamp_ms,
             transaction_start_timestamp_ms: fields.start_timestamp_ms,
             client_transaction_version: fields.client_transaction_version,
+            last_producer_epoch: fields.last_producer_epoch(),
             unknown_tagged_fields: tagged(fields.unknown_tagged_fields()),
             warning: (!fields.warnings.is_empty()).then(|| fields.warnings.to_string()),
         }
@@ -166,32 +166,12 @@ fn topics<'a>(view: &TransactionView<'a>) -> Vec<Topic<'a>> {
         .collect()
 }
 
-/// Serializes the unknown tagged fields, and `lastProducerEpoch`, which is one of them. That value cannot be a field of
-/// [`Fields`], because a new field would break programs that construct the struct.
-fn serialize_tagged<S: Serializer>(fields: &[Tagged], serializer: S) -> Result<S::Ok, S::Error> {
-    let mut map = serializer.serialize_map(None)?;
-    if let Some(epoch) = last_producer_epoch(fields) {
-        map.serialize_entry("lastProducerEpoch", &epoch)?;
-    }
-    if !fields.is_empty() {
-        map.serialize_entry("unknownTaggedFields", fields)?;
-    }
-    map.end()
-}
-
-/// As [`ValueFields::last_producer_epoch`](redrive::transaction_log::ValueFields::last_producer_epoch).
-pub(crate) fn last_producer_epoch(fields: &[Tagged]) -> Option<i16> {
-    let field = fields.iter().rfind(|field| field.tag == TAG_LAST_PRODUCER_EPOCH)?;
-    let bytes = STANDARD.decode(&field.data).ok()?;
-    bytes.try_into().ok().map(i16::from_be_bytes)
-}
-
 fn tagged(fields: TaggedFields<'_>) -> Vec<Tagged> {
     fields.map(|field| Tagged { tag: field.tag, data: base64(field.data) }).collect()
 }
 
 /// Formats partition numbers with ranges: `0-2,7`.
-pub fn ranges(ids: &BTreeSet<i32>) -> String {
+pub(crate) fn ranges(ids: &BTreeSet<i32>) -> String {
     let mut text = String::new();
     push_ranges(&mut text, ids.iter().copied());
     text

@@ -9,7 +9,7 @@ use std::path::Path;
 use super::text::is_hostile;
 
 /// Quotes one shell word. Bytes that are unsafe for a terminal are escaped with the `$'…'` syntax.
-pub fn shell_word(path: &OsStr) -> String {
+pub(crate) fn shell_word(path: &OsStr) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "/._-+=:,@%".contains(c);
     match path.to_str().filter(|text| !text.contains(is_hostile)) {
         Some(text) if !text.is_empty() && text.chars().all(is_plain) => text.to_owned(),

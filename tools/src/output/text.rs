@@ -11,8 +11,6 @@ use jiff::SignedDuration;
 use jiff::civil::date;
 use redrive::coordinator::{Clock, SystemClock};
 
-pub use crate::input::values::{parse_duration, parse_size};
-
 /// Whether a spreadsheet would run a CSV cell with this text as a formula. Quotes do not prevent that, and some locales
 /// also accept the full-width signs.
 pub(crate) fn is_formula(cell: &str) -> bool {
@@ -21,7 +19,7 @@ pub(crate) fn is_formula(cell: &str) -> bool {
 
 /// Whether a character must be escaped before it reaches a terminal. These are the control characters (C0, DEL, C1),
 /// and the invisible characters that reorder, join, hide or break text.
-pub fn is_hostile(c: char) -> bool {
+pub(crate) fn is_hostile(c: char) -> bool {
     c.is_control()
         || matches!(c,
             '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
@@ -45,13 +43,13 @@ fn collected(push: impl FnOnce(&mut String)) -> String {
 
 /// Escapes [unsafe](is_hostile) characters as `\u{…}` and doubles backslashes, so different texts stay
 /// different.
-pub fn escape(text: &str) -> String {
+pub(crate) fn escape(text: &str) -> String {
     let doubles_backslash = true;
     replaced(text, doubles_backslash)
 }
 
 /// Escapes [unsafe](is_hostile) characters as `\u{…}`, leaving backslashes unchanged.
-pub fn sanitize(sentence: &str) -> String {
+pub(crate) fn sanitize(sentence: &str) -> String {
     let doubles_backslash = false;
     replaced(sentence, doubles_backslash)
 }
@@ -73,7 +71,7 @@ fn replaced(text: &str, doubles_backslash: bool) -> String {
 
 /// Escapes an id or topic and truncates it to `chars_max` characters, followed by its length if it was longer.
 /// Empty text is shown as `""`.
-pub fn cut(text: &str, chars_max: usize) -> String {
+pub(crate) fn cut(text: &str, chars_max: usize) -> String {
     if text.is_empty() {
         return "\"\"".to_owned();
     }
@@ -106,7 +104,7 @@ pub(crate) fn push_cut(out: &mut String, text: &str, chars_max: usize) {
 
 /// Quotes and escapes bytes, with invalid UTF-8 as `\x…`. The result is unambiguous unless it exceeds
 /// `chars_max` characters; then it is truncated and followed by the length.
-pub fn quoted(bytes: &[u8], chars_max: usize) -> String {
+pub(crate) fn quoted(bytes: &[u8], chars_max: usize) -> String {
     // A character has four bytes at most. One more byte shows whether anything follows the last character that fits.
     let head = &bytes[..bytes.len().min(chars_max.saturating_mul(4).saturating_add(1))];
     let mut shown = String::with_capacity(head.len() + 2);
@@ -161,24 +159,24 @@ pub(crate) fn first_few(mut items: impl Iterator<Item = String>, max: usize) -> 
 }
 
 /// Formats a signed number with thousands separators.
-pub fn signed(n: i64) -> String {
+pub(crate) fn signed(n: i64) -> String {
     collected(|text| push_grouped(text, n))
 }
 
 /// Abbreviates a count: `812`, `43.1 M`.
-pub fn short(n: u64) -> String {
+pub(crate) fn short(n: u64) -> String {
     size(n).trim_end_matches(['B', ' ']).to_owned()
 }
 
 /// Bytes in decimal units: `812 B`, `11.8 GB`.
-pub fn size(bytes: u64) -> String {
+pub(crate) fn size(bytes: u64) -> String {
     let text = ByteSize(bytes).display().si().to_string();
     // A value that rounds to 1000.0 belongs to the next unit.
     if text.starts_with("1000.") { size(bytes + bytes / 1000) } else { text }
 }
 
 /// Formats a percentage. "0 %" and "100 %" are never the result of rounding.
-pub fn percent(part: u64, whole: u64) -> String {
+pub(crate) fn percent(part: u64, whole: u64) -> String {
     if whole == 0 {
         return "0 %".to_owned();
     }
@@ -191,7 +189,7 @@ pub fn percent(part: u64, whole: u64) -> String {
 }
 
 /// A duration in its one or two largest units: `3 ms`, `6.6 s`, `4 min 50 s`, `6 h 12 min`, `3 d 4 h`.
-pub fn duration(duration: Duration) -> String {
+pub(crate) fn duration(duration: Duration) -> String {
     collected(|text| push_duration(text, duration))
 }
 
@@ -248,7 +246,7 @@ pub fn now_ms() -> i64 {
 }
 
 /// Returns the time from `then_ms` to `now_ms`, or `None` if it is negative.
-pub fn age(then_ms: i64, now_ms: i64) -> Option<Duration> {
+pub(crate) fn age(then_ms: i64, now_ms: i64) -> Option<Duration> {
     u64::try_from(i128::from(now_ms) - i128::from(then_ms)).ok().map(Duration::from_millis)
 }
 

@@ -91,7 +91,7 @@ pub(crate) fn cancel_on_signal(forced_exit: ForcedExit) -> Result<Cancel, Failur
 ///
 /// # Errors
 /// The signal handler cannot be installed.
-pub fn end_on_interrupt() -> Result<(), Failure> {
+pub(crate) fn end_on_interrupt() -> Result<(), Failure> {
     cancel_on_signal(ForcedExit::AtOnce).map(drop)
 }
 

@@ -136,8 +136,8 @@ fn name_of(line: &str) -> &str {
     line.split(' ').next().unwrap()
 }
 
-#[test]
-fn every_command_has_a_row() {
+/// The commands that the help lists.
+pub(crate) fn command_names() -> BTreeSet<String> {
     let help = redrive(["-h"]).expect(0);
     let lines = help
         .text()
@@ -147,8 +147,12 @@ fn every_command_has_a_row() {
         .take_while(|line| !line.is_empty());
     // The continuation of a long description has an empty name.
     let names = lines.map(|line| name_of(&line[2..])).filter(|name| !["", "help"].contains(name));
+    names.map(str::to_owned).collect()
+}
 
-    assert_eq!(BTreeSet::from_iter(names), BTreeSet::from(COMMANDS.map(|(line, _)| name_of(line))));
+#[test]
+fn every_command_has_a_row() {
+    assert_eq!(command_names(), BTreeSet::from(COMMANDS.map(|(line, _)| name_of(line).to_owned())));
 }
 
 #[test]

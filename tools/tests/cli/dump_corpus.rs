@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use redrive_tests::corpus::{self, Case};
-use redrive_tools::dump::DumpStatus;
+use redrive_tools::internals::Status;
 use serde_json::Value;
 
 use crate::dump_vectors::{Answer, dump, sorted};
@@ -110,7 +110,7 @@ fn the_kafka_format_equals_kafka_dump_log_for_every_file() {
             assert_lines(&what, &answer.out, &expected);
             let expected_err = file.oracle_text(".err.txt").unwrap_or_default();
             assert_eq!(sorted(&answer.err), sorted(&expected_err), "{what}");
-            assert_eq!(answer.status, DumpStatus::Clean, "{what}");
+            assert_eq!(answer.status, Status::Fine, "{what}");
             compared += 1;
             bytes += expected.len();
         }
@@ -132,7 +132,7 @@ fn index_checks_fail_exactly_where_kafkas_do() {
 
             let answer = file.dump(&["--format", "kafka", "--index-sanity-check"]);
             if file.oracle_text(".sanity.err.txt").is_some() {
-                assert_eq!(answer.status, DumpStatus::FoundWrong, "{what}");
+                assert_eq!(answer.status, Status::FoundWrong, "{what}");
                 assert_eq!(answer.out, dumping, "{what}");
                 assert_eq!(answer.err.lines().count(), 1, "{what}: {}", answer.err);
                 failed_sanity += 1;
@@ -142,13 +142,13 @@ fn index_checks_fail_exactly_where_kafkas_do() {
                 let empty = format!("{dumping}{path} is empty.\n");
                 let no_entries = file.suffix() == "index" && file.path.metadata().unwrap().len() == 0;
                 assert_eq!(answer.out, if no_entries { empty } else { sane }, "{what}");
-                assert_eq!((answer.status, &answer.err[..]), (DumpStatus::Clean, ""), "{what}");
+                assert_eq!((answer.status, &answer.err[..]), (Status::Fine, ""), "{what}");
             }
 
             let answer = file.dump(&["--format", "kafka", "--verify-index-only"]);
             let expected = file.oracle_text(".verify.err.txt").unwrap_or_default();
             assert_eq!(sorted(&answer.err), sorted(&expected), "{what}");
-            assert_eq!(answer.status, DumpStatus::Clean, "{what}");
+            assert_eq!(answer.status, Status::Fine, "{what}");
             mismatched += usize::from(!expected.is_empty());
         }
     }
@@ -198,8 +198,8 @@ fn ndjson_has_every_item_and_reports_only_the_torn_logs() {
                 ),
             }
 
-            if answer.status != DumpStatus::Clean {
-                assert_eq!(answer.status, DumpStatus::FoundWrong, "{what}");
+            if answer.status != Status::Fine {
+                assert_eq!(answer.status, Status::FoundWrong, "{what}");
                 assert_eq!(answer.err.lines().count(), count("error"), "{what}");
                 wrong.push(what);
             }
@@ -236,14 +236,14 @@ fn checkpoint_files_are_shown_in_our_formats_and_ignored_in_kafkas() {
             for path in paths.iter().filter(|path| path.is_file()) {
                 let what = path.display();
                 let answer = dump(path, &["--format", "ndjson"]);
-                assert_eq!((answer.status, &answer.err[..]), (DumpStatus::Clean, ""), "{what}");
+                assert_eq!((answer.status, &answer.err[..]), (Status::Fine, ""), "{what}");
                 // The first line only names the file.
                 items += answer.out.lines().count() - 1;
 
                 let answer = dump(path, &["--format", "kafka"]);
                 assert_eq!(answer.out, format!("Dumping {what}\n"));
                 assert_eq!(answer.err, format!("Ignoring unknown file {what}\n"));
-                assert_eq!(answer.status, DumpStatus::Clean, "{what}");
+                assert_eq!(answer.status, Status::Fine, "{what}");
             }
         }
     }

@@ -9,7 +9,7 @@ use clap::Parser;
 use redrive_tests::logs::{TopicPartitions, TransactionValue};
 use redrive_tests::scale::{scaled, scratch_dir};
 use redrive_tests::vectors;
-use redrive_tools::dump::{self, DumpArgs, DumpStatus};
+use redrive_tools::internals::{DumpArgs, Status, dump_files};
 use serde_json::Value;
 
 use crate::common::ONGOING;
@@ -22,7 +22,7 @@ struct Cli {
 
 /// The result of a dump, which these tests run in their own process.
 pub(crate) struct Answer {
-    pub(crate) status: DumpStatus,
+    pub(crate) status: Status,
     pub(crate) out: String,
     pub(crate) err: String,
 }
@@ -40,7 +40,7 @@ fn dump_to(files: OsString, options: &[&str], sink: Sink) -> Answer {
     let args = Cli::try_parse_from(words).expect("options of dump").args;
     let mut out = Vec::new();
     let mut err = Vec::new();
-    let status = dump::run(&args, sink == Sink::Terminal, &mut out, &mut err).expect("output to memory");
+    let status = dump_files(&args, sink == Sink::Terminal, &mut out, &mut err).expect("output to memory");
     let text = |bytes| String::from_utf8(bytes).expect("dumps are UTF-8");
     Answer { status, out: text(out), err: text(err) }
 }
@@ -98,10 +98,10 @@ fn compare(dir: &Path, path: &str, run: &Value) {
     match run["exit_code"].as_i64() {
         None | Some(0) => {
             assert_eq!(sorted(&err), sorted(text(run, "stderr")), "{what}");
-            assert_eq!(answer.status, DumpStatus::Clean, "{what}");
+            assert_eq!(answer.status, Status::Fine, "{what}");
         }
         Some(1) => {
-            assert_eq!(answer.status, DumpStatus::FoundWrong, "{what}");
+            assert_eq!(answer.status, Status::FoundWrong, "{what}");
             assert_eq!(err.lines().count(), 1, "one sentence in {err:?} of {what}");
         }
         other => panic!("exit code {other:?} of {what}"),
@@ -195,7 +195,7 @@ fn decoder_class_options_are_refused_in_one_line() {
     for option in ["--value-decoder-class", "--key-decoder-class"] {
         for words in [&[option][..], &[option, "org.example.Decoder"]] {
             let answer = dump(Path::new("x.log"), words);
-            assert_eq!((answer.status, &answer.out[..]), (DumpStatus::Usage, ""));
+            assert_eq!((answer.status, &answer.out[..]), (Status::BadUsage, ""));
             assert!(answer.err.starts_with(option) && answer.err.lines().count() == 1, "{}", answer.err);
         }
     }
@@ -209,12 +209,12 @@ fn an_unreadable_file_exits_with_3_and_creates_nothing() {
         for name in ["log", "index", "snapshot", "txnindex"] {
             let path = dir.path().join(format!("t-0/00000000000000000007.{name}"));
             let answer = dump(&path, &["--format", format]);
-            assert_eq!(answer.status, DumpStatus::Unreadable, "{format} {name}");
+            assert_eq!(answer.status, Status::Unreadable, "{format} {name}");
             assert_eq!(answer.err.lines().count(), 1, "{}", answer.err);
         }
         dump(&time_index, &["--format", format]);
     }
-    assert_eq!(dump(&dir.path().join("t-0"), &[]).status, DumpStatus::Unreadable);
+    assert_eq!(dump(&dir.path().join("t-0"), &[]).status, Status::Unreadable);
     assert_eq!(fs::read_dir(dir.path().join("t-0")).unwrap().count(), 1);
 }
 
@@ -314,7 +314,7 @@ fn hostile_text_is_escaped_and_round_trips_through_json() {
     }
 
     let answer = dump(&log, &["--format", "ndjson", "--transaction-log-decoder"]);
-    assert_eq!(answer.status, DumpStatus::Clean, "{}", answer.err);
+    assert_eq!(answer.status, Status::Fine, "{}", answer.err);
     let items: Vec<Value> = answer.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let records: Vec<&Value> = items.iter().filter(|item| item["kind"] == "record").collect();
     assert_eq!(records.len(), ids.len());
@@ -378,7 +378,7 @@ fn dump_in_every_format(path: &Path) {
             let errors = lines.filter(|item| item["kind"] == "error").count();
             assert_eq!(answer.err.lines().count(), errors, "{}", answer.err);
         }
-        assert_eq!(answer.status == DumpStatus::Clean, answer.err.is_empty(), "{}", answer.err);
+        assert_eq!(answer.status == Status::Fine, answer.err.is_empty(), "{}", answer.err);
     }
 }
 

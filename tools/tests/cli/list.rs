@@ -8,8 +8,7 @@ use redrive::replay::CpuPath;
 use redrive_tests::corpus;
 use redrive_tests::logs::{TopicPartitions, TransactionValue};
 use redrive_tests::scale::scaled;
-use redrive_tools::json::write_line;
-use redrive_tools::row::Row;
+use redrive_tools::internals::{Row, write_line};
 
 use crate::common::{
     COMPLETE_ABORT, COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, assert_contains, batches,

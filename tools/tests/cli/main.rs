@@ -47,7 +47,6 @@ mod help;
 mod hostile;
 mod in_place;
 mod inputs;
-mod library;
 mod limits;
 mod list;
 mod markers;

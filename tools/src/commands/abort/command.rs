@@ -28,7 +28,7 @@ use crate::failure::{Failure, Status};
 use crate::input::load::{Format, warn_about_running_broker};
 use crate::input::partition::PartitionArgs;
 use crate::input::preflight::{Consent, in_memory, preflight};
-use crate::input::values::LimitFlags;
+use crate::input::values::{LimitFlags, parse_offset};
 use crate::output::console::{Console, Style};
 use crate::output::shell::CommandLine;
 use crate::output::text::now_ms;
@@ -38,7 +38,7 @@ use crate::process::signals::end_on_interrupt;
 use crate::progress::Bar;
 
 /// The exit status section of the help.
-pub const EXIT_STATUS: &str = "\
+pub(crate) const EXIT_STATUS: &str = "\
 Exit status:
   0    the transaction was aborted, or would be
   1    refused: not open, not hanging, committed, replicated, or in need of recovery
@@ -50,46 +50,42 @@ Exit status:
 #[derive(Clone, Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("mode").required(true).args(["in_place", "dry_run"])))]
 #[command(group(clap::ArgGroup::new("transaction").required(true).args(["producer_id", "start_offset"])))]
-pub struct AbortArgs {
-    #[command(flatten)]
-    #[expect(missing_docs, reason = "a doc comment would become a part of the help")]
-    pub place: PartitionArgs,
-
+pub(crate) struct AbortArgs {
     /// Producer id of the transaction, from find-hanging
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(i64).range(0..))]
-    pub producer_id: Option<i64>,
+    pub(crate) producer_id: Option<i64>,
 
     /// First offset of the transaction in the partition
-    #[arg(long, value_name = "OFFSET", value_parser = clap::value_parser!(i64).range(0..))]
-    pub start_offset: Option<i64>,
+    #[arg(long, value_name = "OFFSET", value_parser = parse_offset)]
+    pub(crate) start_offset: Option<i64>,
 
     /// Write the marker
     #[arg(long)]
-    pub in_place: bool,
+    pub(crate) in_place: bool,
 
     /// Show what would be written, and change nothing
     #[arg(long)]
-    pub dry_run: bool,
+    pub(crate) dry_run: bool,
 
     /// Another log directory with __transaction_state or __cluster_metadata
     ///
     /// It may belong to any broker of the cluster, running or stopped. May be repeated.
     #[arg(long, value_name = "LOG_DIR")]
-    pub coordinator: Vec<PathBuf>,
+    pub(crate) coordinator: Vec<PathBuf>,
 
     /// Abort even if it is unknown whether a coordinator will complete the transaction
     #[arg(long)]
-    pub even_if_undecided: bool,
+    pub(crate) even_if_undecided: bool,
 
     /// Output format
     ///
     /// Both json and ndjson print one object.
     #[arg(long, value_enum, default_value_t)]
-    pub format: Format,
-}
+    pub(crate) format: Format,
 
-#[derive(Debug, Default, clap::Args)]
-pub(crate) struct AbortFlags {
+    #[command(flatten)]
+    pub(crate) place: PartitionArgs,
+
     /// Abort even if it was committed, losing its records
     #[arg(long)]
     even_if_committed: bool,
@@ -112,7 +108,7 @@ pub(crate) struct AbortFlags {
     limit: LimitFlags,
 }
 
-impl AbortFlags {
+impl AbortArgs {
     /// Whether `--producer-epoch` or `--coordinator-epoch` names an epoch that the transaction does not have.
     fn names_other_epoch(&self, transaction: &OngoingTransaction) -> bool {
         let has_other_producer_epoch =
@@ -163,21 +159,13 @@ impl From<AppendError> for NotAborted {
 /// # Errors
 /// [`Failure::Usage`] if no partition is named; [`Failure::Input`] if a broker is running; [`Failure::Damaged`] for a
 /// log that a broker could not load; [`Failure::Engine`] for I/O errors; [`Failure::Output`].
-pub fn run(args: &AbortArgs, console: &mut Console) -> Result<Status, Failure> {
-    run_with(args, &AbortFlags::default(), console)
-}
-
-pub(crate) fn run_with(
-    args: &AbortArgs,
-    flags: &AbortFlags,
-    console: &mut Console,
-) -> Result<Status, Failure> {
+pub(crate) fn run(args: &AbortArgs, console: &mut Console) -> Result<Status, Failure> {
     // The marker is written atomically, so an interruption is safe.
     end_on_interrupt()?;
     let dir = LogDir::open(Arc::new(FileSystem), &args.place.directory)?;
     let partition = args.place.find(&dir)?;
 
-    let result = abort(args, flags, &dir, partition, console)
+    let result = abort(args, &dir, partition, console)
         .map_err(|not_aborted| with_advice(not_aborted, args, &dir, partition));
     let result = match result {
         Ok(aborted) => Ok(aborted),
@@ -243,7 +231,6 @@ fn with_advice(
 /// Makes all checks, and then writes the marker.
 fn abort(
     args: &AbortArgs,
-    flags: &AbortFlags,
     dir: &LogDir,
     partition: &PartitionDir,
     console: &mut Console,
@@ -256,7 +243,7 @@ fn abort(
     // Make all checks on an overlay, which keeps any writes in memory.
     let overlay_log = open_log(in_memory())?;
     let transaction = args.find_transaction(partition, &overlay_log)?;
-    if flags.names_other_epoch(&transaction) {
+    if args.names_other_epoch(&transaction) {
         return Err(Refusal::OtherEpoch { partition: partition.topic_partition.clone(), transaction }.into());
     }
 
@@ -268,7 +255,7 @@ fn abort(
     }
     let replicas = check_only_replica(partition, &dirs)?;
     let name = &partition.topic_partition;
-    let why = args.check_hanging(flags, name, &transaction, &dirs, console.shows_progress)?;
+    let why = args.check_hanging(name, &transaction, &dirs, console.shows_progress)?;
 
     // A store or a server that has passed that check has no replicas, although it has no metadata log to say so.
     let is_standalone = can_salvage(dir)? || Origin::try_of(dir)? == Origin::Server;
@@ -277,7 +264,7 @@ fn abort(
             "it is unknown whether {name} has other replicas, and a marker on only one is lost, or makes them diverge; a \
              directory with __cluster_metadata-0 in --coordinator would settle that"
         );
-        let consent = Consent { is_given: flags.accept_data_loss, is_dry_run: args.dry_run };
+        let consent = Consent { is_given: args.accept_data_loss, is_dry_run: args.dry_run };
         let consented =
             consent.require(&loss, "write the marker if you know that there is no other replica", console);
         consented.map_err(|refusal| Refusal::UnknownReplicas(refusal.to_string()))?;
@@ -339,7 +326,6 @@ impl AbortArgs {
     /// Checks that no coordinator will complete the transaction.
     fn check_hanging(
         &self,
-        flags: &AbortFlags,
         name: &TopicPartition,
         transaction: &OngoingTransaction,
         dirs: &[LogDir],
@@ -350,7 +336,7 @@ impl AbortArgs {
         let threads = if bound_bytes().is_some() { NonZero::<usize>::MIN } else { threads_or_cores(None) };
         let inspector = Inspector::new(dirs.to_vec())
             .threads(threads)
-            .limits(flags.limit.limits())
+            .limits(self.limit.limits())
             .progress(move |done, total| bar.partitions(done, total));
         let mut diagnoses = inspector.open_transactions(|other| other == name)?.transactions;
         // The journal of a crashed store may still complete a transaction. With such a journal, no verdict stays
@@ -363,7 +349,7 @@ impl AbortArgs {
         let partition = name.clone();
         let transaction = *transaction;
         let reason = commit_warning(&diagnosis).unwrap_or_else(|| reason(&diagnosis));
-        let must_keep_commit = diagnosis.committed && !flags.even_if_committed;
+        let must_keep_commit = diagnosis.committed && !self.even_if_committed;
         match diagnosis.verdict {
             Verdict::Hanging | Verdict::Undecided(_) if must_keep_commit => {
                 Err(Refusal::Committed { partition, transaction, reason }.into())

@@ -13,5 +13,4 @@ mod json;
 mod refusal;
 mod text;
 
-pub use command::{AbortArgs, EXIT_STATUS, run};
-pub(crate) use command::{AbortFlags, run_with};
+pub(crate) use command::{AbortArgs, EXIT_STATUS, run};

@@ -29,7 +29,7 @@ use crate::input::journal;
 use crate::input::load::{Format, warn_about_running_broker};
 use crate::input::partition::open_root;
 use crate::input::preflight::{Consent, check_unused};
-use crate::input::values::{LimitFlags, parse_size};
+use crate::input::values::{LimitFlags, parse_millis, parse_partition_number, parse_size};
 use crate::output::console::{Console, Style};
 use crate::output::staging::{Content, Target};
 use crate::parallel::{parallel_map, threads_or_cores};
@@ -43,7 +43,7 @@ const DEDUPE_BYTES_MIN: u64 = 1 << 20;
 const TRANSACTION_STATE_SEGMENT_BYTES: u32 = 100 << 20;
 
 /// The exit status section of the help.
-pub const EXIT_STATUS: &str = "\
+pub(crate) const EXIT_STATUS: &str = "\
 Exit status:
   0    the partitions were compacted, or can be
   1    a partition is damaged or has records without a key; no copy was made
@@ -55,53 +55,50 @@ Exit status:
 /// Options of `redrive compact`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("mode").required(true).args(["dry_run", "out"])))]
-pub struct CompactArgs {
+pub(crate) struct CompactArgs {
     /// Log directory of a broker (an entry of log.dirs)
     #[arg(value_name = "LOG_DIR")]
-    pub directory: PathBuf,
+    pub(crate) directory: PathBuf,
 
     /// Show what compaction would remove, and write nothing
     #[arg(long)]
-    pub dry_run: bool,
+    pub(crate) dry_run: bool,
 
     /// Write a compacted copy of the partitions here
     ///
     /// DIR must be outside every log directory, and new or empty. It may be a freshly formatted volume. It is closed
     /// to other users.
     #[arg(long, value_name = "DIR")]
-    pub out: Option<PathBuf>,
+    pub(crate) out: Option<PathBuf>,
 
     /// Topic to compact; every record must have a key
     #[arg(long, value_name = "NAME", default_value = TRANSACTION_STATE_TOPIC)]
-    pub topic: String,
+    pub(crate) topic: String,
 
     /// Compact only these partitions
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
-    pub partition: Vec<i32>,
+    #[arg(long, value_name = "N", value_parser = parse_partition_number)]
+    pub(crate) partition: Vec<i32>,
 
     /// Output format
     ///
     /// json prints one document, ndjson one partition per line.
     #[arg(long, value_enum, default_value_t)]
-    pub format: Format,
+    pub(crate) format: Format,
 
     /// Threads to use, also within one partition [default: available cores]
     #[arg(long, value_name = "N")]
-    pub threads: Option<NonZero<usize>>,
+    pub(crate) threads: Option<NonZero<usize>>,
 
     /// How long to keep new tombstones [default: the topic's delete.retention.ms, or 1 day]
-    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(i64).range(0..))]
-    pub delete_retention_ms: Option<i64>,
+    #[arg(long, value_name = "MS", value_parser = parse_millis)]
+    pub(crate) delete_retention_ms: Option<i64>,
 
     /// Memory limit for one partition's keys
     ///
     /// Kafka's log.cleaner.dedupe.buffer.size. Each key takes 24 bytes, and only as much as needed is allocated.
     #[arg(long, value_name = "SIZE", default_value = "1G", value_parser = parse_size)]
-    pub dedupe_buffer_size: u64,
-}
+    pub(crate) dedupe_buffer_size: u64,
 
-#[derive(Debug, Default, clap::Args)]
-pub(crate) struct CompactFlags {
     /// Make a copy although the topic is not known to have cleanup.policy=compact
     #[arg(long)]
     accept_data_loss: bool,
@@ -116,15 +113,7 @@ pub(crate) struct CompactFlags {
 /// [`Failure::Usage`] for a partition directory or an output inside a log directory; [`Failure::Input`] if the output is
 /// occupied or a broker uses the input during a copy; [`Failure::Engine`] for I/O errors; [`Failure::Damaged`];
 /// [`Failure::Interrupted`]; [`Failure::Output`].
-pub fn run(args: &CompactArgs, console: &mut Console) -> Result<Status, Failure> {
-    run_with(args, &CompactFlags::default(), console)
-}
-
-pub(crate) fn run_with(
-    args: &CompactArgs,
-    flags: &CompactFlags,
-    console: &mut Console,
-) -> Result<Status, Failure> {
+pub(crate) fn run(args: &CompactArgs, console: &mut Console) -> Result<Status, Failure> {
     let dir = open_root(Arc::new(FileSystem), &args.directory)?;
     let target = match &args.out {
         Some(out) => Some(find_target(out, &dir)?),
@@ -141,14 +130,14 @@ pub(crate) fn run_with(
 
     let settings = Directories::new(vec![dir.clone()]).settings(&args.topic);
     if let Some(loss) = args.objection(&settings) {
-        let consent = Consent { is_given: flags.accept_data_loss, is_dry_run: target.is_none() };
+        let consent = Consent { is_given: args.accept_data_loss, is_dry_run: target.is_none() };
         consent.require(&loss, "make a copy with only the latest record of each key", console)?;
     }
 
     let mut run = CompactionRun {
         dir: &dir,
         partitions,
-        cleaning: Cleaning::new(args.config(&settings, console), dedupe_buffer_bytes, flags.limit.limits()),
+        cleaning: Cleaning::new(args.config(&settings, console), dedupe_buffer_bytes, args.limit.limits()),
         phases: CompactionPhases {
             threads,
             cancel: if target.is_some() { clean_up_on_interrupt()? } else { cancel_on_interrupt()? },

@@ -19,5 +19,4 @@ mod text;
 mod tombstones;
 mod work;
 
-pub use command::{CompactArgs, EXIT_STATUS, run};
-pub(crate) use command::{CompactFlags, run_with};
+pub(crate) use command::{CompactArgs, EXIT_STATUS, run};

@@ -24,7 +24,7 @@ use redrive::replay::Loaded;
 use redrive::transaction_log::{TransactionState, decode_utf8, partition_for};
 
 use self::history::{Expiry, ExpirySearch, HistoryEnd, HistoryRow, Rows};
-use crate::cluster::ClusterFlags;
+use crate::cluster::{ClusterFlags, conflicts_with_files};
 use crate::commands::facts::Deadline;
 use crate::commands::markers::Markers;
 use crate::commands::mirror::Scope;
@@ -32,11 +32,12 @@ use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
 use crate::input::coverage::{Coverage, Reason, TopicPartitions};
-use crate::input::load::{Format, Load, LoadArgs, QueryFlags};
+use crate::input::load::{AgeFlags, Format, Load, LoadArgs};
+use crate::input::paths::{Access, resolve};
 use crate::input::view::LoadView;
 use crate::output::console::{Console, Paint, Style};
 use crate::output::json::{Elements, write_json, write_line};
-use crate::output::row::{Id, Row, TAG_LAST_PRODUCER_EPOCH, Topic, last_producer_epoch, ranges};
+use crate::output::row::{Id, Row, TAG_LAST_PRODUCER_EPOCH, Topic, ranges};
 use crate::output::text::{age, cut, duration, sanitize, signed, utc};
 
 /// Width of the column of names.
@@ -48,43 +49,36 @@ const PARTITIONS_CHARS_MAX: usize = 400;
 
 /// Options of `redrive describe`.
 #[derive(Clone, Debug, clap::Args)]
-pub struct DescribeArgs {
+#[command(mut_args(conflicts_with_files(&["log_dir", "topic", "checkpoint"])))]
+pub(crate) struct DescribeArgs {
     /// Log directory, partition or server.properties; omit it with --bootstrap-server
-    #[arg(value_name = "LOG_DIR")]
-    pub directory: PathBuf,
+    #[arg(value_name = "LOG_DIR", required_unless_present = "bootstrap_server")]
+    pub(crate) directory: Option<PathBuf>,
 
     /// Transactional ids
     ///
     /// Invalid UTF-8 is decoded as Kafka decodes it. For an id in PrepareCommit or PrepareAbort, its data
     /// partitions in the given directories are checked for missing markers.
-    #[arg(value_name = "ID", required = true)]
-    pub ids: Vec<OsString>,
+    #[arg(value_name = "ID", required_unless_present_any = ["transactional_id", "bootstrap_server"])]
+    pub(crate) ids: Vec<OsString>,
 
     /// Another log directory of the cluster; may be repeated
     #[arg(long, value_name = "DIR")]
-    pub log_dir: Vec<PathBuf>,
+    pub(crate) log_dir: Vec<PathBuf>,
 
     /// Also show every record of the ids, oldest first
     ///
     /// Includes tombstones. Scans the loaded partitions once per id, and stops at a partition's first corrupt
     /// batch even with --lenient.
     #[arg(long)]
-    pub history: bool,
+    pub(crate) history: bool,
 
     /// Output format
     ///
     /// With --history, ndjson has one record of the log per line.
     #[arg(long, value_enum, default_value_t)]
-    pub format: Format,
+    pub(crate) format: Format,
 
-    #[command(flatten)]
-    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
-    pub load: LoadArgs,
-}
-
-/// Options that are not in [`DescribeArgs`].
-#[derive(Debug, Default, clap::Args)]
-pub(crate) struct DescribeFlags {
     /// The same as ID, as in kafka-transactions.sh
     #[arg(long, value_name = "ID")]
     transactional_id: Vec<OsString>,
@@ -93,30 +87,29 @@ pub(crate) struct DescribeFlags {
     cluster: ClusterFlags,
 
     #[command(flatten)]
-    query: QueryFlags,
+    age: AgeFlags,
+
+    #[command(flatten)]
+    pub(crate) load: LoadArgs,
 }
 
-/// Runs the command.
-///
-/// # Errors
-/// As [`LoadArgs::load`], or [`Failure::Output`].
-pub fn run(args: &DescribeArgs, console: &mut Console) -> Result<Status, Failure> {
-    run_with(args, &DescribeFlags::default(), console)
-}
-
-pub(crate) fn run_with(
-    args: &DescribeArgs,
-    flags: &DescribeFlags,
-    console: &mut Console,
-) -> Result<Status, Failure> {
-    let directories: Vec<PathBuf> = std::iter::once(&args.directory).chain(&args.log_dir).cloned().collect();
-    let ids = unique(&[&args.ids[..], &flags.transactional_id].concat());
-    if ids.is_empty() && flags.cluster.bootstrap_server.is_some() {
+pub(crate) fn run(args: &DescribeArgs, console: &mut Console) -> Result<Status, Failure> {
+    let mut ids = [&args.ids[..], &args.transactional_id].concat();
+    let mut directories = args.log_dir.clone();
+    match (args.directory.clone(), &args.cluster.bootstrap_server) {
+        // With a live cluster there is no directory, so the first positional argument is also an id.
+        (Some(first), Some(_)) => ids.insert(0, first.into()),
+        (Some(first), None) => directories.insert(0, first),
+        (None, _) => {}
+    }
+    let directories = resolve(&directories, Access::Records, console)?;
+    let ids = unique(&ids);
+    if ids.is_empty() && args.cluster.bootstrap_server.is_some() {
         return Err(Failure::Usage("name a transactional id; `redrive list` shows them".to_owned()));
     }
 
-    let mirror = TemporaryMirror::of(&flags.cluster, Scope::default(), console)?;
-    let loader = temporary_mirror::open(mirror.as_ref(), &directories, &args.load, &flags.query, console)?;
+    let mirror = TemporaryMirror::of(&args.cluster, Scope::default(), console)?;
+    let loader = temporary_mirror::open(mirror.as_ref(), &directories, &args.load, console)?;
     let load = locate::load(&loader, &args.load, &ids, console)?;
     let view = load.report(console);
     let ids: Vec<_> = ids.into_iter().flat_map(|id| locate::interpret(&load.loaded, id)).collect();
@@ -140,9 +133,9 @@ pub(crate) fn run_with(
         ids,
         markers: &markers,
         logs: if args.history || lacks_id { load.pin_logs()? } else { Vec::new() },
-        limits: flags.query.load.limit.limits(),
+        limits: args.load.limit.limits(),
         shows_history: args.history,
-        clock: loader.current_clock(flags.query.now, is_live)?,
+        clock: loader.current_clock(args.age.now, is_live)?,
         is_live,
         paint: console.paint_out,
         missing: Vec::new(),
@@ -459,7 +452,7 @@ impl<'a> Describe<'a> {
         self.write_named(out, "next producer id", or_none(fields.next_producer_id))?;
         self.write_named(out, "next producer epoch", or_none(fields.next_producer_epoch.into()))?;
 
-        let last_epoch = last_producer_epoch(&fields.unknown_tagged_fields);
+        let last_epoch = fields.last_producer_epoch;
         if let Some(epoch) = last_epoch {
             self.write_named(out, "last producer epoch", or_none(epoch.into()))?;
         }

@@ -5,84 +5,77 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use crate::decoders::DecoderKind;
-use crate::failure::Failure;
-use crate::input::paths::resolve_files;
 use crate::input::values::{LimitFlags, parse_size};
-use crate::output::console::Console;
 
 /// Options of `redrive dump`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct DumpArgs {
     /// Files to dump, separated by commas
     #[arg(long, value_name = "FILE,…")]
-    pub files: OsString,
+    pub(crate) files: Option<OsString>,
 
     /// Print record keys and values
     ///
     /// Implies --deep-iteration.
     #[arg(long)]
-    pub print_data_log: bool,
+    pub(crate) print_data_log: bool,
 
     /// Print every record, not only batches
     #[arg(long)]
-    pub deep_iteration: bool,
+    pub(crate) deep_iteration: bool,
 
     /// Decode __transaction_state records
     ///
     /// Implies --print-data-log.
     #[arg(long)]
-    pub transaction_log_decoder: bool,
+    pub(crate) transaction_log_decoder: bool,
 
     /// Decode __consumer_offsets records
     ///
     /// Implies --print-data-log.
     #[arg(long)]
-    pub offsets_decoder: bool,
+    pub(crate) offsets_decoder: bool,
 
     /// Check indexes against the log; print no entries
     #[arg(long)]
-    pub verify_index_only: bool,
+    pub(crate) verify_index_only: bool,
 
     /// Run only the broker's index sanity check
     #[arg(long)]
-    pub index_sanity_check: bool,
+    pub(crate) index_sanity_check: bool,
 
     /// Read only the first N bytes of each log
     #[arg(long, value_name = "N", default_value_t = i32::MAX, hide_default_value = true, value_parser = parse_bytes)]
-    pub max_bytes: i32,
+    pub(crate) max_bytes: i32,
 
     /// Print only the key and value of each record
     ///
     /// With --format kafka, control records become empty lines.
     #[arg(long)]
-    pub skip_record_metadata: bool,
+    pub(crate) skip_record_metadata: bool,
 
     /// Largest batch to read when checking an index
     #[arg(long, value_name = "N", default_value_t = 5 * 1024 * 1024, hide_short_help = true,
           value_parser = parse_bytes)]
-    pub max_message_size: i32,
+    pub(crate) max_message_size: i32,
 
     /// Not available: decoder classes are Java code
     #[arg(long, value_name = "CLASS", num_args = 0..=1, hide = true)]
-    pub value_decoder_class: Option<Option<String>>,
+    pub(crate) value_decoder_class: Option<Option<String>>,
 
     /// Not available: decoder classes are Java code
     #[arg(long, value_name = "CLASS", num_args = 0..=1, hide = true)]
-    pub key_decoder_class: Option<Option<String>>,
+    pub(crate) key_decoder_class: Option<Option<String>>,
 
     /// Output format
     #[arg(long, value_enum, default_value_t = DumpFormat::Text)]
-    pub format: DumpFormat,
-}
+    pub(crate) format: DumpFormat,
 
-/// Options that the binary adds to [`DumpArgs`].
-#[derive(Debug, Default, clap::Args)]
-pub(crate) struct DumpFlags {
     /// Files to dump, or directories for all their segments
     ///
     /// Also accepts comma-separated lists and server.properties.
     #[arg(value_name = "FILE", required_unless_present = "files")]
-    paths: Vec<PathBuf>,
+    pub(super) paths: Vec<PathBuf>,
 
     #[command(flatten)]
     pub(super) limit: LimitFlags,
@@ -91,16 +84,9 @@ pub(crate) struct DumpFlags {
     cluster_metadata_decoder: bool,
 }
 
-impl DumpFlags {
-    /// Replaces the positional arguments with the files that they stand for.
-    pub(crate) fn resolved(self, console: &mut Console) -> Result<Self, Failure> {
-        Ok(Self { paths: resolve_files(&self.paths, console)?, ..self })
-    }
-}
-
 /// Output format of `redrive dump`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum DumpFormat {
+pub(crate) enum DumpFormat {
     /// The exact output of Kafka 4.4's kafka-dump-log
     Kafka,
     /// One line per batch, record or entry
@@ -115,23 +101,22 @@ pub enum DumpFormat {
 impl DumpArgs {
     /// The comma-separated names in `--files`, including empty ones.
     fn names(&self) -> impl Iterator<Item = &[u8]> {
-        self.files.as_bytes().split(|&byte| byte == b',')
+        self.files.iter().flat_map(|list| list.as_bytes().split(|&byte| byte == b','))
     }
 
     /// Returns the files in order. As with Java's String.split, trailing empty names are dropped unless the whole list
     /// is empty.
-    pub(crate) fn paths<'a>(&'a self, flags: &'a DumpFlags) -> impl Iterator<Item = &'a Path> {
+    pub(super) fn paths(&self) -> impl Iterator<Item = &Path> {
         let last_named = self.names().enumerate().filter(|(_, name)| !name.is_empty()).last();
         let count = match last_named {
             Some((last, _)) => last + 1,
-            // An empty list gives one empty name, as in Java. With positional files, it only means that `--files` was
-            // omitted.
-            None if self.files.is_empty() && flags.paths.is_empty() => 1,
+            // An empty list gives one empty name, as in Java.
+            None if self.files.as_ref().is_some_and(|list| list.is_empty()) => 1,
             // A list of nothing but commas gives no name.
             None => 0,
         };
         let named = self.names().take(count).map(|name| Path::new(OsStr::from_bytes(name)));
-        named.chain(flags.paths.iter().map(PathBuf::as_path))
+        named.chain(self.paths.iter().map(PathBuf::as_path))
     }
 
     /// Returns the decoder. As in Kafka, the offsets decoder takes precedence.
@@ -164,17 +149,16 @@ impl DumpArgs {
     }
 
     /// Returns the usage error for an unsupported option or an empty file name.
-    pub(super) fn usage_error(&self, flags: &DumpFlags) -> Option<&'static str> {
-        let has_list = !self.files.is_empty() || flags.paths.is_empty();
+    pub(super) fn usage_error(&self) -> Option<&'static str> {
         if self.value_decoder_class.is_some() {
             Some("--value-decoder-class names a Java class, which redrive cannot run; use --print-data-log")
         } else if self.key_decoder_class.is_some() {
             Some("--key-decoder-class names a Java class, which redrive cannot run; use --print-data-log")
-        } else if flags.cluster_metadata_decoder {
+        } else if self.cluster_metadata_decoder {
             Some(
                 "redrive decodes only __transaction_state and __consumer_offsets; omit the decoder, or use kafka-dump-log",
             )
-        } else if !self.as_kafka() && has_list && self.names().any(<[u8]>::is_empty) {
+        } else if !self.as_kafka() && self.names().any(<[u8]>::is_empty) {
             Some("--files has an empty name in its list; remove the extra comma, or name a file")
         } else {
             None

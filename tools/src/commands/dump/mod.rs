@@ -29,7 +29,6 @@ mod own;
 mod run;
 mod snapshot;
 
-pub use args::{DumpArgs, DumpFormat};
-pub use run::{DumpStatus, run};
-
-pub(crate) use {args::DumpFlags, run::run_with};
+pub use args::DumpArgs;
+pub use run::dump_files;
+pub(crate) use run::run;

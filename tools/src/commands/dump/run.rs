@@ -2,11 +2,12 @@
 //! the exit status.
 
 use std::io::{self, BufWriter, Write};
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use redrive::batch::Limits;
 
-use super::args::{DumpArgs, DumpFlags, DumpFormat};
+use super::args::{DumpArgs, DumpFormat};
 use super::checkpoint::{self, CheckpointFile};
 use super::event::{Damage, DumpEvent, ScanError, Sink};
 use super::index;
@@ -15,32 +16,12 @@ use super::kafka::KafkaSink;
 use super::log;
 use super::own::OwnSink;
 use super::snapshot;
+use crate::failure::{Failure, Status};
+use crate::input::journal;
+use crate::input::paths::{resolve_files, unpack_advice};
+use crate::output::console::Console;
 use crate::output::text::sanitize;
-
-/// The outcome of a dump.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DumpStatus {
-    /// No errors. With `--format kafka`, this includes mismatches that kafka-dump-log only reports.
-    Clean,
-    /// A file is corrupt.
-    FoundWrong,
-    /// An option is invalid or unsupported.
-    Usage,
-    /// A file is unreadable or of an unknown type, or a batch exceeds the decompression limit.
-    Unreadable,
-}
-
-impl DumpStatus {
-    /// Exit status of the process.
-    pub fn code(self) -> u8 {
-        match self {
-            Self::Clean => 0,
-            Self::FoundWrong => 1,
-            Self::Usage => 2,
-            Self::Unreadable => 3,
-        }
-    }
-}
+use crate::process::signals::end_on_interrupt;
 
 /// A file's type, from its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,35 +63,43 @@ impl FileKind {
     }
 }
 
+pub(crate) fn run(mut args: DumpArgs, console: &mut Console) -> Result<Status, Failure> {
+    // Refuse an archive only if it is the sole file. In a list, the files of unknown types are reported and skipped.
+    let sole_file = args.files.as_ref().filter(|list| !list.as_bytes().contains(&b','));
+    if let Some(advice) = sole_file.and_then(|file| unpack_advice(Path::new(file))) {
+        return Err(advice);
+    }
+
+    end_on_interrupt()?;
+    args.paths = resolve_files(&args.paths, console)?;
+    let unapplied_status = journal::check_files(args.paths(), console);
+    match dump_files(&args, console.out_is_terminal, &mut *console.out, &mut *console.err) {
+        Ok(status) => console.finish(Ok(()), status.or(unapplied_status)),
+        Err(error) => console.finish(Err(error), unapplied_status),
+    }
+}
+
 /// Dumps files to `out`, with errors and warnings on `err`. Set `escape_control` if `out` is a terminal, to escape
 /// control characters in Kafka's format. The other formats always escape them.
 ///
+/// With `--format kafka`, a mismatch that kafka-dump-log only reports leaves the status fine.
+///
 /// # Errors
 /// Write errors only, including a closed pipe.
-pub fn run(
+pub fn dump_files(
     args: &DumpArgs,
     escape_control: bool,
     out: &mut dyn Write,
     err: &mut dyn Write,
-) -> io::Result<DumpStatus> {
-    run_with(args, &DumpFlags::default(), escape_control, out, err)
-}
-
-pub(crate) fn run_with(
-    args: &DumpArgs,
-    flags: &DumpFlags,
-    escape_control: bool,
-    out: &mut dyn Write,
-    err: &mut dyn Write,
-) -> io::Result<DumpStatus> {
-    if let Some(sentence) = args.usage_error(flags) {
+) -> io::Result<Status> {
+    if let Some(sentence) = args.usage_error() {
         writeln!(err, "{sentence}")?;
-        return Ok(DumpStatus::Usage);
+        return Ok(Status::BadUsage);
     }
     let mut out = BufWriter::with_capacity(1 << 16, out);
     let status = match args.format {
-        DumpFormat::Kafka => run_kafka(args, flags, escape_control, &mut out, err),
-        _ => run_own(args, flags, &mut out, err),
+        DumpFormat::Kafka => run_kafka(args, escape_control, &mut out, err),
+        _ => run_own(args, &mut out, err),
     }?;
     out.flush()?;
     Ok(status)
@@ -119,15 +108,14 @@ pub(crate) fn run_with(
 /// Dumps in Kafka's format, which stops at the first failure.
 fn run_kafka(
     args: &DumpArgs,
-    flags: &DumpFlags,
     escape_control: bool,
     out: &mut dyn Write,
     err: &mut dyn Write,
-) -> io::Result<DumpStatus> {
+) -> io::Result<Status> {
     let working_directory = std::env::current_dir().unwrap_or_default();
     let mut sink = KafkaSink::new(out, args, escape_control);
     let mut failure = None;
-    for path in args.paths(flags) {
+    for path in args.paths() {
         let name = path.to_string_lossy();
         let result = sink.begin(&name, &working_directory.join(path).to_string_lossy()).and_then(|()| {
             let kind = FileKind::of(&file_name(path));
@@ -135,7 +123,7 @@ fn run_kafka(
                 sink.unknown_file();
                 return Ok(());
             }
-            dump(kind, path, args, &flags.limit.limits(), &mut sink)
+            dump(kind, path, args, &args.limit.limits(), &mut sink)
         });
         match result {
             Ok(()) => {}
@@ -149,13 +137,11 @@ fn run_kafka(
 
     sink.finish(failure.is_some(), err)?;
     let (sentence, status) = match failure {
-        None => return Ok(DumpStatus::Clean),
-        Some((path, ScanError::Damaged(damage))) => (damage_sentence(&path, &damage), DumpStatus::FoundWrong),
-        Some((path, ScanError::Unsupported(batch))) => {
-            (damage_sentence(&path, &batch), DumpStatus::Unreadable)
-        }
+        None => return Ok(Status::Fine),
+        Some((path, ScanError::Damaged(damage))) => (damage_sentence(&path, &damage), Status::FoundWrong),
+        Some((path, ScanError::Unsupported(batch))) => (damage_sentence(&path, &batch), Status::Unreadable),
         Some((_, ScanError::Unreadable { path, source })) => {
-            (format!("cannot read {}: {source}", path.display()), DumpStatus::Unreadable)
+            (format!("cannot read {}: {source}", path.display()), Status::Unreadable)
         }
         Some((_, ScanError::Output(error))) => return Err(error),
     };
@@ -164,17 +150,12 @@ fn run_kafka(
 }
 
 /// Dumps in one of redrive's own formats, which continue with the next file after a failure.
-fn run_own(
-    args: &DumpArgs,
-    flags: &DumpFlags,
-    out: &mut dyn Write,
-    err: &mut dyn Write,
-) -> io::Result<DumpStatus> {
+fn run_own(args: &DumpArgs, out: &mut dyn Write, err: &mut dyn Write) -> io::Result<Status> {
     let mut sink = OwnSink::begin(out, err, args)?;
-    for path in args.paths(flags) {
+    for path in args.paths() {
         let kind = FileKind::of(&file_name(path));
         sink.begin_file(&path.to_string_lossy(), kind.name())?;
-        let damage = match dump(kind, path, args, &flags.limit.limits(), &mut sink) {
+        let damage = match dump(kind, path, args, &args.limit.limits(), &mut sink) {
             Ok(()) => None,
             Err(ScanError::Output(error)) => return Err(error),
             Err(ScanError::Damaged(damage)) => Some(damage),
@@ -198,11 +179,11 @@ fn run_own(
     let is_unreadable = sink.unreadable;
     let has_reported_problem = sink.finish()?;
     Ok(if is_unreadable {
-        DumpStatus::Unreadable
+        Status::Unreadable
     } else if has_reported_problem {
-        DumpStatus::FoundWrong
+        Status::FoundWrong
     } else {
-        DumpStatus::Clean
+        Status::Fine
     })
 }
 

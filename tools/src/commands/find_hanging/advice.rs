@@ -15,8 +15,7 @@ use redrive::types::{Offset, TopicPartition};
 use super::report::{FindingKind, TransactionFinding};
 use super::step::Step;
 use crate::cluster::{Client, ClusterFlags};
-use crate::output::console::shell_word;
-use crate::output::shell::CommandLine;
+use crate::output::shell::{CommandLine, shell_word};
 use crate::output::text::{counted, cut};
 
 /// The precondition and effect of Kafka's abort command.

@@ -6,46 +6,54 @@ use std::path::PathBuf;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::TopicPartition;
 
+use crate::cluster::{ClusterFlags, conflicts_with_files};
 use crate::input::load::Format;
-use crate::input::values::parse_millis;
+use crate::input::values::{LimitFlags, parse_millis, parse_partition_number, parse_time};
 
 /// Options of `redrive find-hanging`.
 #[derive(Clone, Debug, clap::Args)]
-pub struct FindHangingArgs {
+#[command(mut_args(conflicts_with_files(&["directories", "threads", "max_decompressed_message_bytes"])))]
+pub(crate) struct FindHangingArgs {
     /// Log directories of all brokers of the cluster
     ///
     /// Of several replicas, the one with the highest leader epoch and then the longest log is used.
-    #[arg(value_name = "LOG_DIR", required = true)]
-    pub directories: Vec<PathBuf>,
+    #[arg(value_name = "LOG_DIR", required_unless_present = "bootstrap_server")]
+    pub(crate) directories: Vec<PathBuf>,
 
     /// Check only this topic
     #[arg(long, value_name = "NAME")]
-    pub topic: Option<String>,
+    pub(crate) topic: Option<String>,
 
     /// Check only these partitions, such as 0,2-4
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
-    pub partition: Vec<i32>,
+    #[arg(long, value_name = "N", value_parser = parse_partition_number)]
+    pub(crate) partition: Vec<i32>,
 
     /// The brokers' transaction.max.timeout.ms
     ///
     /// In ms, or with a unit (15m); note that kafka-transactions.sh takes minutes. A transaction is late five
     /// minutes after its own timeout. This limit applies if that is unknown, or if only its markers are missing.
     #[arg(long, value_name = "MS", default_value = "900000", value_parser = parse_millis)]
-    pub max_transaction_timeout: i64,
+    pub(crate) max_transaction_timeout: i64,
 
     /// Compute ages at this time (ISO date or Unix ms)
     ///
     /// Defaults to the current time for a live cluster or a running broker, otherwise to the last write to the transaction log.
-    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(i64).range(0..))]
-    pub now: Option<i64>,
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub(crate) now: Option<i64>,
 
     /// Number of threads [default: available cores]
     #[arg(long, value_name = "N")]
-    pub threads: Option<NonZero<usize>>,
+    pub(crate) threads: Option<NonZero<usize>>,
 
     /// Output format
     #[arg(long, value_enum, default_value_t)]
-    pub format: Format,
+    pub(crate) format: Format,
+
+    #[command(flatten)]
+    pub(crate) cluster: ClusterFlags,
+
+    #[command(flatten)]
+    pub(crate) limit: LimitFlags,
 }
 
 impl FindHangingArgs {

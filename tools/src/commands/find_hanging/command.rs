@@ -17,7 +17,6 @@ use super::report::{
     coordinated_reason, reason, state_of,
 };
 use super::{json, live, text};
-use crate::cluster::ClusterFlags;
 use crate::commands::facts::Deadline;
 use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
@@ -26,7 +25,6 @@ use crate::input::coverage::{Evidence, missing_partitions};
 use crate::input::journal::has_unapplied_records;
 use crate::input::load::{Format, warn_about_running_broker};
 use crate::input::manifest::{Manifest, read_user_topic_manifests};
-use crate::input::values::LimitFlags;
 use crate::output::console::{Console, Style};
 use crate::output::json::ErrorJson;
 use crate::output::text::{counted, now_ms};
@@ -35,30 +33,12 @@ use crate::process::memory;
 use crate::process::signals::end_on_interrupt;
 use crate::progress::Bar;
 
-/// Options that are not in [`FindHangingArgs`].
-#[derive(Debug, Default, clap::Args)]
-pub(crate) struct FindHangingFlags {
-    #[command(flatten)]
-    cluster: ClusterFlags,
-
-    #[command(flatten)]
-    limit: LimitFlags,
-}
-
 /// Runs the command.
 ///
 /// # Errors
 /// [`Failure::Engine`] if the inputs are not log directories of one cluster; [`Failure::Input`] if no data partition is
 /// selected; [`Failure::Output`]. Unreadable partitions are reported in the status.
-pub fn run(args: &FindHangingArgs, console: &mut Console) -> Result<Status, Failure> {
-    run_with(args, &FindHangingFlags::default(), console)
-}
-
-pub(crate) fn run_with(
-    args: &FindHangingArgs,
-    flags: &FindHangingFlags,
-    console: &mut Console,
-) -> Result<Status, Failure> {
+pub(crate) fn run(args: &FindHangingArgs, console: &mut Console) -> Result<Status, Failure> {
     end_on_interrupt()?;
     if let ms @ 1..1000 = args.max_transaction_timeout {
         let warning = format!(
@@ -67,9 +47,9 @@ pub(crate) fn run_with(
         console.say(Style::Warning, warning);
     }
 
-    let report = match flags.cluster.bootstrap_server {
-        Some(_) => live::check(args, &flags.cluster, console)?,
-        None => check_directories(args, &flags.limit, console)?,
+    let report = match args.cluster.bootstrap_server {
+        Some(_) => live::check(args, console)?,
+        None => check_directories(args, console)?,
     };
     let wrap = console.wrap();
     let written = match args.format {
@@ -80,11 +60,7 @@ pub(crate) fn run_with(
     console.finish(written, report.status())
 }
 
-fn check_directories(
-    args: &FindHangingArgs,
-    flags: &LimitFlags,
-    console: &mut Console,
-) -> Result<HangingReport, Failure> {
+fn check_directories(args: &FindHangingArgs, console: &mut Console) -> Result<HangingReport, Failure> {
     let inspector = Inspector::open(Arc::new(FileSystem), &args.directories)?;
     let dirs = &inspector.directories().to_vec();
     if dirs.iter().any(mirrors_named_topics) {
@@ -99,7 +75,7 @@ fn check_directories(
     let bar = Bar::new("find-hanging", console.shows_progress);
     let mut open = inspector
         .threads(threads_or_cores(args.threads))
-        .limits(flags.limits())
+        .limits(args.limit.limits())
         .progress(move |done, total| bar.partitions(done, total))
         .open_transactions(select)?;
     memory::restart_if_cause_of(open.refused.iter().map(|(_, error)| error));

@@ -15,9 +15,8 @@ mod step;
 mod text;
 
 pub(crate) use advice::{Connection, advice, commit_warning};
-pub use args::FindHangingArgs;
-pub use command::run;
-pub(crate) use command::{FindHangingFlags, nothing_checked, run_with, withhold_verdicts};
+pub(crate) use args::FindHangingArgs;
+pub(crate) use command::{nothing_checked, run, withhold_verdicts};
 pub(crate) use live::log_ranges;
 pub(crate) use report::{reason, shown_id, state_of};
 pub(crate) use step::Step;

@@ -30,54 +30,46 @@ const HINT_ID_CHARS_MAX: usize = 200;
 /// The filters. An id is listed if it passes all of them.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Filters")]
-pub struct Filters {
+pub(crate) struct Filters {
     /// Only these states, such as Ongoing,PrepareCommit
     #[arg(long, value_name = "STATE", value_parser = parse_state, value_delimiter = ',')]
-    pub state: Vec<TransactionState>,
-
-    /// Only ids that fully match this regular expression, in the syntax of the regex-lite crate
-    #[arg(long, value_name = "REGEX", value_parser = parse_pattern)]
-    pub id_pattern: Option<Regex>,
+    pub(crate) state: Vec<TransactionState>,
 
     /// Only ids that currently have one of these producer ids
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_delimiter = ',')]
-    pub producer_id: Vec<i64>,
+    pub(crate) producer_id: Vec<i64>,
 
     /// Only transactions on these partitions, such as orders-0,3
     #[arg(long, value_name = "T-N", value_parser = parse_topic_partition)]
-    pub topic_partition: Vec<(String, i32)>,
+    pub(crate) topic_partition: Vec<(String, i32)>,
 
     /// Only ids whose AGE exceeds this, such as 90s or 1d12h
     ///
     /// With this filter, --now defaults to the current time, even for a stopped broker.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    pub older_than: Option<Duration>,
+    pub(crate) older_than: Option<Duration>,
 
     /// List at most N ids
     #[arg(long, value_name = "N", value_parser = parse_count::<usize>)]
-    pub limit: Option<usize>,
-}
+    pub(crate) limit: Option<usize>,
 
-/// Filters that are not in [`Filters`].
-#[derive(Debug, Default, clap::Args)]
-pub(super) struct FilterFlags {
     /// Only ids that fully match this regular expression
     ///
     /// The syntax is RE2/J, as in Kafka. Also accepted as --transactional-id-pattern.
-    #[arg(long = "id-pattern", alias = "transactional-id-pattern", value_name = "REGEX", value_parser = Pattern::parse)]
-    #[arg(help_heading = "Filters")]
-    pattern: Option<Pattern>,
+    #[arg(long, alias = "transactional-id-pattern", value_name = "REGEX", value_parser = Pattern::parse)]
+    #[arg(display_order = 800)]
+    id_pattern: Option<Pattern>,
 
     /// --older-than in milliseconds, as in kafka-transactions.sh
     #[arg(long, value_name = "MS", value_parser = parse_millis, conflicts_with = "older_than")]
-    #[arg(help_heading = "Filters", hide_short_help = true)]
+    #[arg(display_order = 801, hide_short_help = true)]
     duration_filter: Option<i64>,
 }
 
-impl FilterFlags {
+impl Filters {
     /// The value of `--older-than` or `--duration-filter`.
-    pub(super) fn min_age(&self, filters: &Filters) -> Option<Duration> {
-        filters.older_than.or(self.duration_filter.map(|ms| Duration::from_millis(ms.unsigned_abs())))
+    pub(super) fn min_age(&self) -> Option<Duration> {
+        self.older_than.or(self.duration_filter.map(|ms| Duration::from_millis(ms.unsigned_abs())))
     }
 }
 
@@ -128,7 +120,7 @@ pub(super) struct Selection<'a> {
     /// The map knows each id's state, so it applies this filter itself, before it reads any record.
     pub(super) states: &'a [TransactionState],
     pub(super) older_than: Option<Duration>,
-    patterns: Vec<Pattern>,
+    pattern: Option<&'a Pattern>,
     producer_ids: &'a [i64],
     partitions: Vec<(String, i32)>,
     now_ms: i64,
@@ -139,21 +131,14 @@ pub(super) struct Selection<'a> {
 impl<'a> Selection<'a> {
     pub(super) fn new(
         filters: &'a Filters,
-        flags: &FilterFlags,
         load: &Load,
         now_ms: i64,
         console: &mut Console,
     ) -> Result<Self, Failure> {
         Ok(Self {
             states: if filters.state.is_empty() { &TransactionState::ALL } else { &filters.state },
-            older_than: flags.min_age(filters),
-            patterns: filters
-                .id_pattern
-                .iter()
-                .cloned()
-                .map(Pattern::Lite)
-                .chain(flags.pattern.clone())
-                .collect(),
+            older_than: filters.min_age(),
+            pattern: filters.id_pattern.as_ref(),
             producer_ids: &filters.producer_id,
             partitions: expand_ranges(&filters.topic_partition, load, console)?,
             now_ms,
@@ -165,7 +150,7 @@ impl<'a> Selection<'a> {
     pub(super) fn keeps(&self, entry: EntryRef<'_>) -> bool {
         let needs_value =
             self.older_than.is_some() || !self.producer_ids.is_empty() || !self.partitions.is_empty();
-        self.patterns.iter().all(|pattern| pattern.is_match(&entry.id()))
+        self.pattern.is_none_or(|pattern| pattern.is_match(&entry.id()))
             && (!needs_value || entry.view().is_ok_and(|view| self.keeps_value(entry, &view)))
     }
 

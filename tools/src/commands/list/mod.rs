@@ -11,71 +11,52 @@ mod topics;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
-pub use self::filters::Filters;
-use self::filters::{FilterFlags, Selection};
-use crate::cluster::ClusterFlags;
+use self::filters::{Filters, Selection};
+use crate::cluster::{ClusterFlags, conflicts_with_files};
 use crate::commands::markers::{Markers, MarkersArgs};
 use crate::commands::mirror::Scope;
 use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::{Reason, TopicPartitions};
-use crate::input::load::{Format, LoadArgs, QueryFlags};
+use crate::input::load::{AgeFlags, Format, LoadArgs};
 use crate::output::console::{Console, Style};
 use crate::output::text::{count, counted};
 
 /// Options of `redrive list`.
 #[derive(Clone, Debug, clap::Args)]
-pub struct ListArgs {
+#[command(mut_args(conflicts_with_files(&["directories", "markers", "topic", "checkpoint"])))]
+pub(crate) struct ListArgs {
     /// Log directories, partitions or server.properties
-    #[arg(value_name = "LOG_DIR", required = true)]
-    pub directories: Vec<PathBuf>,
+    #[arg(value_name = "LOG_DIR", required_unless_present = "bootstrap_server")]
+    pub(crate) directories: Vec<PathBuf>,
 
     /// Output format
     ///
     /// In JSON, ids and topics that are not UTF-8 contain U+FFFD, and their stored bytes are added as
     /// transactionalIdBase64 and topicBase64.
     #[arg(long, value_enum, default_value_t)]
-    pub format: Format,
+    pub(crate) format: Format,
 
-    #[command(flatten)]
-    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
-    pub filters: Filters,
-
-    #[command(flatten)]
-    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
-    pub markers: MarkersArgs,
-
-    #[command(flatten)]
-    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
-    pub load: LoadArgs,
-}
-
-/// Options that are not in [`ListArgs`].
-#[derive(Debug, Default, clap::Args)]
-pub(crate) struct ListFlags {
     #[command(flatten)]
     cluster: ClusterFlags,
 
     #[command(flatten)]
-    filters: FilterFlags,
+    age: AgeFlags,
 
     #[command(flatten)]
-    query: QueryFlags,
+    pub(crate) filters: Filters,
+
+    #[command(flatten)]
+    pub(crate) markers: MarkersArgs,
+
+    #[command(flatten)]
+    pub(crate) load: LoadArgs,
 }
 
-/// Runs the command.
-///
-/// # Errors
-/// As [`LoadArgs::load`], or [`Failure::Output`].
-pub fn run(args: &ListArgs, console: &mut Console) -> Result<Status, Failure> {
-    run_with(args, &ListFlags::default(), console)
-}
-
-pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console) -> Result<Status, Failure> {
-    let mirror = TemporaryMirror::of(&flags.cluster, Scope::default(), console)?;
-    let loader =
-        temporary_mirror::open(mirror.as_ref(), &args.directories, &args.load, &flags.query, console)?;
+pub(crate) fn run(args: &ListArgs, console: &mut Console) -> Result<Status, Failure> {
+    let mirror = TemporaryMirror::of(&args.cluster, Scope::default(), console)?;
+    let loader = temporary_mirror::open(mirror.as_ref(), &args.directories, &args.load, console)?;
     let counts_live_bytes = false;
     let load = loader.run(counts_live_bytes, console)?;
     let mut view = load.report(console);
@@ -91,9 +72,9 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
 
     // With an age filter, ages count up to the current time, as in Kafka, and not to the log's last write. The user is
     // asking what is overdue today, which includes the time for which the broker has been down.
-    let uses_wall_clock = mirror.is_some() || flags.filters.min_age(&args.filters).is_some();
-    let clock = loader.current_clock(flags.query.now, uses_wall_clock)?;
-    let selection = Selection::new(&args.filters, &flags.filters, &load, clock.now_ms, console)?;
+    let uses_wall_clock = mirror.is_some() || args.filters.min_age().is_some();
+    let clock = loader.current_clock(args.age.now, uses_wall_clock)?;
+    let selection = Selection::new(&args.filters, &load, clock.now_ms, console)?;
     let markers = match args.markers.markers {
         true => Markers::find(
             &load,

@@ -20,13 +20,13 @@ use crate::progress::Bar;
 
 /// The `--markers` option.
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub struct MarkersArgs {
+pub(crate) struct MarkersArgs {
     /// Show the markers that prepared transactions wait for
     ///
     /// Covers ids in PrepareCommit or PrepareAbort. Opens only their partitions in LOG_DIR, and reads each
     /// from its latest producer snapshot, or from the recovery point after a crash.
     #[arg(long)]
-    pub markers: bool,
+    pub(crate) markers: bool,
 }
 
 /// A record of the transaction log, as its partition and offset.
@@ -34,7 +34,7 @@ type Record = (i32, i64);
 
 /// The markers that transactions in PrepareCommit and PrepareAbort wait for.
 #[derive(Debug, Default)]
-pub struct Markers {
+pub(crate) struct Markers {
     /// The markers of each id, by the id's newest record.
     by_record: HashMap<Record, Vec<Marker>>,
     /// Whether a marker that looks missing may be [unapplied](journal).
@@ -46,8 +46,8 @@ impl Markers {
     ///
     /// # Errors
     /// [`Failure::Engine`] if the transaction log or a directory has become unreadable, or on Ctrl-C. For
-    /// unreadable data partitions, see [`tell_unreadable`](Self::tell_unreadable).
-    pub fn find(
+    /// unreadable data partitions, see [`Self::report_unreadable`].
+    pub(crate) fn find(
         load: &Load,
         is_wanted: impl Fn(&TransactionEntry) -> bool,
         console: &mut Console,
@@ -93,24 +93,14 @@ impl Markers {
         Ok(Self { by_record: records.into_iter().zip(markers).collect(), may_be_unapplied })
     }
 
-    /// The former name of [`Self::find`].
-    #[doc(hidden)]
-    pub fn look(
-        load: &Load,
-        is_wanted: impl Fn(&TransactionEntry) -> bool,
-        console: &mut Console,
-    ) -> Result<Self, Failure> {
-        Self::find(load, is_wanted, console)
-    }
-
     /// The markers of the id whose latest record is at this partition and offset; `None` if the id is not
     /// prepared or was not selected.
-    pub fn of(&self, partition: i32, offset: i64) -> Option<&[Marker]> {
+    pub(crate) fn of(&self, partition: i32, offset: i64) -> Option<&[Marker]> {
         self.by_record.get(&(partition, offset)).map(|markers| &markers[..])
     }
 
     /// Marker counts for each partition of a prepared transaction, sorted by partition.
-    pub fn by_partition(&self) -> Vec<PartitionMarkers<'_>> {
+    pub(crate) fn by_partition(&self) -> Vec<PartitionMarkers<'_>> {
         count_by_partition(self.all())
     }
 
@@ -119,12 +109,7 @@ impl Markers {
         self.by_record.values().flatten()
     }
 
-    /// Prints an error for each unreadable partition, and returns whether there was one.
-    pub fn tell_unreadable(&self, console: &mut Console) -> bool {
-        self.report_unreadable(console) != Status::Fine
-    }
-
-    /// Like [`Self::tell_unreadable`], and returns the exit status.
+    /// Prints an error for each unreadable partition, and returns the exit status.
     pub(crate) fn report_unreadable(&self, console: &mut Console) -> Status {
         let unreadable = self.all().filter_map(|marker| match &marker.found {
             MarkerState::Unreadable { reason, is_data_error, .. } => {

@@ -7,6 +7,6 @@
 
 mod lookup;
 
-pub use lookup::{Markers, MarkersArgs};
+pub(crate) use lookup::{Markers, MarkersArgs};
 
-pub use crate::output::markers::{Marker, MarkerCounts, MarkerJson, PartitionMarkers, summary};
+pub(crate) use crate::output::markers::{Marker, MarkerCounts, MarkerJson, PartitionMarkers, summary};

@@ -26,7 +26,7 @@ use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Configs, Leader, N
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::manifest::read_manifests;
-use crate::input::values::parse_size;
+use crate::input::values::{parse_millis, parse_size};
 use crate::output::console::{Console, Style};
 use crate::output::text::now_ms;
 use crate::process::memory::cap_threads;
@@ -46,7 +46,7 @@ pub(super) struct CopyFlags {
     max_rate: Option<NonZero<u64>>,
 
     /// The topic's lowest delete.retention.ms since the last run [default: the cluster's, or 1 day without DESCRIBE_CONFIGS]
-    #[arg(long, value_name = "MS", hide_short_help = true)]
+    #[arg(long, value_name = "MS", value_parser = parse_millis, hide_short_help = true)]
     delete_retention_ms: Option<i64>,
 }
 

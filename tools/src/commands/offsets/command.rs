@@ -21,16 +21,16 @@ use super::rows::{self, AsOf, Format, PrintedCommits, Selected, Source};
 use super::selection::{NAME_CHARS_MAX, Selection};
 use super::topic_ids::TopicCheck;
 use super::{export, history, missing};
-use crate::cluster::ClusterFlags;
+use crate::cluster::{ClusterFlags, conflicts_with_files};
 use crate::commands::facts::LostStart;
 use crate::commands::mirror::{self, Scope};
 use crate::commands::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::{Coverage, Reason, TopicPartitions};
-use crate::input::load::{IdentityArg, LoadArgs, Loader, QueryFlags, warn_about_load};
+use crate::input::load::{IdentityArg, LoadArgs, Loader, warn_about_load};
 use crate::input::paths::{Access, resolve};
-use crate::input::values::parse_duration;
+use crate::input::values::{parse_duration, parse_time};
 use crate::input::view::LoadView;
 use crate::output::console::{Console, Style};
 use crate::output::text::{counted, cut, is_hostile, now_ms, utc};
@@ -39,11 +39,14 @@ use crate::parallel::parallel_map;
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("topic", |arg| arg.long("log-topic").default_value(CONSUMER_OFFSETS_TOPIC).hide(true)))]
 #[command(mut_arg("partition", |arg| arg.help("Load only these partitions of __consumer_offsets, such as 4 or 0-2,7")))]
-#[command(mut_arg("now", |arg| arg.requires("idle").help("Count --idle from this time instead of the current one").long_help(None)))]
+#[command(mut_args(conflicts_with_files(&["directories", "topic", "partition"])))]
+// The options for experts follow `--now`.
+#[command(mut_arg("cpu", |arg| arg.display_order(800)))]
+#[command(mut_arg("max_decompressed_message_bytes", |arg| arg.display_order(801)))]
 #[command(mut_arg("identity", |arg| arg.hide(true)), mut_arg("checkpoint", |arg| arg.hide(true)))]
 pub(crate) struct OffsetsArgs {
     /// Log directories, partitions or server.properties
-    #[arg(value_name = "LOG_DIR")]
+    #[arg(value_name = "LOG_DIR", required_unless_present = "bootstrap_server")]
     directories: Vec<PathBuf>,
 
     #[command(flatten)]
@@ -99,8 +102,9 @@ pub(crate) struct OffsetsArgs {
     #[command(flatten)]
     load: LoadArgs,
 
-    #[command(flatten)]
-    query: QueryFlags,
+    /// Count --idle from this time instead of the current one
+    #[arg(long, value_name = "TIME", value_parser = parse_time, requires = "idle")]
+    now: Option<i64>,
 }
 
 /// The Unix time in ms of a group's last commit or rebalance. Returns `None` if the group has members, has an open
@@ -118,7 +122,7 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
     if args.format == Format::Csv && (args.pending || args.list_groups || args.history) {
         return Err(Failure::Usage("--format csv is only for committed offsets; use ndjson".to_owned()));
     }
-    if args.load.identity != IdentityArg::Exact || args.query.load.checkpoint != Checkpoints::Off {
+    if args.load.identity != IdentityArg::Exact || args.load.checkpoint != Checkpoints::Off {
         return Err(Failure::Usage(
             "--identity and --checkpoint are only for the transaction log".to_owned(),
         ));
@@ -347,7 +351,7 @@ fn open<'a>(
     directories: &[PathBuf],
     console: &mut Console,
 ) -> Result<Loader<'a>, Failure> {
-    let mut loader = temporary_mirror::open(mirror, directories, &args.load, &args.query, console)?;
+    let mut loader = temporary_mirror::open(mirror, directories, &args.load, console)?;
     let leaders = mirror.and_then(|mirror| mirror::leaders(&mirror.path, Coordinator::Group));
     if let Some(count) = leaders.and_then(|leaders| NonZero::new(leaders.len() as u32))
         && !args.groups.is_empty()
@@ -426,7 +430,7 @@ impl OffsetsArgs {
     fn apply_filters(&self, groups: &mut Vec<Selected>) -> Vec<String> {
         if let Some(idle) = self.idle {
             let idle_ms = idle.as_millis().try_into().unwrap_or(i64::MAX);
-            let limit_ms = self.query.now.or(self.as_of).unwrap_or_else(now_ms).saturating_sub(idle_ms);
+            let limit_ms = self.now.or(self.as_of).unwrap_or_else(now_ms).saturating_sub(idle_ms);
             groups.retain(|selected| idle_since(&selected.group).is_some_and(|ms| ms <= limit_ms));
         }
         let mut unseen: BTreeSet<_> = self.topics.iter().cold_collect();

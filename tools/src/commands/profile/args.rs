@@ -8,24 +8,27 @@ use clap::parser::ValueSource;
 use super::explanation::broker_log::is_broker_log;
 use crate::cluster::ClusterFlags;
 use crate::commands::facts::LossFlags;
+use crate::failure::Failure;
 use crate::input::coordinator::Coordinators;
-use crate::input::load::{Format, LoadArgs, LoadFlags};
+use crate::input::load::{Format, LoadArgs};
+use crate::input::paths::{Access, resolve};
 use crate::input::values::{parse_duration, parse_size, parse_time};
 use crate::load_model::Loader;
+use crate::output::console::Console;
 
 /// Options of `redrive profile`.
 #[derive(Clone, Debug, clap::Args)]
-pub struct ProfileArgs {
+pub(crate) struct ProfileArgs {
     /// Log directories, partitions, server.properties or server.log
-    #[arg(value_name = "LOG_DIR", required = true)]
-    pub directories: Vec<PathBuf>,
+    #[arg(value_name = "LOG_DIR", required_unless_present_any = ["broker_log", "bootstrap_server"])]
+    pub(crate) directories: Vec<PathBuf>,
 
     /// Write report.html, profile.json and load.hlog here
     ///
     /// The directory is created if its parent exists. It must be outside any log directory and must not contain
     /// these files.
     #[arg(long, value_name = "DIR")]
-    pub out: Option<PathBuf>,
+    pub(crate) out: Option<PathBuf>,
 
     /// Repetitions of each kind of load
     ///
@@ -33,30 +36,22 @@ pub struct ProfileArgs {
     /// a cold cache. Medians are reported. Without this option, the default screen repeats no load, and the
     /// other outputs give a log over 256 MB one repetition and no single-threaded load.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(0..=1000))]
-    pub runs: u32,
+    pub(crate) runs: u32,
 
     /// Also measure loads from a cold page cache
     ///
     /// Evicts the segments from the page cache, which affects other programs that read them. Refused under a
     /// running broker.
     #[arg(long)]
-    pub cold: bool,
+    pub(crate) cold: bool,
 
     /// Output format
     ///
     /// json is the content of profile.json. ndjson has one partition per line, or with only --broker-log one
     /// window.
     #[arg(long, value_enum, default_value_t)]
-    pub format: Format,
+    pub(crate) format: Format,
 
-    #[command(flatten)]
-    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
-    pub load: LoadArgs,
-}
-
-/// Options that are not in [`ProfileArgs`].
-#[derive(Clone, Debug, Default, clap::Args)]
-pub(crate) struct ProfileFlags {
     #[command(flatten)]
     pub(super) cluster: ClusterFlags,
 
@@ -120,23 +115,30 @@ pub(crate) struct ProfileFlags {
     #[command(flatten)]
     pub(super) losses: LossFlags,
 
-    #[command(flatten)]
-    pub(super) load: LoadFlags,
-
     /// Whether `--runs` was omitted.
     #[arg(skip)]
     pub(super) has_default_runs: bool,
+
+    #[command(flatten)]
+    pub(crate) load: LoadArgs,
 }
 
-impl ProfileFlags {
-    /// Takes the broker logs that were given without `--broker-log`.
-    pub(crate) fn take_broker_logs(&mut self, arguments: &mut Vec<PathBuf>) {
-        self.broker_log.extend(arguments.extract_if(.., |path| is_broker_log(path)));
-    }
-
-    /// Records which options of [`ProfileArgs`] were omitted.
-    pub(crate) fn with_defaults(self, matches: &clap::ArgMatches) -> Self {
-        Self { has_default_runs: matches.value_source("runs") == Some(ValueSource::DefaultValue), ..self }
+impl ProfileArgs {
+    /// Sorts the paths into broker logs and log directories, and notes whether `--runs` was omitted.
+    pub(crate) fn resolve(
+        &mut self,
+        matches: &clap::ArgMatches,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        self.has_default_runs = matches.value_source("runs") == Some(ValueSource::DefaultValue);
+        self.broker_log.extend(self.directories.extract_if(.., |path| is_broker_log(path)));
+        if !self.directories.is_empty() && self.cluster.bootstrap_server.is_some() {
+            return Err(Failure::Usage(
+                "LOG_DIR cannot be used with --bootstrap-server; omit one".to_owned(),
+            ));
+        }
+        self.directories = resolve(&self.directories, Access::Partitions, console)?;
+        Ok(())
     }
 }
 

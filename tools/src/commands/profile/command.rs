@@ -9,7 +9,7 @@
 use std::cell::{Cell, OnceCell};
 use std::path::PathBuf;
 
-use super::args::{ProfileArgs, ProfileFlags};
+use super::args::ProfileArgs;
 use super::explanation::broker_log::{self, BrokerLog, Fault};
 use super::explanation::logged_load::LoggedLoad;
 use super::measure::{self, Input};
@@ -44,7 +44,6 @@ const COPY_WARNING: &str =
 /// One run of the command, once its options are checked and its broker logs are read.
 struct Profiler<'a> {
     args: &'a ProfileArgs,
-    flags: &'a ProfileFlags,
     /// The coordinators that the user has named. `None` stands for all that the input has.
     selected: Option<&'static [Coordinator]>,
     /// What the broker logs say about each coordinator.
@@ -57,21 +56,9 @@ struct Profiler<'a> {
     running_brokers: Vec<Option<i32>>,
 }
 
-/// Runs the command.
-///
-/// # Errors
-/// As [`LoadArgs::load`](crate::load::LoadArgs::load), or an unusable output directory.
-pub fn run(args: &ProfileArgs, console: &mut Console) -> Result<Status, Failure> {
-    run_with(args, &ProfileFlags::default(), console)
-}
-
-pub(crate) fn run_with(
-    args: &ProfileArgs,
-    flags: &ProfileFlags,
-    console: &mut Console,
-) -> Result<Status, Failure> {
-    let selected = selection(args, flags)?;
-    if let Some(path) = &flags.metrics_file {
+pub(crate) fn run(args: &ProfileArgs, console: &mut Console) -> Result<Status, Failure> {
+    let selected = selection(args)?;
+    if let Some(path) = &args.metrics_file {
         // An input may be a volume that has the metrics beside its log directories.
         check_outside_logs(path, &[])?;
     }
@@ -79,25 +66,24 @@ pub(crate) fn run_with(
         Some(dir) => Some(Out::prepare(dir, &args.directories)?),
         None => None,
     };
-    let logs = broker_log::read(&flags.broker_log)?;
+    let logs = broker_log::read(&args.broker_log)?;
     // A profile names the faults itself. They must not be lost if there is none, as for a log without loads.
     let faults = logs[0].faults.sentences();
-    profile(args, flags, selected, logs, out, console)
+    profile(args, selected, logs, out, console)
         .inspect_err(|_| faults.iter().for_each(|fault| console.say(Style::Warning, fault)))
 }
 
 /// Profiles the input, once the options are checked and the broker logs are read.
 fn profile(
     args: &ProfileArgs,
-    flags: &ProfileFlags,
     selected: Option<&'static [Coordinator]>,
     mut logs: ByCoordinator<BrokerLog>,
     out: Option<Out>,
     console: &mut Console,
 ) -> Result<Status, Failure> {
-    let is_live = flags.cluster.bootstrap_server.is_some();
-    let has_only_broker_logs = !is_live && args.directories.is_empty() && !flags.broker_log.is_empty();
-    if flags.metrics_file.is_some() && has_only_broker_logs {
+    let is_live = args.cluster.bootstrap_server.is_some();
+    let has_only_broker_logs = !is_live && args.directories.is_empty() && !args.broker_log.is_empty();
+    if args.metrics_file.is_some() && has_only_broker_logs {
         return Err(Failure::Usage("--metrics-file needs a log directory or --bootstrap-server".to_owned()));
     }
 
@@ -108,18 +94,17 @@ fn profile(
         groups.coverage.answer_for(&transactions.coverage);
     }
 
-    let asks_for_runs = !flags.has_default_runs && args.runs > 0;
-    let shows_details = flags.details || args.cold || asks_for_runs;
+    let asks_for_runs = !args.has_default_runs && args.runs > 0;
+    let shows_details = args.details || args.cold || asks_for_runs;
     // A run is a repeated load that only measures redrive's load time. The default screen does not show that time, so
     // the runs are skipped if that screen is the only output.
     let shows_runs = shows_details || args.format != Format::Text || out.is_some();
     let args = &ProfileArgs { runs: if shows_runs { args.runs } else { 0 }, ..args.clone() };
     let mut profiler = Profiler {
         args,
-        flags,
         selected,
         logs,
-        read_ms: flags.now.unwrap_or_else(now_ms),
+        read_ms: args.now.unwrap_or_else(now_ms),
         logged_loads: Default::default(),
         running_brokers: measure::running_brokers(&args.directories),
     };
@@ -145,8 +130,8 @@ fn profile(
         Ok(profile) => profile,
         Err(failure) => return Err(cut_export.unwrap_or(failure)),
     };
-    if let Some(path) = &flags.metrics_file {
-        metrics::save(path, &profile, flags.max_window)?;
+    if let Some(path) = &args.metrics_file {
+        metrics::save(path, &profile, args.max_window)?;
     }
     let status = print(&profile, out, args.format, shows_details, console)?;
     cut_export.map_or(Ok(status), Err)
@@ -203,7 +188,7 @@ impl Profiler<'_> {
             logged.messages().iter().for_each(|message| console.say(Style::Bad, message));
         }
 
-        let client = self.flags.cluster.client(console)?;
+        let client = self.args.cluster.client(console)?;
         let scope = Scope {
             topics: &[],
             coordinators: self.selected.unwrap_or_default(),
@@ -285,7 +270,6 @@ impl Profiler<'_> {
             directories,
             client,
             args: self.args,
-            flags: self.flags,
             has_warned_about_broker: Cell::new(false),
             owners: OnceCell::new(),
         };
@@ -307,8 +291,8 @@ impl Profiler<'_> {
 
     /// Describes the loads in progress, from the evidence that has been gathered so far.
     fn situation(&self, survey: Option<&SurveyResult>, reports: &ByCoordinator<Option<Report>>) -> Situation {
-        let connection = measure::arguments(self.args, &self.flags.cluster).connection;
-        let token = self.flags.cluster.token_placeholder();
+        let connection = measure::arguments(self.args).connection;
+        let token = self.args.cluster.token_placeholder();
         // A broker log without a line of some coordinator does not show that it is idle. Only the lack of its topic does.
         let has_report = reports.iter().any(Option::is_some);
         let in_question = if has_report {
@@ -322,7 +306,7 @@ impl Profiler<'_> {
             logs: in_question.iter().map(|of| &self.logs[*of as usize]).collect(),
             logged: self.logged_loads.iter().flatten().collect(),
             read_ms: self.read_ms,
-            now_ms: self.flags.now.unwrap_or_else(now_ms),
+            now_ms: self.args.now.unwrap_or_else(now_ms),
             has_running_broker: !self.running_brokers.is_empty(),
             reports: reports.iter().flatten().collect(),
             probe_command: &format!("redrive probe {connection}{token} --wait-for serving"),
@@ -336,7 +320,7 @@ impl Profiler<'_> {
         survey: Option<&SurveyResult>,
         console: &mut Console,
     ) -> Result<Profile, Failure> {
-        let max_window = self.flags.max_window;
+        let max_window = self.args.max_window;
         let covered = self.covered_coordinators(&reports);
         let has_report = reports.iter().any(Option::is_some);
         self.check_logs_have_loads(&covered, has_report, console)?;
@@ -417,7 +401,7 @@ impl Profiler<'_> {
         console: &mut Console,
     ) -> Result<(), Failure> {
         let has_loads = covered.iter().any(|of| !self.logs[*of as usize].windows.is_empty());
-        let is_error = !has_report && (self.flags.max_window.is_some() || !has_loads);
+        let is_error = !has_report && (self.args.max_window.is_some() || !has_loads);
         for &of in covered {
             let log = &self.logs[of as usize];
             // An outage explains why there is no load, and gets a verdict.
@@ -440,7 +424,7 @@ fn or_transaction(found: Vec<Coordinator>) -> Vec<Coordinator> {
 }
 
 /// The coordinators that `--coordinator` or `--topic` names.
-fn selection(args: &ProfileArgs, flags: &ProfileFlags) -> Result<Option<&'static [Coordinator]>, Failure> {
+fn selection(args: &ProfileArgs) -> Result<Option<&'static [Coordinator]>, Failure> {
     // The transaction log is the default of `--topic`, so that value does not show a choice by the user. A topic that
     // belongs to neither coordinator is read as a transaction log.
     let by_topic = match Coordinator::ALL.into_iter().find(|of| of.topic() == args.load.topic) {
@@ -448,10 +432,10 @@ fn selection(args: &ProfileArgs, flags: &ProfileFlags) -> Result<Option<&'static
         Some(Coordinator::Group) => Some(Coordinators::Group),
         None => Some(Coordinators::Transaction),
     };
-    if by_topic.zip(flags.coordinator).is_some_and(|(by_topic, named)| by_topic != named) {
+    if by_topic.zip(args.coordinator).is_some_and(|(by_topic, named)| by_topic != named) {
         return Err(Failure::Usage("--topic and --coordinator name different logs; omit one".to_owned()));
     }
-    Ok(flags.coordinator.or(by_topic).map(Coordinators::list))
+    Ok(args.coordinator.or(by_topic).map(Coordinators::list))
 }
 
 /// The message for a broker log that has no load of the coordinator `of`.

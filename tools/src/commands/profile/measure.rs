@@ -16,7 +16,7 @@ use redrive::io::FileSystem;
 use redrive::log_dir::{LogDir, PinnedLog};
 use redrive::replay::{Cancel, Checkpoints, IoChoice};
 
-use super::args::{ProfileArgs, ProfileFlags};
+use super::args::ProfileArgs;
 use super::explanation::advice::{Advisor, SEGMENT_MS};
 use super::explanation::analysis::{Analysis, Cluster};
 use super::explanation::broker_log::BrokerLog;
@@ -29,7 +29,7 @@ use super::statistics::scan::Scan;
 use super::statistics::scanner::Scanner;
 use super::timing::first::{fits_cache, should_fill_cache};
 use super::timing::runs::{RunKind, TimedLoad, more_runs};
-use crate::cluster::{Client, ClusterFlags};
+use crate::cluster::Client;
 use crate::commands::facts::{Directories, Facts, LostStart, Subject, node_id};
 use crate::commands::find_hanging::Connection;
 use crate::commands::mirror;
@@ -63,7 +63,6 @@ pub(crate) struct Input<'a> {
     /// The cluster, if the directories are its temporary mirror.
     pub(crate) client: Option<&'a Client>,
     pub(crate) args: &'a ProfileArgs,
-    pub(crate) flags: &'a ProfileFlags,
     /// Both logs are in the same directories, so a running broker needs only one warning.
     pub(crate) has_warned_about_broker: Cell<bool>,
     /// The transactional id of each producer. The transaction log is measured first and fills this in, so that the
@@ -106,7 +105,7 @@ impl Input<'_> {
         open_windows: &[usize],
         console: &mut Console,
     ) -> Result<Report, Failure> {
-        let &Self { args, flags, .. } = self;
+        let args = self.args;
         let begun_ms = now_ms();
         let topic = of.choose(&*args.load.topic, of.topic());
         let load_args = LoadArgs { topic: topic.to_owned(), ..args.load.clone() };
@@ -116,7 +115,7 @@ impl Input<'_> {
             Some(client) => Some(self.ask_cluster(client, of, console)?),
             None => None,
         };
-        let mut loader = load_args.open(self.directories, &flags.load, console)?;
+        let mut loader = load_args.open(self.directories, console)?;
         if let Some(client) = self.client {
             loader.cancel = client.cancel.clone();
         }
@@ -139,8 +138,8 @@ impl Input<'_> {
         let no_owners = Owners::new();
         let owners = self.owners.get().unwrap_or(&no_owners);
         let tools =
-            self.client.map_or_else(Connection::unknown, |client| Connection::new(client, &flags.cluster));
-        let AdviceArguments { connection, input } = arguments(args, &flags.cluster);
+            self.client.map_or_else(Connection::unknown, |client| Connection::new(client, &args.cluster));
+        let AdviceArguments { connection, input } = arguments(args);
         let longest_segment_ms = SEGMENT_MS[0];
         let advisor = Advisor {
             coordinator: of,
@@ -158,14 +157,14 @@ impl Input<'_> {
             lost_start: lost_start.as_ref(),
             owners,
             observed: ObservedWindows { all: &log.windows, open: open_windows },
-            heap: flags.broker_heap,
-            id_expiration: flags.id_expiration.or(settings.id_expiration()).unwrap_or(ID_EXPIRATION),
-            max_window: flags.max_window,
+            heap: args.broker_heap,
+            id_expiration: args.id_expiration.or(settings.id_expiration()).unwrap_or(ID_EXPIRATION),
+            max_window: args.max_window,
             faults: &log.faults,
-            clock: if flags.now.is_none() && self.client.is_some() {
+            clock: if args.now.is_none() && self.client.is_some() {
                 Clock::wall()
             } else {
-                loader.clock(flags.now)?
+                loader.clock(args.now)?
             },
         };
 
@@ -175,12 +174,12 @@ impl Input<'_> {
         // A repair applies to the broker's own files and not to a mirror, so for a mirror the command has a
         // placeholder.
         report.verify_command = format!("redrive verify {}", if is_mirror { "LOG_DIR" } else { &input });
-        report.bootstrap_server.clone_from(&flags.cluster.bootstrap_server);
+        report.bootstrap_server.clone_from(&args.cluster.bootstrap_server);
         report.cluster_id = dirs.iter().find_map(|dir| cluster_id(dir, of));
 
         // Unless the user has set `--runs`, a large log is loaded again at most once, and not with a single thread.
         // One that exceeds the page cache is not loaded again, because that load could not be a warm one.
-        let limits_runs = flags.has_default_runs && report.bytes > REPEATED_BYTES_MAX;
+        let limits_runs = args.has_default_runs && report.bytes > REPEATED_BYTES_MAX;
         let runs = if limits_runs { args.runs.min(fits_cache(report.bytes).into()) } else { args.runs };
         let args = ProfileArgs { runs, ..args.clone() };
         let compares_threads = report.threads > 1 && !limits_runs;
@@ -234,7 +233,7 @@ impl Input<'_> {
                     self.prepare_scan(&mut view, lost_start, &loader.replay.directories()?, console)?;
                 let scans = self.scanner(cluster, &loader.cancel, &view).offsets(&loaded, &logs)?;
                 // Kafka 3.x and 4.x load groups at different speeds, so the estimate needs the brokers' version.
-                let known = self.flags.kafka_version.or(log.loader).or(cluster.facts.settings.group_loader());
+                let known = self.args.kafka_version.or(log.loader).or(cluster.facts.settings.group_loader());
                 let model = known.unwrap_or_else(|| infer_group_loader(&scans, dirs));
                 let content = LogContent::offsets(model, &scans);
                 Ok(finish(&view, logs, scans, model, content))
@@ -258,7 +257,7 @@ impl Input<'_> {
                 cancel,
             },
             threads,
-            limits: self.flags.load.limit.limits(),
+            limits: self.args.load.limit.limits(),
             mirrored_segment_bytes: is_mirror.then(|| settings.segment_bytes()),
         }
     }
@@ -307,7 +306,7 @@ impl Input<'_> {
         if let Some(lost) = &mut lost_start {
             // An empty list of groups compares all of them.
             lost.compare(client, mirror, &[], console)?;
-            lost.accept(&self.flags.losses);
+            lost.accept(&self.args.losses);
         }
         Ok((facts, lost_start))
     }
@@ -412,7 +411,8 @@ fn infer_group_loader(scans: &[Scan], dirs: &[LogDir]) -> KafkaLoader {
 }
 
 /// Builds the arguments that name this run's input in a suggested command.
-pub(super) fn arguments(args: &ProfileArgs, cluster: &ClusterFlags) -> AdviceArguments {
+pub(super) fn arguments(args: &ProfileArgs) -> AdviceArguments {
+    let cluster = &args.cluster;
     // A `CommandLine` quotes the arguments for a shell. It always starts with the program's name, which is removed.
     let without_program =
         |line: CommandLine| line.to_string().trim_start_matches("redrive").trim_start().to_owned();

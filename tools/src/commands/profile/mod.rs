@@ -12,7 +12,5 @@ mod presentation;
 mod statistics;
 mod timing;
 
-pub use args::ProfileArgs;
-pub(crate) use args::ProfileFlags;
-pub use command::run;
-pub(crate) use command::run_with;
+pub(crate) use args::ProfileArgs;
+pub(crate) use command::run;

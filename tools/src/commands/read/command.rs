@@ -6,6 +6,7 @@
 use std::io::{self, Write};
 use std::path::PathBuf;
 
+use clap::builder::Resettable;
 use redrive::Error;
 use redrive::log::LogRecords;
 use redrive::producer_state::{CommittedRecords, ConsumeOptions, ConsumedRecord, Isolation};
@@ -16,27 +17,27 @@ use super::checks::{check_transaction_indexes, end_object, suggest_dump, suggest
 use super::latest::{self, LatestFlags, Request};
 use super::old_formats;
 use super::record::{Payload, RecordJson, write_text};
-use crate::commands::memory_flags::MemoryFlags;
 use crate::failure::{Failure, Status};
 use crate::input::coverage::{Coverage, Reason};
 use crate::input::load::Format;
-use crate::input::partition::{OpenPartition, PartitionArgs, PartitionFlags};
+use crate::input::memory_flags::MemoryFlags;
+use crate::input::partition::{OpenPartition, PartitionArgs};
 use crate::input::values::{LimitFlags, parse_count, parse_offset};
 use crate::output::console::{Console, Style};
 use crate::output::json::{Elements, write_line};
 use crate::process::signals::end_on_interrupt;
 
 /// Options of `redrive read`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct ReadArgs {
-    #[command(flatten)]
-    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
-    pub partition: PartitionArgs,
-
+#[derive(Debug, clap::Args)]
+#[command(mut_arg("topic", |topic| {
+    let help = "Topic; with --partition, replaces TOPIC-N; with --latest alone, selects all its partitions";
+    topic.requires(Resettable::Reset).help(help)
+}))]
+pub(crate) struct ReadArgs {
     /// Isolation level [default: read-committed with --latest, otherwise read-uncommitted]
     #[arg(long, value_enum, value_name = "LEVEL", visible_alias = "isolation-level", default_value_t)]
     #[arg(default_value_if("latest", "true", "read-committed"), hide_default_value = true)]
-    pub isolation: IsolationArg,
+    pub(crate) isolation: IsolationArg,
 
     /// Start at the first record at or after this offset
     #[arg(
@@ -45,28 +46,24 @@ pub struct ReadArgs {
         allow_negative_numbers = true,
         value_parser = parse_offset
     )]
-    pub from: Option<i64>,
+    pub(crate) from: Option<i64>,
 
     /// Stop after N records, not counting control records
     #[arg(long, value_name = "N", visible_alias = "max-messages", value_parser = parse_count::<u64>)]
-    pub max_records: Option<u64>,
+    pub(crate) max_records: Option<u64>,
 
     /// Also show control records, such as transaction markers
     #[arg(long)]
-    pub show_control: bool,
+    pub(crate) show_control: bool,
 
     /// Output format
     ///
     /// text truncates long keys and values. json and ndjson have them in full, in base64. See --full-text.
     #[arg(long, value_enum, default_value_t)]
-    pub format: Format,
-}
+    pub(crate) format: Format,
 
-/// Options that are not in [`ReadArgs`].
-#[derive(Debug, Default, clap::Args)]
-pub(crate) struct ReadFlags {
     #[command(flatten)]
-    partition: PartitionFlags,
+    partition: PartitionArgs,
 
     /// Start at an offset, "earliest" or "latest", as in kafka-console-consumer.sh
     #[arg(long, value_parser = parse_start, conflicts_with = "from", hide_short_help = true)]
@@ -109,7 +106,7 @@ fn parse_start(text: &str) -> Result<Start, String> {
 
 /// The consumer's isolation level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum IsolationArg {
+pub(crate) enum IsolationArg {
     /// All records below the high watermark
     #[default]
     #[value(alias = "read_uncommitted")]
@@ -132,15 +129,11 @@ impl From<IsolationArg> for Isolation {
 ///
 /// # Errors
 /// As [`PartitionArgs::open`]; [`Failure::Engine`] for an offset after the log end; [`Failure::Output`].
-pub fn run(args: &ReadArgs, console: &mut Console) -> Result<Status, Failure> {
-    run_with(args, &ReadFlags::default(), console)
-}
-
-pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console) -> Result<Status, Failure> {
+pub(crate) fn run(args: &ReadArgs, console: &mut Console) -> Result<Status, Failure> {
     end_on_interrupt()?;
-    let whole_topic = flags.partition.whole_topic();
-    let payload = if flags.full_text { Payload::FullText } else { Payload::Default };
-    if flags.latest.is_on() {
+    let whole_topic = args.partition.whole_topic();
+    let payload = if args.full_text { Payload::FullText } else { Payload::Default };
+    if args.latest.is_on() {
         let request = Request {
             input: &args.partition,
             whole_topic,
@@ -148,10 +141,10 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
             max_records: args.max_records,
             format: args.format,
             payload,
-            limits: flags.limit.limits(),
-            memory: flags.memory.memory,
+            limits: args.limit.limits(),
+            memory: args.memory.memory,
         };
-        return latest::run(&request, &flags.latest, console);
+        return latest::run(&request, &args.latest, console);
     }
     if whole_topic.is_some() {
         return Err(Failure::Usage(
@@ -159,8 +152,8 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
         ));
     }
 
-    let (partition, mut coverage) = args.partition.open_checked(console)?;
-    let from = requested_start(args, flags);
+    let (partition, mut coverage) = args.partition.open(console)?;
+    let from = requested_start(args);
     let start = resolve_start(from, &partition, &mut coverage)?;
     let isolation = Isolation::from(args.isolation);
     // For `read_committed`, this notes the offsets that an open transaction hides.
@@ -172,7 +165,7 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
 
     let options = ConsumeOptions {
         control_records: args.show_control,
-        limits: flags.limit.limits(),
+        limits: args.limit.limits(),
         ..ConsumeOptions::default()
     };
     let log = &partition.copy.log;
@@ -213,14 +206,14 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
 }
 
 /// Returns the start that the command line asks for, if any.
-fn requested_start(args: &ReadArgs, flags: &ReadFlags) -> Option<Start> {
+fn requested_start(args: &ReadArgs) -> Option<Start> {
     if let Some(offset) = args.from {
         return Some(Start::At(offset));
     }
-    if flags.from_beginning {
+    if args.from_beginning {
         return Some(Start::Earliest);
     }
-    if let Some(start) = flags.offset {
+    if let Some(start) = args.offset {
         return Some(start);
     }
     // If the path names one segment file, the read starts at that segment.

@@ -11,5 +11,4 @@ mod shared_keys;
 mod summary;
 mod table;
 
-pub use command::{IsolationArg, ReadArgs, run};
-pub(crate) use command::{ReadFlags, run_with};
+pub(crate) use command::{ReadArgs, run};

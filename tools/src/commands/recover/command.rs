@@ -25,7 +25,7 @@ use crate::process::signals::end_on_interrupt;
 use crate::progress::Bar;
 
 /// The exit status section of the help.
-pub const EXIT_STATUS: &str = "\
+pub(crate) const EXIT_STATUS: &str = "\
 Exit status:
   0    no records were lost
   1    records were lost or would be, a torn write was truncated, or a
@@ -39,39 +39,39 @@ Exit status:
 /// Options of `redrive recover`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("mode").required(true).args(["in_place", "dry_run"])))]
-pub struct RecoverArgs {
+pub(crate) struct RecoverArgs {
     /// Log directory of a stopped broker (an entry of log.dirs) or store
     #[arg(value_name = "LOG_DIR")]
-    pub directory: PathBuf,
+    pub(crate) directory: PathBuf,
 
     /// Recover the directory and mark it as cleanly shut down
     #[arg(long)]
-    pub in_place: bool,
+    pub(crate) in_place: bool,
 
     /// Show what recovery would do, and change nothing
     #[arg(long)]
-    pub dry_run: bool,
+    pub(crate) dry_run: bool,
 
     /// Empty a log that ends before its log start offset
     ///
     /// A broker always does this. Without this option, such a log is refused. Its bytes are kept in files
     /// named redrive-removed-*.
     #[arg(long)]
-    pub reset: bool,
+    pub(crate) reset: bool,
 
     /// Output format
     ///
     /// json prints one document, ndjson one partition per line.
     #[arg(long, value_enum, default_value_t)]
-    pub format: Format,
+    pub(crate) format: Format,
 
     /// Partitions to recover in parallel [default: available cores]
     #[arg(long, value_name = "N")]
-    pub threads: Option<NonZero<usize>>,
+    pub(crate) threads: Option<NonZero<usize>>,
 
     /// index.interval.bytes for a broker's rebuilt indexes
     #[arg(long, value_name = "BYTES", default_value_t = 4096, value_parser = clap::value_parser!(u32).range(..=SETTING_MAX))]
-    pub index_interval_bytes: u32,
+    pub(crate) index_interval_bytes: u32,
 
     /// segment.index.bytes for a broker's rebuilt indexes
     #[arg(
@@ -80,11 +80,8 @@ pub struct RecoverArgs {
         default_value_t = 10 << 20,
         value_parser = clap::value_parser!(u32).range(INDEX_BYTES_MIN..=SETTING_MAX)
     )]
-    pub segment_index_bytes: u32,
-}
+    pub(crate) segment_index_bytes: u32,
 
-#[derive(Debug, Default, clap::Args)]
-pub(crate) struct RecoverFlags {
     /// Remove more than torn tails, and recover partitions that have lost segments
     ///
     /// The removed bytes are kept in files named redrive-removed-*, and --dry-run shows them. A store loses only its
@@ -106,22 +103,14 @@ const TRIAL_INDEX_INTERVAL_BYTES: u32 = 4 << 20;
 /// # Errors
 /// [`Failure::Usage`] for a partition directory; [`Failure::Input`] if a broker is running, or has only a metadata
 /// log; [`Failure::Engine`] for a path without logs, or an I/O error; [`Failure::Output`].
-pub fn run(args: &RecoverArgs, console: &mut Console) -> Result<Status, Failure> {
-    run_with(args, &RecoverFlags::default(), console)
-}
-
-pub(crate) fn run_with(
-    args: &RecoverArgs,
-    flags: &RecoverFlags,
-    console: &mut Console,
-) -> Result<Status, Failure> {
+pub(crate) fn run(args: &RecoverArgs, console: &mut Console) -> Result<Status, Failure> {
     // An interrupted recovery can be repeated.
     end_on_interrupt()?;
     let settings = Settings {
         threads: threads_or_cores(args.threads),
         may_reset: args.reset,
         is_dry_run: !args.in_place,
-        accepts_loss: flags.accept_data_loss,
+        accepts_loss: args.accept_data_loss,
         index_interval_bytes: args.index_interval_bytes,
         segment_index_bytes: args.segment_index_bytes,
     };

@@ -13,5 +13,4 @@ mod salvage;
 mod store;
 mod text;
 
-pub use command::{EXIT_STATUS, RecoverArgs, run};
-pub(crate) use command::{RecoverFlags, run_with};
+pub(crate) use command::{EXIT_STATUS, RecoverArgs, run};

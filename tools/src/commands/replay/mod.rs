@@ -8,7 +8,7 @@ use self::json::{ReplayJson, ReplayedPartitionJson};
 use crate::commands::markers::{Markers, MarkersArgs};
 use crate::failure::{Failure, Status};
 use crate::input::coverage::{Coverage, Reason};
-use crate::input::load::{Format, LoadArgs, QueryFlags};
+use crate::input::load::{AgeFlags, Format, LoadArgs};
 use crate::input::view::LoadView;
 use crate::output::console::Console;
 use crate::output::json::write_line;
@@ -22,40 +22,29 @@ pub(crate) use totals::Totals;
 
 /// Options of `redrive replay`.
 #[derive(Clone, Debug, clap::Args)]
-pub struct ReplayArgs {
+pub(crate) struct ReplayArgs {
     /// Log directories, partitions or server.properties
     #[arg(value_name = "LOG_DIR", required = true)]
-    pub directories: Vec<PathBuf>,
+    pub(crate) directories: Vec<PathBuf>,
 
     /// Output format
     ///
     /// ndjson has one partition per line.
     #[arg(long, value_enum, default_value_t)]
-    pub format: Format,
+    pub(crate) format: Format,
 
     #[command(flatten)]
-    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
-    pub markers: MarkersArgs,
+    pub(crate) markers: MarkersArgs,
 
     #[command(flatten)]
-    #[expect(missing_docs, reason = "a doc comment would become the help of the command")]
-    pub load: LoadArgs,
+    age: AgeFlags,
+
+    #[command(flatten)]
+    pub(crate) load: LoadArgs,
 }
 
-/// Runs the command.
-///
-/// # Errors
-/// As [`LoadArgs::load`], or [`Failure::Output`].
-pub fn run(args: &ReplayArgs, console: &mut Console) -> Result<Status, Failure> {
-    run_with(args, &QueryFlags::default(), console)
-}
-
-pub(crate) fn run_with(
-    args: &ReplayArgs,
-    flags: &QueryFlags,
-    console: &mut Console,
-) -> Result<Status, Failure> {
-    let loader = args.load.open(&args.directories, &flags.load, console)?;
+pub(crate) fn run(args: &ReplayArgs, console: &mut Console) -> Result<Status, Failure> {
+    let loader = args.load.open(&args.directories, console)?;
     // Only the JSON formats show the size of the live records, which can cost a second pass over the log.
     let counts_live_bytes = args.format != Format::Text;
     let load = loader.run(counts_live_bytes, console)?;
@@ -83,7 +72,7 @@ pub(crate) fn run_with(
             &load,
             markers.as_deref(),
             &args.directories,
-            loader.clock(flags.now)?,
+            loader.clock(args.age.now)?,
             console.paint_out,
         ),
         Format::Json => write_line(out, &ReplayJson::new(&load.loaded, view.coverage(), markers)),

@@ -22,8 +22,8 @@ use crate::commands::find_hanging::nothing_checked;
 use crate::failure::{Failure, Status};
 use crate::input::journal::has_unapplied_records;
 use crate::input::load::{Format, RUNNING_BROKER};
-use crate::input::paths::canonical;
-use crate::input::values::LimitFlags;
+use crate::input::paths::{Access, canonical, resolve};
+use crate::input::values::{LimitFlags, parse_partition_number};
 use crate::output::console::{Console, Style};
 use crate::output::text::now_ms;
 use crate::parallel::threads_or_cores;
@@ -33,35 +33,38 @@ use crate::progress::Bar;
 
 /// Options of `redrive verify`.
 #[derive(Clone, Debug, clap::Args)]
-pub struct VerifyArgs {
+pub(crate) struct VerifyArgs {
     /// Log directories or server.properties of one or more brokers, or partitions
     #[arg(value_name = "LOG_DIR", required = true)]
-    pub directories: Vec<PathBuf>,
+    pub(crate) directories: Vec<PathBuf>,
 
     /// Output format
     ///
     /// text and ndjson list the findings; json adds counts per partition.
     #[arg(long, value_enum, default_value_t)]
-    pub format: Format,
+    pub(crate) format: Format,
 
     /// Check only this topic
     #[arg(long, value_name = "NAME")]
-    pub topic: Option<String>,
+    pub(crate) topic: Option<String>,
 
     /// Check only these partitions, such as 0,2-4
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
-    pub partition: Vec<i32>,
+    #[arg(long, value_name = "N", value_parser = parse_partition_number)]
+    pub(crate) partition: Vec<i32>,
 
     /// Partition count of __transaction_state
     ///
     /// The value of transaction.state.log.num.partitions, used to find misplaced ids. Defaults to the highest
     /// partition number present, plus one.
     #[arg(long, value_name = "N")]
-    pub transaction_partitions: Option<NonZero<u32>>,
+    pub(crate) transaction_partitions: Option<NonZero<u32>>,
 
     /// Number of threads [default: available cores]
     #[arg(long, value_name = "N")]
-    pub threads: Option<NonZero<usize>>,
+    pub(crate) threads: Option<NonZero<usize>>,
+
+    #[command(flatten)]
+    limit: LimitFlags,
 }
 
 /// Runs the command.
@@ -69,20 +72,11 @@ pub struct VerifyArgs {
 /// # Errors
 /// [`Failure::Engine`] if the inputs are not log directories of one cluster; [`Failure::Input`] if no
 /// partition is selected; [`Failure::Output`]. Corrupt files are reported in the status.
-pub fn run(args: &VerifyArgs, console: &mut Console) -> Result<Status, Failure> {
-    run_with(args, &[], &LimitFlags::default(), console)
-}
-
-/// Runs the command with all its options. `arguments` are the paths as the user gave them, which may name configuration
-/// files.
-pub(crate) fn run_with(
-    args: &VerifyArgs,
-    arguments: &[PathBuf],
-    flags: &LimitFlags,
-    console: &mut Console,
-) -> Result<Status, Failure> {
-    let configurations = Configuration::read_all(arguments)?;
-    let mut args = args.clone();
+pub(crate) fn run(args: &VerifyArgs, console: &mut Console) -> Result<Status, Failure> {
+    let directories = resolve(&args.directories, Access::Partitions, console)?;
+    // The paths as the user gave them may name configuration files.
+    let configurations = Configuration::read_all(&args.directories)?;
+    let mut args = VerifyArgs { directories, ..args.clone() };
     // Unlike other commands, this one also needs `metadata.log.dir`.
     for dir in configurations.iter().filter_map(|configuration| configuration.metadata_dir.as_ref()) {
         if !args.directories.iter().any(|given| canonical(given) == *dir) {
@@ -90,7 +84,7 @@ pub(crate) fn run_with(
         }
     }
 
-    let report = check(&args, &configurations, flags, Bar::new("verify", console.shows_progress))?;
+    let report = check(&args, &configurations, Bar::new("verify", console.shows_progress))?;
     if report.files.is_moving {
         console.say(Style::Warning, RUNNING_BROKER);
     }
@@ -104,12 +98,7 @@ pub(crate) fn run_with(
 }
 
 /// Runs the engine's verification and this command's own checks, and predicts a broker's startup from the findings.
-fn check(
-    args: &VerifyArgs,
-    configurations: &[Configuration],
-    flags: &LimitFlags,
-    bar: Bar,
-) -> Result<Report, Failure> {
+fn check(args: &VerifyArgs, configurations: &[Configuration], bar: Bar) -> Result<Report, Failure> {
     let cancel = cancel_on_interrupt()?;
     let threads = threads_or_cores(args.threads);
     let bar = Arc::new(bar);
@@ -124,7 +113,7 @@ fn check(
     let is_filtered = args.topic.is_some() || !args.partition.is_empty();
     // `transactions` is the cross-check of the transaction log against the data, or the reason why it was skipped.
     let (mut files, transactions) = if is_filtered {
-        let files = verify_selected(args, flags, threads, &cancel.flag(), progress)?;
+        let files = verify_selected(args, threads, &cancel.flag(), progress)?;
         (files, Err("only some partitions were selected"))
     } else {
         let skip_reason = if inspector.is_live() {
@@ -135,7 +124,7 @@ fn check(
         let bar = Arc::clone(&bar);
         let inspector = inspector.progress(move |done, total| bar.partitions(done, total));
         let inspector =
-            inspector.threads(threads).limits(flags.limits()).cancel(cancel.clone()).now(now_ms());
+            inspector.threads(threads).limits(args.limit.limits()).cancel(cancel.clone()).now(now_ms());
         let (files, transactions) = inspector.verify(args.transaction_partitions, progress)?;
         if transactions.is_some() && may_lack_records {
             (files, Err(UNAPPLIED_JOURNAL))
@@ -168,7 +157,7 @@ fn check(
     escalate_uncertain_ends(&mut files, &inputs);
     retention::prune_future_timestamps(&mut files, &inputs);
     retention::check_coordinators(&mut files, &inputs);
-    commits::check(&mut files, &inputs, threads, flags.limits(), &cancel)?;
+    commits::check(&mut files, &inputs, threads, args.limit.limits(), &cancel)?;
 
     let has_cross_check = transactions.is_ok();
     let checks =
@@ -189,7 +178,6 @@ fn check(
 /// Verifies the files of only those partitions that `--topic` and `--partition` select.
 fn verify_selected(
     args: &VerifyArgs,
-    flags: &LimitFlags,
     threads: NonZero<usize>,
     cancel: &AtomicBool,
     progress: &mut dyn FnMut(&VerifyProgress),
@@ -205,7 +193,7 @@ fn verify_selected(
         return Err(nothing_checked("partition", args.topic.as_deref(), &args.partition));
     }
 
-    let verify = verify.threads(threads).limits(flags.limits()).now(now_ms());
+    let verify = verify.threads(threads).limits(args.limit.limits()).now(now_ms());
     Ok(verify.run(cancel, progress)?)
 }
 

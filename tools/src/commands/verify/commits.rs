@@ -21,7 +21,7 @@ use super::configuration::error_at;
 use super::startup::{is_log_damaged, partition_dir};
 use crate::commands::facts::Directories;
 use crate::commands::find_hanging::Step;
-use crate::output::console::shell_word;
+use crate::output::shell::shell_word;
 use crate::process::memory;
 
 /// Adds a finding to a partition for each group whose offset is after its end.

@@ -21,5 +21,4 @@ mod startup;
 mod store;
 mod text;
 
-pub(crate) use command::run_with;
-pub use command::{VerifyArgs, run};
+pub(crate) use command::{VerifyArgs, run};

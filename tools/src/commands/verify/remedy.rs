@@ -22,8 +22,7 @@ use crate::commands::facts::{Directories, METADATA_TOPIC};
 use crate::commands::find_hanging::{Step, advice};
 use crate::input::coordinator::Coordinator;
 use crate::input::resume::offset_after_damage;
-use crate::output::console::shell_word;
-use crate::output::shell::CommandLine;
+use crate::output::shell::{CommandLine, shell_word};
 
 /// The remedy for a hanging transaction, which is the advice of `find-hanging`. An offline abort is left out unless the
 /// partition has only one replica, because a marker written to one of several replicas is lost or makes them diverge.

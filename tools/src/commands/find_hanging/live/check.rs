@@ -18,7 +18,7 @@ use redrive::types::TopicPartition;
 use super::coordinators::CoordinatorAnswers;
 use super::leaders::{Leaders, check_data, leaders};
 use super::partitions::{Confirmed, confirm, open_transactions};
-use crate::cluster::{Bootstrap, ClusterError, ClusterFlags};
+use crate::cluster::{Bootstrap, ClusterError};
 use crate::commands::facts::Deadline;
 use crate::commands::find_hanging::advice::{Connection, live_advice};
 use crate::commands::find_hanging::args::FindHangingArgs;
@@ -54,10 +54,9 @@ struct LiveCheck<'a> {
 
 pub(in crate::commands::find_hanging) fn check(
     args: &FindHangingArgs,
-    flags: &ClusterFlags,
     console: &mut Console,
 ) -> Result<HangingReport, Failure> {
-    let client = &flags.client(console)?;
+    let client = &args.cluster.client(console)?;
     let (bootstrap, topology) = Bootstrap::connect(client, &[Coordinator::Transaction], console)?;
     let mut check = LiveCheck {
         args,
@@ -101,7 +100,7 @@ pub(in crate::commands::find_hanging) fn check(
     findings.cold_sort_by(|a, b| {
         (&a.partition, a.transaction.first_offset).cmp(&(&b.partition, b.transaction.first_offset))
     });
-    let connection = Connection::new(client, flags);
+    let connection = Connection::new(client, &args.cluster);
     for finding in &mut findings {
         let remedy = live_advice(finding, &connection);
         finding.remedy.extend(remedy);

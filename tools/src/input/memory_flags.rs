@@ -1,8 +1,9 @@
-//! Declares `--memory` for the commands that load no transaction log. [`crate::process::memory`] enforces the limit.
+//! Declares `--memory` for the commands that do not get it from [`LoadArgs`](super::load::LoadArgs).
+//! [`crate::process::memory`] enforces the limit.
 
 use crate::input::values::parse_size;
 
-/// The option of the commands that do not get it from [`LoadArgs`](crate::load::LoadArgs).
+// No doc comment, because clap would make it the description of each command that gets this option.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct MemoryFlags {
     /// Memory limit, such as 512M or 8G
