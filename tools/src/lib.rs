@@ -6,9 +6,11 @@
 //! |---|---|
 //! | `cli` | parsing and dispatch |
 //! | `commands` | the subcommands |
+//! | `diagnosis` | the findings and advice that several commands share |
 //! | `input` | paths, the load of a coordinator's log, and the coverage of an answer |
 //! | `output` | text that is safe for a terminal, JSON, HTML and files |
 //! | `cluster` | the client for a live cluster |
+//! | `mirror` | copies of a live cluster's topics |
 //! | `generator` | synthetic logs |
 //! | `failure` | errors and exit statuses |
 //!
@@ -26,11 +28,13 @@ mod cli;
 mod cluster;
 mod commands;
 mod decoders;
+mod diagnosis;
 mod exit;
 mod failure;
 mod generator;
 mod input;
 mod load_model;
+mod mirror;
 mod output;
 mod parallel;
 mod process;

@@ -5,7 +5,7 @@
 //!
 //! - A top-level module of the engine uses only those that `lib.rs` declares before it.
 //! - The files in a directory of the engine have no import cycle.
-//! - No crate of the tools has an import cycle.
+//! - No crate of the tools has an import cycle, and no command imports another.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
@@ -305,6 +305,23 @@ fn no_crate_of_the_tools_has_an_import_cycle() {
         cycles.extend(in_crate.map(|cycle| format!("tools/{}: {cycle}", source.display())));
     }
     assert!(cycles.is_empty(), "move what these share to one of them, or to a new file: {cycles:#?}");
+}
+
+#[test]
+fn no_command_imports_another() {
+    let source = root().join("tools/src");
+    let in_crate = files(&[".rs"]).into_iter();
+    let sources =
+        in_crate.filter_map(|(path, text)| Some((path.strip_prefix(&source).ok()?.to_owned(), text)));
+    let command_of = |module: &Module| module.get(1).filter(|_| module[0] == "commands").cloned();
+
+    let mut imports = Vec::new();
+    for (user, used) in import_graph(&sources.collect()) {
+        let Some(command) = command_of(&user) else { continue };
+        let others = used.iter().filter(|used| command_of(used).is_some_and(|other| other != command));
+        imports.extend(others.map(|used| format!("{} -> {}", user.join("::"), used.join("::"))));
+    }
+    assert!(imports.is_empty(), "move what these share to tools/src/diagnosis: {imports:#?}");
 }
 
 #[test]

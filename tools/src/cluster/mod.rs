@@ -5,14 +5,18 @@
 //! ids that the user names.
 //!
 //! `flags` makes a `client`, which has the connections and the retry policy. `topology` finds the brokers and the leaders, and
-//! `configs`, `log_dirs`, `log_starts` and `topic_ids` each ask one broker one question.
+//! `configs`, `log_dirs`, `log_starts` and `topic_ids` each ask one broker one question. `leaders` routes and retries the
+//! requests of `partitions` and `ranges`, which go to the leaders of many partitions.
 
 mod client;
 pub(crate) mod configs;
 mod error;
 mod flags;
+pub(crate) mod leaders;
 mod log_dirs;
 mod log_starts;
+pub(crate) mod partitions;
+mod ranges;
 mod sasl;
 mod topic_ids;
 mod topology;
@@ -25,6 +29,7 @@ pub(crate) use error::ClusterError;
 pub(crate) use flags::{ClusterFlags, conflicts_with_files};
 pub(crate) use log_dirs::StoredReplica;
 pub(crate) use log_starts::{CONSUMER_REPLICA_ID, EARLIEST, LATEST, MAX_TIMESTAMP, ReplicaId};
+pub(crate) use ranges::log_ranges;
 pub(crate) use redrive_security::socket::Wait;
 pub(crate) use topic_ids::topic_ids;
 pub(crate) use topology::{

@@ -258,3 +258,14 @@ pub(crate) fn segment_path(dir: &Path, base_offset: Offset, kind: SegmentFileKin
     let name = SegmentFileName { offset: base_offset, kind, state: SegmentFileState::Live };
     dir.join(name.to_string())
 }
+
+/// The failure for a selection that matches no partition.
+pub(crate) fn nothing_checked(what: &str, topic: Option<&str>, numbers: &[i32]) -> Failure {
+    let numbers = crate::output::row::ranges(&numbers.iter().copied().collect());
+    let what = format!("{what} {numbers}");
+    let topic = topic.map_or_else(String::new, |topic| format!(" of topic {topic:?}"));
+    Failure::Input(format!(
+        "nothing was checked: the inputs have no {}{topic}; check the paths, --topic and --partition",
+        what.trim_end()
+    ))
+}

@@ -23,7 +23,7 @@ use redrive::types::{Offset, ProducerId, TopicPartition};
 use super::aborted::{Aborted, HangingEvidence};
 use super::refusal::{Refusal, Wanted};
 use super::{json, text};
-use crate::commands::find_hanging::{commit_warning, reason, state_of, withhold_verdicts};
+use crate::diagnosis::hanging::{commit_warning, reason, state_of, withhold_verdicts};
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, warn_about_running_broker};
 use crate::input::partition::PartitionArgs;

@@ -22,7 +22,7 @@ use super::report::{CompactedPartition, CompactionReport};
 use super::tombstones::TombstoneSearch;
 use super::work::{CompactionPhase, CompactionPhases};
 use super::{json, text};
-use crate::commands::facts::{Directories, Settings};
+use crate::diagnosis::facts::{Directories, Settings};
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::Coordinator;
 use crate::input::journal;

@@ -4,27 +4,29 @@
 
 use std::sync::Arc;
 
-use redrive::inspect::{Diagnosis, Inspector, UndecidedReason, Verdict};
+use redrive::inspect::{Diagnosis, Inspector, Verdict};
 use redrive::io::FileSystem;
 use redrive::log_dir::LogDir;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::TopicPartition;
 
-use super::advice::{Connection, advice, running_advice};
+use super::advice::running_advice;
 use super::args::FindHangingArgs;
 use super::report::{
-    EndOffsets, FindingKind, HangingReport, Refused, TransactionFinding, TransactionOwner,
-    coordinated_reason, reason, state_of,
+    FindingKind, HangingReport, Refused, TransactionFinding, TransactionOwner, coordinated_reason,
 };
 use super::{json, live, text};
-use crate::commands::facts::Deadline;
+use crate::cluster::partitions::EndOffsets;
+use crate::diagnosis::connection::Connection;
+use crate::diagnosis::facts::Deadline;
+use crate::diagnosis::hanging::{advice, reason, state_of, withhold_verdicts};
 use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::{Evidence, missing_partitions};
-use crate::input::journal::has_unapplied_records;
 use crate::input::load::{Format, warn_about_running_broker};
 use crate::input::manifest::{Manifest, read_user_topic_manifests};
+use crate::input::partition::nothing_checked;
 use crate::output::console::{Console, Style};
 use crate::output::json::ErrorJson;
 use crate::output::text::{counted, now_ms};
@@ -207,25 +209,4 @@ fn to_finding(
         _ => advice(open, dirs),
     };
     Some(finding)
-}
-
-/// The failure for a selection that matches no partition.
-pub(crate) fn nothing_checked(what: &str, topic: Option<&str>, numbers: &[i32]) -> Failure {
-    let numbers = crate::output::row::ranges(&numbers.iter().copied().collect());
-    let what = format!("{what} {numbers}");
-    let topic = topic.map_or_else(String::new, |topic| format!(" of topic {topic:?}"));
-    Failure::Input(format!(
-        "nothing was checked: the inputs have no {}{topic}; check the paths, --topic and --partition",
-        what.trim_end()
-    ))
-}
-
-/// Changes each verdict of hanging to undecided, if a crash has left records unapplied. They may complete the
-/// transactions.
-pub(crate) fn withhold_verdicts(open: &mut [Diagnosis], dirs: &[LogDir]) {
-    if has_unapplied_records(dirs) {
-        for hanging in open.iter_mut().filter(|one| one.verdict == Verdict::Hanging) {
-            hanging.verdict = Verdict::Undecided(UndecidedReason::IncompleteLog);
-        }
-    }
 }

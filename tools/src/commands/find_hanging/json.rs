@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use serde::Serialize;
 
 use super::report::{FindingKind, HangingReport, Refused, TransactionFinding};
-use super::step::Step;
-use crate::commands::facts::Deadline;
+use crate::diagnosis::facts::Deadline;
+use crate::diagnosis::step::Step;
 use crate::input::coverage::Coverage;
 use crate::output::json::{path_text, write_line};
 use crate::output::row::Id;

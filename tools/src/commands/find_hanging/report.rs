@@ -1,30 +1,22 @@
-//! The result of `redrive find-hanging`: its findings, their kinds and the exit status. It also words the reason for
-//! each *verdict*, which is the engine's decision whether an open transaction hangs. `verify` and `abort` print those
-//! reasons too.
+//! The result of `redrive find-hanging`: its findings, their kinds and the exit status.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use redrive::inspect::{Diagnosis, IdState, UndecidedReason, Verdict};
 use redrive::producer_state::OngoingTransaction;
-use redrive::transaction_log::TransactionState::{CompleteAbort, CompleteCommit, Empty};
-use redrive::transaction_log::decode_utf8;
 use redrive::types::{ProducerId, TopicPartition};
 use serde::Serialize;
 
-use super::step::Step;
-use crate::commands::facts::Deadline;
+use crate::cluster::partitions::EndOffsets;
+use crate::diagnosis::facts::Deadline;
+use crate::diagnosis::step::Step;
 use crate::failure::Status;
 use crate::input::coverage::Coverage;
 use crate::output::json::ErrorJson;
-use crate::output::row::ranges;
-use crate::output::text::{cut, utc};
 
 /// The age above which a transaction that is within its timeout is listed as long-running. It is the default of
 /// `transaction.timeout.ms`.
 const LONG_RUNNING_MS: i64 = 60_000;
-
-pub(super) const NO_OWNER: &str = "no transactional id has its producer id";
 
 #[derive(Debug)]
 pub(super) struct HangingReport {
@@ -76,13 +68,6 @@ pub(super) struct TransactionFinding {
     /// The consumer groups whose offsets the transaction holds up.
     pub(super) groups: Vec<String>,
     pub(super) remedy: Vec<Step>,
-}
-
-/// The offsets up to which `read_committed` consumers and other consumers can read a partition.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct EndOffsets {
-    pub(super) last_stable_offset: i64,
-    pub(super) high_watermark: i64,
 }
 
 /// The transactional id that has a transaction's producer id.
@@ -221,63 +206,10 @@ fn producer(transaction: &OngoingTransaction) -> (ProducerId, i16) {
     (transaction.producer_id, transaction.producer_epoch)
 }
 
-/// Explains a verdict.
-pub(crate) fn reason(open: &Diagnosis) -> String {
-    match (&open.verdict, open.owner.as_deref()) {
-        (Verdict::Undecided(doubt), _) => match doubt {
-            UndecidedReason::IncompleteLog if open.may_be_catching_up => {
-                "a redrive-server node may still be catching up from a snapshot, which only all nodes together can rule out"
-                    .to_owned()
-            }
-            UndecidedReason::IncompleteLog => {
-                "its marker may be in a corrupt or missing part of the log, or its outcome in a crashed store's journal or server's Raft log".to_owned()
-            }
-            UndecidedReason::NoTransactionLog => {
-                "the inputs have no readable partition of __transaction_state".to_owned()
-            }
-            UndecidedReason::MissingPartitions(numbers) => format!(
-                "its transactional id may be in a partition of __transaction_state that is missing or was refused: {}",
-                ranges(&numbers.iter().copied().collect())
-            ),
-            UndecidedReason::NewerThanLog(until) => {
-                format!("it is newer than the transaction log, which ends at {} UTC", utc(*until))
-            }
-        },
-        (_, None) => NO_OWNER.to_owned(),
-        (Verdict::Coordinated, Some(owner)) => format!("{}, and no marker has been written", state_of(owner)),
-        (_, Some(owner)) => hanging_reason(open, owner),
-    }
-}
-
-/// Explains why a transaction hangs although its producer id belongs to the transactional id `owner`.
-fn hanging_reason(open: &Diagnosis, owner: &IdState) -> String {
-    let state = state_of(owner);
-    if owner.metadata.producer_id != open.transaction.producer_id {
-        format!("{state}, with a new producer id")
-    } else if matches!(owner.metadata.state, Empty | CompleteCommit | CompleteAbort) {
-        state
-    } else {
-        format!("{state}, but not in {}", open.partition.topic_partition)
-    }
-}
-
 /// Explains a finding about a transaction that a coordinator is going to end. `state` names its id and state.
 pub(super) fn coordinated_reason(state: &str, deadline: Deadline, now_ms: i64) -> String {
     match deadline.is_decided {
         true => format!("{state}, and no marker has been written"),
         false => format!("{state}, and no marker has been written; {}", deadline.describe(now_ms)),
     }
-}
-
-pub(crate) fn state_of(IdState { id, metadata, .. }: &IdState) -> String {
-    format!(
-        "transactional id {} is {} since {} UTC",
-        shown_id(id),
-        metadata.state,
-        utc(metadata.last_update_timestamp_ms)
-    )
-}
-
-pub(crate) fn shown_id(id: &[u8]) -> String {
-    cut(&decode_utf8(id), 100)
 }

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use redrive::internals::{ColdCollect, ColdSort};
 
-use super::report::{EndOffsets, FindingKind, HangingReport, TransactionFinding};
-use super::step::Step;
+use super::report::{FindingKind, HangingReport, TransactionFinding};
+use crate::cluster::partitions::EndOffsets;
+use crate::diagnosis::step::Step;
 use crate::output::console::{Paint, Style};
 use crate::output::row::ranges;
 use crate::output::text::{count, counted, cut, duration, sanitize};

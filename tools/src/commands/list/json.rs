@@ -10,7 +10,7 @@ use redrive::transaction_log::TransactionView;
 
 use super::pages::Page;
 use super::topics::TopicSorter;
-use crate::commands::markers::Markers;
+use crate::diagnosis::markers::Markers;
 use crate::output::json::write_json;
 use crate::output::row::Row;
 use crate::output::text::is_plain;

@@ -13,13 +13,13 @@ use std::path::PathBuf;
 
 use self::filters::{Filters, Selection};
 use crate::cluster::{ClusterFlags, conflicts_with_files};
-use crate::commands::markers::{Markers, MarkersArgs};
-use crate::commands::mirror::Scope;
-use crate::commands::temporary_mirror::{self, TemporaryMirror};
+use crate::diagnosis::markers::{Markers, MarkersArgs};
+use crate::diagnosis::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::{Reason, TopicPartitions};
 use crate::input::load::{AgeFlags, Format, LoadArgs};
+use crate::mirror::Scope;
 use crate::output::console::{Console, Style};
 use crate::output::text::{count, counted};
 

@@ -27,7 +27,7 @@ use redrive::types::Offset;
 use super::positions::{Pass, Passed, Positions, Update, read_partitions};
 use super::selection::{Selection, describe_key};
 use crate::cluster::{Bootstrap, Client};
-use crate::commands::facts::LostStart;
+use crate::diagnosis::facts::LostStart;
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::load::Loader;

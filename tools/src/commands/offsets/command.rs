@@ -12,7 +12,7 @@ use std::time::Duration;
 use redrive::internals::ColdCollect;
 use redrive::log_dir::LogDir;
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, GroupType, partition_for};
-use redrive::replay::{Checkpoints, CommittedOffset, Group, LoadedOffsets};
+use redrive::replay::{Checkpoints, CommittedOffset, LoadedOffsets};
 use redrive::types::TopicPartition;
 
 use super::as_of::{self, Past, parse_past_time};
@@ -22,9 +22,9 @@ use super::selection::{NAME_CHARS_MAX, Selection};
 use super::topic_ids::TopicCheck;
 use super::{export, history, missing};
 use crate::cluster::{ClusterFlags, conflicts_with_files};
-use crate::commands::facts::LostStart;
-use crate::commands::mirror::{self, Scope};
-use crate::commands::temporary_mirror::{self, TemporaryMirror};
+use crate::diagnosis::facts::LostStart;
+use crate::diagnosis::idle::idle_since;
+use crate::diagnosis::temporary_mirror::{self, TemporaryMirror};
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::{Coverage, Reason, TopicPartitions};
@@ -32,6 +32,7 @@ use crate::input::load::{IdentityArg, LoadArgs, Loader, warn_about_load};
 use crate::input::paths::{Access, resolve};
 use crate::input::values::{parse_duration, parse_time};
 use crate::input::view::LoadView;
+use crate::mirror::{self, Scope};
 use crate::output::console::{Console, Style};
 use crate::output::text::{counted, cut, is_hostile, now_ms, utc};
 use crate::parallel::parallel_map;
@@ -105,17 +106,6 @@ pub(crate) struct OffsetsArgs {
     /// Count --idle from this time instead of the current one
     #[arg(long, value_name = "TIME", value_parser = parse_time, requires = "idle")]
     now: Option<i64>,
-}
-
-/// The Unix time in ms of a group's last commit or rebalance. Returns `None` if the group has members, has an open
-/// transaction, or has no offsets.
-pub(crate) fn idle_since(group: &Group) -> Option<i64> {
-    let is_unused = group.group_type.is_some() && !group.has_members() && group.pending.is_empty();
-    if !is_unused {
-        return None;
-    }
-    let last_commit = group.offsets.iter().map(|offset| offset.commit.commit_timestamp_ms).max()?;
-    Some(group.classic.as_ref().map_or(last_commit, |classic| classic.state_timestamp_ms.max(last_commit)))
 }
 
 pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, Failure> {

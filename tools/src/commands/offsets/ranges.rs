@@ -14,8 +14,7 @@ use redrive::types::TopicPartition;
 use serde::Serialize;
 
 use super::selection::NAME_CHARS_MAX;
-use crate::cluster::Client;
-use crate::commands::find_hanging::log_ranges;
+use crate::cluster::{Client, log_ranges};
 use crate::failure::{Failure, Status};
 use crate::input::coverage::{Evidence, Reason};
 use crate::output::console::{Console, Style};

@@ -16,7 +16,7 @@ use redrive::replay::CommittedOffset;
 use super::rows::Selected;
 use super::selection::NAME_CHARS_MAX;
 use crate::cluster::topic_ids;
-use crate::commands::temporary_mirror::TemporaryMirror;
+use crate::diagnosis::temporary_mirror::TemporaryMirror;
 use crate::input::coordinator::Coordinator;
 use crate::input::manifest::Manifest;
 use crate::output::text::{cut, first_few};

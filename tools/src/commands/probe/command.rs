@@ -20,15 +20,15 @@ use serde::Serialize;
 
 use super::discovery::Discovery;
 use super::gate::{Gate, Goal};
-use super::loading::{LoadProgress, RESTART_WARNING, outlook};
 use super::names::Names;
 use super::poller::{LinkId, PollSettings, Poller, PollerState};
-use super::question::DEFAULT_ID_PREFIX;
 use super::restart::{self, Restart};
 use super::windows::{ProbeReport, REPEATED_ELECTION, Window};
 use super::{formats, http};
 use crate::cluster::{Client, ClusterFlags};
-use crate::commands::facts::LossFlags;
+use crate::diagnosis::facts::LossFlags;
+use crate::diagnosis::loading::{LoadProgress, RESTART_WARNING, outlook};
+use crate::diagnosis::question::DEFAULT_ID_PREFIX;
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::Coordinators;
 use crate::input::values::parse_duration;

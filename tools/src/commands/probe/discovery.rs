@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use super::poller::{METADATA_INTERVAL, PollSettings, Poller};
-use super::question::test_access;
 use crate::cluster::{Bootstrap, Client, ClusterError, Topology};
+use crate::diagnosis::question::test_access;
 use crate::failure::Failure;
 use crate::input::coordinator::{Coordinator, Coordinators};
 use crate::output::console::{Console, Style};

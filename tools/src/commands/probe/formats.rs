@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use redrive::internals::ColdSort;
 
-use super::windows::{Cause, Partition, ProbeReport, REPEATED_ELECTION, Subject, Window};
+use super::windows::{Partition, ProbeReport, REPEATED_ELECTION, Subject, Window};
+use crate::diagnosis::question::Cause;
 use crate::input::coordinator::Coordinator;
 use crate::output::hlog::{self, Interval};
 use crate::output::html::{Axis, Bars, Color, Page, Tone};

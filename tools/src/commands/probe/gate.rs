@@ -8,7 +8,8 @@ use std::time::Duration;
 use redrive::internals::ColdCollect;
 
 use super::poller::PollerState;
-use super::windows::{Cause, REPEATED_ELECTION, USUAL_MIN_ISR};
+use super::windows::{REPEATED_ELECTION, USUAL_MIN_ISR};
+use crate::diagnosis::question::Cause;
 use crate::output::text::{counted, duration};
 
 /// A state to wait for. Each state includes the ones before it.

@@ -16,8 +16,8 @@ use redrive::offsets_log::{Key, OffsetCommit};
 use redrive::transaction_log::partition_for;
 use redrive::types::ProducerId;
 
-use super::question::{FETCH_BYTES, NewestBatches, newest_batches};
 use crate::cluster::{Broker, topic_name};
+use crate::diagnosis::question::{FETCH_BYTES, NewestBatches, newest_batches};
 
 /// Follows the name of a partition that lacks its last commit.
 pub(super) const MISSING_WARNING: &str = "answers without the last commit in its log, so it still loads, and consumers \

@@ -1,9 +1,9 @@
 //! `redrive probe`: records when the coordinators of a live cluster are unavailable.
 //!
-//! `command` starts a `poller`, whose threads send each coordinator a `question`. They record the periods without a
+//! `command` starts a `poller`, whose threads send each coordinator a [question](crate::diagnosis::question). They record the periods without a
 //! good answer as `windows`. `discovery` and `names` find the coordinators, and `elections` and `last_commit` decide
-//! whether an answer can be trusted. `gate` and `restart` implement `--wait-for`, and `loading` estimates the time left. `formats` and
-//! `http` present the result.
+//! whether an answer can be trusted. `gate` and `restart` implement `--wait-for`. `formats` and `http`
+//! present the result.
 
 mod command;
 mod discovery;
@@ -12,10 +12,8 @@ mod formats;
 mod gate;
 mod http;
 mod last_commit;
-pub(super) mod loading;
 mod names;
 mod poller;
-mod question;
 mod restart;
 mod windows;
 

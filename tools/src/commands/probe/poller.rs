@@ -20,11 +20,11 @@ use parking_lot::Mutex;
 
 use super::elections::{Elections, MissedLoad, ONE_READ_BYTES, PartitionHistory};
 use super::last_commit;
-use super::loading::{LoadProgress, LoadWatch, Sizes};
 use super::names::Names;
-use super::question::{Answer, ask, previous_epochs, probe_ids};
-use super::windows::{Cause, DELAY_MS_MAX, Partition, ProbeReport, Subject, USUAL_MIN_ISR};
+use super::windows::{DELAY_MS_MAX, Partition, ProbeReport, Subject, USUAL_MIN_ISR};
 use crate::cluster::{Broker, Client, ClusterError, Leader, Topology, Wait};
+use crate::diagnosis::loading::{LoadProgress, LoadWatch, Sizes};
+use crate::diagnosis::question::{Answer, Cause, ask, previous_epochs, probe_ids};
 use crate::input::coordinator::Coordinator;
 use crate::output::text::now_ms;
 

@@ -4,9 +4,9 @@
 //! the offsets or transactional ids that the coordinator holds now.
 
 use crate::cluster::{Client, ClusterFlags};
-use crate::commands::facts::{Facts, LossFlags, LostStart, Subject, broker_names};
-use crate::commands::find_hanging::Connection;
-use crate::commands::temporary_mirror::MirrorPlace;
+use crate::diagnosis::connection::Connection;
+use crate::diagnosis::facts::{Facts, LossFlags, LostStart, Subject, broker_names};
+use crate::diagnosis::temporary_mirror::MirrorPlace;
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::output::console::{Console, Style};

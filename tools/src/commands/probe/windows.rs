@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 
 use serde::{Serialize, Serializer};
 
+use crate::diagnosis::question::Cause;
 use crate::input::coordinator::Coordinator;
 use crate::output::text::sanitize;
 
@@ -27,18 +28,6 @@ pub(super) const USUAL_MIN_ISR: usize = 2;
 /// The reason why the end of a window is uncertain.
 pub(super) const REPEATED_ELECTION: &str = "a group coordinator may have been elected twice, after which Kafka 4 can \
                                             answer with missing or old offsets while it still loads";
-
-/// The reason why a client cannot use a coordinator.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Cause {
-    Disconnected,
-    NoResponse,
-    NotAvailable,
-    NotCoordinator,
-    Loading,
-    /// It answers, but cannot write: the ISR is below `min.insync.replicas`.
-    NotEnoughReplicas,
-}
 
 /// Everything observed so far. Times are Unix time in ms.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -153,34 +142,6 @@ impl Subject {
             Self::Partition(number) => format!("partition {}-{number}", topic.topic()),
             Self::Name(_) => self.describe(topic),
         }
-    }
-}
-
-impl Cause {
-    pub(super) const ALL: [Self; 6] = [
-        Self::Disconnected,
-        Self::NoResponse,
-        Self::NotAvailable,
-        Self::NotCoordinator,
-        Self::Loading,
-        Self::NotEnoughReplicas,
-    ];
-
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Disconnected => "DISCONNECTED",
-            Self::NoResponse => "NO_RESPONSE",
-            Self::NotAvailable => "COORDINATOR_NOT_AVAILABLE",
-            Self::NotCoordinator => "NOT_COORDINATOR",
-            Self::Loading => "COORDINATOR_LOAD_IN_PROGRESS",
-            Self::NotEnoughReplicas => "NOT_ENOUGH_REPLICAS",
-        }
-    }
-}
-
-impl Serialize for Cause {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.name())
     }
 }
 

@@ -7,7 +7,7 @@ use clap::parser::ValueSource;
 
 use super::explanation::broker_log::is_broker_log;
 use crate::cluster::ClusterFlags;
-use crate::commands::facts::LossFlags;
+use crate::diagnosis::facts::LossFlags;
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinators;
 use crate::input::load::{Format, LoadArgs};

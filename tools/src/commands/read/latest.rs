@@ -37,7 +37,7 @@ use super::record::{Payload, RecordJson, write_text};
 use super::shared_keys::SharedKeys;
 use super::summary::{Summary, Totals};
 use super::table::{is_held_back, load};
-use crate::commands::facts::Directories;
+use crate::diagnosis::facts::Directories;
 use crate::failure::{Failure, Status};
 use crate::input::coverage::{Coverage, Reason, TopicPartitions};
 use crate::input::load::Format;

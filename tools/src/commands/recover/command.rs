@@ -13,7 +13,7 @@ use redrive::log_dir::{LogDir, NoticeKind};
 use super::removals::Removals;
 use super::report::{PartitionReport, Report, Settings};
 use super::{broker, json, store, text};
-use crate::commands::facts::METADATA_TOPIC;
+use crate::diagnosis::facts::METADATA_TOPIC;
 use crate::failure::{Failure, Status};
 use crate::input::load::Format;
 use crate::input::partition::open_root;

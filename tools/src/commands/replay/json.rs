@@ -1,18 +1,15 @@
 //! The JSON that `redrive replay` prints: the totals of a load, and the figures, timings and problems of each
 //! partition.
 
-use std::time::Duration;
-
 use redrive::replay::{
-    self, CheckpointStatus, Loaded, PartitionStats, ReplayedPartition, Skipped, Tail, UnknownKind,
-    UnknownRecord,
+    CheckpointStatus, Loaded, PartitionStats, ReplayedPartition, Skipped, Tail, UnknownKind, UnknownRecord,
 };
 use serde::Serialize;
 
-use super::totals::{Totals, named};
-use crate::commands::markers::PartitionMarkers;
+use crate::diagnosis::markers::PartitionMarkers;
+use crate::diagnosis::totals::{Phases, Totals, named};
 use crate::input::coverage::Coverage;
-use crate::output::json::{ErrorJson, NoticeJson, as_map, path_text, seconds};
+use crate::output::json::{ErrorJson, NoticeJson, as_map, path_text};
 
 /// The document of `--format json`.
 #[derive(Debug, Serialize)]
@@ -209,32 +206,6 @@ impl LoadedJson {
             skipped: SkippedJson::from(&stats.skipped),
             checkpoint: CheckpointJson::new(outcome.checkpoint()),
         }
-    }
-}
-
-/// The time of each phase of one partition's load. If several threads worked on it, `scan` and `index` are sums over
-/// the threads.
-#[derive(Clone, Debug, Default, Serialize)]
-pub(crate) struct Phases {
-    #[serde(serialize_with = "seconds")]
-    pub(crate) open: Duration,
-    #[serde(serialize_with = "seconds")]
-    pub(crate) scan: Duration,
-    #[serde(serialize_with = "seconds")]
-    pub(crate) index: Duration,
-    #[serde(serialize_with = "seconds")]
-    pub(crate) finish: Duration,
-    #[serde(serialize_with = "seconds")]
-    pub(crate) publish: Duration,
-    /// The decoding that follows the publication of the map.
-    #[serde(serialize_with = "seconds")]
-    pub(crate) decode: Duration,
-}
-
-impl Phases {
-    pub(crate) fn new(phases: &replay::Phases, decode: Duration) -> Self {
-        let &replay::Phases { open, scan, index, finish, publish, .. } = phases;
-        Self { open, scan, index, finish, publish, decode }
     }
 }
 

@@ -1,11 +1,11 @@
 //! `redrive replay`: loads the transaction log and prints a summary.
 //!
-//! The engine does the load. `totals` sums its figures over the partitions, and `text` and `json` print them.
+//! The engine does the load. `text` and `json` print its figures and their [totals](crate::diagnosis::totals).
 
 use std::path::PathBuf;
 
 use self::json::{ReplayJson, ReplayedPartitionJson};
-use crate::commands::markers::{Markers, MarkersArgs};
+use crate::diagnosis::markers::{Markers, MarkersArgs};
 use crate::failure::{Failure, Status};
 use crate::input::coverage::{Coverage, Reason};
 use crate::input::load::{AgeFlags, Format, LoadArgs};
@@ -15,10 +15,6 @@ use crate::output::json::write_line;
 
 mod json;
 mod text;
-mod totals;
-
-pub(crate) use json::Phases;
-pub(crate) use totals::Totals;
 
 /// Options of `redrive replay`.
 #[derive(Clone, Debug, clap::Args)]

@@ -20,7 +20,7 @@ use serde::Serialize;
 use super::configuration::Configuration;
 use super::ownership::inaccessible_files;
 use super::space::read_only_mount;
-use crate::commands::facts::{Directories, METADATA_TOPIC, node_id};
+use crate::diagnosis::facts::{Directories, METADATA_TOPIC, node_id};
 use crate::input::coverage::Evidence;
 use crate::input::inactive::inactive_replicas;
 use crate::input::load::shown_path;

@@ -19,8 +19,8 @@ use redrive::types::{Offset, TopicPartition};
 
 use super::configuration::error_at;
 use super::startup::{is_log_damaged, partition_dir};
-use crate::commands::facts::Directories;
-use crate::commands::find_hanging::Step;
+use crate::diagnosis::facts::Directories;
+use crate::diagnosis::step::Step;
 use crate::output::shell::shell_word;
 use crate::process::memory;
 

@@ -8,7 +8,7 @@ use redrive::inspect::verify::{Finding, FindingKind, Severity};
 use redrive::log_dir::LogDir;
 use redrive::log_dir::files::layout::META_PROPERTIES;
 
-use crate::commands::facts::{METADATA_TOPIC, node_id};
+use crate::diagnosis::facts::{METADATA_TOPIC, node_id};
 use crate::failure::Failure;
 use crate::input::load::shown_path;
 use crate::input::paths::{broker_settings, canonical, log_dirs, split};

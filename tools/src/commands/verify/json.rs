@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::report::{Report, Row};
-use crate::commands::find_hanging::Step;
+use crate::diagnosis::step::Step;
 use crate::output::json::{Elements, path_text, write_json, write_line};
 use crate::output::row::Id;
 

@@ -18,8 +18,9 @@ use redrive::types::Offset;
 
 use super::startup::{is_log_damaged, is_metadata, partition_dir};
 use super::{commits, retention, running_broker};
-use crate::commands::facts::{Directories, METADATA_TOPIC};
-use crate::commands::find_hanging::{Step, advice};
+use crate::diagnosis::facts::{Directories, METADATA_TOPIC};
+use crate::diagnosis::hanging::advice;
+use crate::diagnosis::step::Step;
 use crate::input::coordinator::Coordinator;
 use crate::input::resume::offset_after_damage;
 use crate::output::shell::{CommandLine, shell_word};

@@ -15,8 +15,9 @@ use super::fields::fields;
 use super::order::Urgency;
 use super::remedy::{hanging_remedy, next_offset, remedy};
 use super::startup::{Prediction, Startup};
-use crate::commands::facts::Directories;
-use crate::commands::find_hanging::{Step, reason, shown_id, state_of};
+use crate::diagnosis::facts::Directories;
+use crate::diagnosis::hanging::{reason, shown_id, state_of};
+use crate::diagnosis::step::Step;
 use crate::output::shell::CommandLine;
 use crate::output::text::{count, cut};
 

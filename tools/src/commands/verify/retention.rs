@@ -8,8 +8,9 @@ use std::cmp::Reverse;
 use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, VerifyReport};
 
 use super::configuration::error_at;
-use crate::commands::facts::{Directories, Facts, LostStart, METADATA_TOPIC, node_id};
-use crate::commands::find_hanging::{Connection, Step};
+use crate::diagnosis::connection::Connection;
+use crate::diagnosis::facts::{Directories, Facts, LostStart, METADATA_TOPIC, node_id};
+use crate::diagnosis::step::Step;
 use crate::input::coordinator::Coordinator;
 
 /// Drops most findings about timestamps in the future. Such a timestamp matters only because it stops retention by

@@ -6,8 +6,9 @@
 use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, VerifyReport};
 
 use super::startup::{is_log_damaged, is_metadata, partition_dir};
-use crate::commands::facts::{Directories, FileLoss, LostFiles};
-use crate::commands::find_hanging::{Connection, Step};
+use crate::diagnosis::connection::Connection;
+use crate::diagnosis::facts::{Directories, FileLoss, LostFiles};
+use crate::diagnosis::step::Step;
 use crate::input::coordinator::Coordinator;
 
 const SKIP_SAVING: &str = "if another broker has the partition in sync, and verify finds no error in it there, the state is \

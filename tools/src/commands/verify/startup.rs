@@ -11,7 +11,7 @@ use redrive::log::SegmentInfo;
 use redrive::log_dir::{LogDir, PartitionDir};
 
 use super::checks::{Check, other_writer};
-use crate::commands::facts::METADATA_TOPIC;
+use crate::diagnosis::facts::METADATA_TOPIC;
 
 const OFFSET_INDEX_ENTRY_BYTES: u64 = 8;
 

@@ -16,17 +16,18 @@ use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::TopicPartition;
 
 use super::coordinators::CoordinatorAnswers;
-use super::leaders::{Leaders, check_data, leaders};
-use super::partitions::{Confirmed, confirm, open_transactions};
+use crate::cluster::leaders::{Leaders, check_data, leaders};
+use crate::cluster::partitions::{Confirmed, confirm, open_transactions};
 use crate::cluster::{Bootstrap, ClusterError};
-use crate::commands::facts::Deadline;
-use crate::commands::find_hanging::advice::{Connection, live_advice};
+use crate::commands::find_hanging::advice::live_advice;
 use crate::commands::find_hanging::args::FindHangingArgs;
 use crate::commands::find_hanging::report::{
-    FindingKind, HangingReport, NO_OWNER, Refused, TransactionFinding, TransactionOwner, coordinated_reason,
-    shown_id,
+    FindingKind, HangingReport, Refused, TransactionFinding, TransactionOwner, coordinated_reason,
 };
-use crate::commands::find_hanging::step::Step;
+use crate::diagnosis::connection::Connection;
+use crate::diagnosis::facts::Deadline;
+use crate::diagnosis::hanging::{NO_OWNER, shown_id};
+use crate::diagnosis::step::Step;
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::output::console::{Console, Style};

@@ -22,7 +22,7 @@ use redrive::internals::ColdCollect;
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
 use redrive::types::TopicPartition;
 
-use super::leaders::{LeaderAnswer, LeaderAnswers, Leaders, LedPartitions, retriable};
+use crate::cluster::leaders::{LeaderAnswer, LeaderAnswers, Leaders, LedPartitions, retriable};
 use crate::cluster::{Broker, ClusterError};
 use crate::failure::Failure;
 

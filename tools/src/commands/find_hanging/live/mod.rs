@@ -5,13 +5,9 @@
 //! completes concurrently cannot meet that condition. The check is made twice, with fresh metadata, in case a leader
 //! has changed.
 //!
-//! `check` has that procedure. It asks `partitions` and `coordinators`, whose requests `leaders` routes and retries.
+//! `check` has that procedure. It asks the [partitions](crate::cluster::partitions) and their `coordinators`.
 
 mod check;
 mod coordinators;
-mod leaders;
-mod partitions;
-mod ranges;
 
 pub(super) use check::check;
-pub(crate) use ranges::log_ranges;

@@ -10,11 +10,12 @@
 use std::time::Duration;
 
 use super::action::{Action, Delay, Step};
-use crate::commands::facts::{CLEANER_RATE, LostStart, SEGMENT_BYTES, Settings};
-use crate::commands::find_hanging::{self, Connection};
 use crate::commands::profile::statistics::commits::{ABANDONED_AFTER, OpenCommit};
 use crate::commands::profile::statistics::groups::Group;
 use crate::commands::profile::statistics::owners::Owners;
+use crate::diagnosis::connection::Connection;
+use crate::diagnosis::facts::{CLEANER_RATE, LostStart, SEGMENT_BYTES, Settings};
+use crate::diagnosis::step;
 use crate::input::coordinator::Coordinator;
 use crate::output::shell::{CommandLine, shell_word};
 use crate::output::text::duration;
@@ -47,7 +48,7 @@ const TOMBSTONES_STAY: &str =
     "Tombstones stay until the first compaction pass after delete.retention.ms, which needs a further write.";
 
 /// Turns a step of another command's remedy, which is a clause, into a sentence.
-fn sentence(step: &find_hanging::Step) -> Step {
+fn sentence(step: &step::Step) -> Step {
     let mut text = format!("{}.", step.action());
     text[..1].make_ascii_uppercase();
     Step { command: step.command().map(str::to_owned), ..Step::note(text) }

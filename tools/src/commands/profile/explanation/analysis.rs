@@ -9,10 +9,10 @@ use super::broker_log::Faults;
 use super::calibration::{Calibration, ObservedWindows};
 use super::diagnosis::{Diagnosis, Finding, SAVING_MIN};
 use super::estimate::{Brokers, Estimate};
-use crate::commands::facts::{Facts, LostStart, Unchecked, broker_names};
 use crate::commands::profile::statistics::groups::merge;
 use crate::commands::profile::statistics::owners::Owners;
 use crate::commands::profile::statistics::scan::Scan;
+use crate::diagnosis::facts::{Facts, LostStart, Unchecked, broker_names};
 use crate::input::clock::Clock;
 use crate::load_model::{Loader, Model};
 

@@ -19,8 +19,8 @@ use redrive::internals::ColdSort;
 use serde::Serialize;
 
 use super::broker_log::{ObservedLoad, Outcome, Size, Window};
-use crate::commands::probe::loading::{Remaining, Sample, TimeRange, pace};
 use crate::commands::profile::statistics::scan::Scan;
+use crate::diagnosis::loading::{Remaining, Sample, TimeRange, pace};
 use crate::load_model::Model;
 use crate::output::text::counted;
 

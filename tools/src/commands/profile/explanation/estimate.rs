@@ -12,9 +12,9 @@ use redrive::internals::ColdSort;
 use serde::Serialize;
 
 use super::calibration::{Calibration, UNCALIBRATED};
-use crate::commands::facts::{Facts, PartitionFacts};
-use crate::commands::probe::loading::TimeRange;
 use crate::commands::profile::statistics::scan::Scan;
+use crate::diagnosis::facts::{Facts, PartitionFacts};
+use crate::diagnosis::loading::TimeRange;
 use crate::load_model::{FULL_OCCUPANCY, Model, Work};
 use crate::output::text::size;
 

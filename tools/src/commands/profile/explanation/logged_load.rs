@@ -15,7 +15,7 @@ use jiff::tz::TimeZone;
 use super::broker_log::{BrokerLog, ObservedLoad, Outcome, Window};
 use super::calibration::ZONE_MS_MAX;
 use super::estimate::broker_name;
-use crate::commands::probe::loading::{Age, FinishedLoad, OpenLoad};
+use crate::diagnosis::loading::{Age, FinishedLoad, OpenLoad};
 use crate::output::text::{duration, utc};
 
 /// A last line is recent up to this age.

@@ -13,7 +13,7 @@ use crate::commands::profile::statistics::groups::{Group, merge};
 use crate::commands::profile::statistics::ids::{BusiestId, LargestId, OpenTransaction, top};
 use crate::commands::profile::statistics::latest::AGES;
 use crate::commands::profile::statistics::scan::Scan;
-use crate::commands::replay::Totals;
+use crate::diagnosis::totals::Totals;
 use crate::load_model::Loader;
 use crate::output::json::{as_map, seconds};
 

@@ -6,7 +6,7 @@
 
 use super::verdict::{about, time};
 use crate::cluster::StoredReplica;
-use crate::commands::probe::loading::{LARGE_BYTES, LoadProgress, SurveyResult, TimeRange};
+use crate::diagnosis::loading::{LARGE_BYTES, LoadProgress, SurveyResult, TimeRange};
 use crate::input::coordinator::Coordinator;
 use crate::output::shell::CommandLine;
 use crate::output::text::{sanitize, size};

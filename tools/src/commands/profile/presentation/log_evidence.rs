@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::commands::facts::broker_names;
 use crate::commands::profile::explanation::broker_log::{
     BrokerLog, CoveredBroker, GROUP_FAILURES, Gap, Lockout, LogCoverage, OutOfMemory,
 };
 use crate::commands::profile::explanation::estimate::broker_name;
+use crate::diagnosis::facts::broker_names;
 use crate::input::coordinator::Coordinator;
 use crate::output::text::{counted, duration, utc};
 

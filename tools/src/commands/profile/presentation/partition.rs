@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::commands::profile::statistics::ids::{BusiestId, LargestId};
 use crate::commands::profile::statistics::scan::Scan;
-use crate::commands::replay::Phases;
+use crate::diagnosis::totals::Phases;
 use crate::input::coordinator::Coordinator;
 use crate::output::json::{as_map, seconds};
 

@@ -17,8 +17,7 @@ use crate::failure::Status;
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::{Coverage, Reason};
 use crate::input::view::LoadView;
-use crate::output::json::RefusedJson;
-use crate::output::json::seconds;
+use crate::output::json::{RefusedJson, seconds};
 use crate::output::text::sanitize;
 
 /// The results for a log. The log is loaded several times, and the partitions' figures are from the first load.

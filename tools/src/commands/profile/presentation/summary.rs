@@ -8,8 +8,8 @@ use super::log_evidence::periods;
 use super::report::Report;
 use super::situation::Situation;
 use super::verdict::{Section, Verdict, about, longest_length, time};
-use crate::commands::probe::loading::LoadProgress;
 use crate::commands::profile::explanation::broker_log::BrokerLog;
+use crate::diagnosis::loading::LoadProgress;
 use crate::input::coordinator::Coordinator;
 use crate::output::html::Tone;
 

@@ -17,8 +17,6 @@ use serde::Serialize;
 use super::content::{AbandonedGroups, LogContent};
 use super::log_evidence::{fencing, missing_parts, periods};
 use super::report::Report;
-use crate::commands::facts::{Unchecked, broker_names};
-use crate::commands::probe::loading::{LoadProgress, TimeRange, outlook};
 use crate::commands::profile::explanation::analysis::{Analysis, is_long};
 use crate::commands::profile::explanation::broker_log::{
     BrokerLog, EarlyAnswers, FAILURE, Fault, IGNORED_LOAD, Lockout, Size, Window, longest,
@@ -27,6 +25,8 @@ use crate::commands::profile::explanation::diagnosis::Finding;
 use crate::commands::profile::explanation::estimate::{BrokerEstimate, Estimate, Takeover, broker_name};
 use crate::commands::profile::statistics::commits::{BusyGroup, OpenCommit};
 use crate::commands::profile::statistics::groups::Group;
+use crate::diagnosis::facts::{Unchecked, broker_names};
+use crate::diagnosis::loading::{LoadProgress, TimeRange, outlook};
 use crate::input::coordinator::Coordinator;
 use crate::output::console::Style;
 use crate::output::html::Tone;

@@ -26,7 +26,7 @@ use super::ids::{IDS_MAX, rank};
 use super::latest::Context;
 use super::scan::Scan;
 use super::series::{Series, SeriesTable};
-use crate::commands::offsets::idle_since;
+use crate::diagnosis::idle::idle_since;
 use crate::load_model::Work;
 use crate::output::text::{age, sanitize};
 

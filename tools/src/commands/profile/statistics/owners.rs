@@ -6,7 +6,7 @@ use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use redrive::replay::Loaded;
 use redrive::transaction_log::TransactionState;
 
-use crate::commands::facts::Deadline;
+use crate::diagnosis::facts::Deadline;
 
 /// The owner of each open transaction, by producer id. The map is empty unless the transaction log was profiled too.
 pub(crate) type Owners = BTreeMap<i64, Owner>;

@@ -3,7 +3,7 @@
 use self::FaultEvent::*;
 use super::events::says;
 use super::faults::Fault;
-use crate::commands::facts::METADATA_TOPIC;
+use crate::diagnosis::facts::METADATA_TOPIC;
 
 const CLEANER_THREAD: &str = "[kafka-log-cleaner-thread-";
 /// The lines with these prefixes quote the ids that clients have chosen, which can be any phrase.

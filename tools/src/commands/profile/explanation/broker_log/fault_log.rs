@@ -13,7 +13,7 @@ use super::fault_events::{
 };
 use super::faults::{Fault, Faults, Occurrence};
 use super::time::Time;
-use crate::commands::facts::METADATA_TOPIC;
+use crate::diagnosis::facts::METADATA_TOPIC;
 
 /// A broker starts its cleaner and its disk checks before its coordinators. So a fault up to this long before a
 /// coordinator's start may be that of the same process.

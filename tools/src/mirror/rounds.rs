@@ -36,7 +36,7 @@ use crate::progress::Bar;
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
-pub(super) struct CopyFlags {
+pub(crate) struct CopyFlags {
     /// Keep copying new records until Ctrl-C or SIGTERM
     #[arg(long, short)]
     follow: bool,

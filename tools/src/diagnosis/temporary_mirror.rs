@@ -14,12 +14,12 @@ use redrive::log_dir::LogDir;
 use tempfile::TempDir;
 
 use super::facts::{Directories, LostStart};
-use super::mirror::{self, Scope};
 use crate::cluster::{Client, ClusterFlags};
 use crate::exit::DeleteOnExit;
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::load::{LoadArgs, Loader};
+use crate::mirror::{self, Scope};
 use crate::output::console::Console;
 use crate::output::destination::{PRIVATE, check_outside_logs};
 
@@ -89,7 +89,7 @@ impl TemporaryMirror {
 }
 
 /// Opens the mirror if there is one, and otherwise the directories.
-pub(super) fn open<'a>(
+pub(crate) fn open<'a>(
     mirror: Option<&TemporaryMirror>,
     directories: &[PathBuf],
     args: &'a LoadArgs,

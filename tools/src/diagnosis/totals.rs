@@ -1,6 +1,11 @@
-//! Sums the figures of a load over its partitions, for the text and JSON outputs of `redrive replay`.
+//! The figures of a load: their sums over the partitions, and the times of each partition's phases.
 
-use redrive::replay::{Loaded, StateCounts};
+use std::time::Duration;
+
+use redrive::replay::{self, Loaded, StateCounts};
+use serde::Serialize;
+
+use crate::output::json::seconds;
 
 /// Sums over the loaded partitions.
 #[derive(Debug, Default)]
@@ -64,6 +69,32 @@ impl Totals {
 }
 
 /// The number of ids in each state, with the name of the state.
-pub(super) fn named(counts: &StateCounts) -> Vec<(&'static str, u64)> {
+pub(crate) fn named(counts: &StateCounts) -> Vec<(&'static str, u64)> {
     counts.iter().map(|(state, ids)| (state.name(), ids)).collect()
+}
+
+/// The time of each phase of one partition's load. If several threads worked on it, `scan` and `index` are sums over
+/// the threads.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct Phases {
+    #[serde(serialize_with = "seconds")]
+    pub(crate) open: Duration,
+    #[serde(serialize_with = "seconds")]
+    pub(crate) scan: Duration,
+    #[serde(serialize_with = "seconds")]
+    pub(crate) index: Duration,
+    #[serde(serialize_with = "seconds")]
+    pub(crate) finish: Duration,
+    #[serde(serialize_with = "seconds")]
+    pub(crate) publish: Duration,
+    /// The decoding that follows the publication of the map.
+    #[serde(serialize_with = "seconds")]
+    pub(crate) decode: Duration,
+}
+
+impl Phases {
+    pub(crate) fn new(phases: &replay::Phases, decode: Duration) -> Self {
+        let &replay::Phases { open, scan, index, finish, publish, .. } = phases;
+        Self { open, scan, index, finish, publish, decode }
+    }
 }

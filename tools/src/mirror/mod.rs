@@ -1,9 +1,9 @@
-//! `redrive mirror`: copies topics from a live cluster into a log directory.
+//! Copies topics from a live cluster into a log directory, which is then called a *mirror*.
 //!
 //! The work runs in rounds of about a second, with one thread per leader. Between rounds, the main thread refreshes the
 //! leaders, empties the copies that have become invalid, and saves the progress.
 //!
-//! `command` starts the main loop in `rounds`. Each thread runs a `fetcher`, which hands the responses to each
+//! `run` starts the main loop in `rounds`. Each thread runs a `fetcher`, which hands the responses to each
 //! partition's copy in `replica`. `gaps` decides whether compaction has made a copy wrong. `directory` keeps the
 //! files, and `space` limits a temporary mirror.
 //!
@@ -39,16 +39,16 @@
 //! does not wait for it. On Kafka 3.0, and where a leader names a preferred read replica, a topic that is created again
 //! during a run can leave the mirror incomplete.
 
-mod command;
 mod directory;
 mod fetcher;
 mod gaps;
 mod replica;
 mod retention;
 mod rounds;
+mod run;
 mod space;
 mod topic_ids;
 
-pub(crate) use command::{MirrorArgs, copy, leaders, run};
-pub(crate) use rounds::Scope;
+pub(crate) use rounds::{CopyFlags, Scope};
+pub(crate) use run::{copy, leaders, update};
 pub(crate) use space::unusable;

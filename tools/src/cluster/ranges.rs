@@ -7,9 +7,11 @@ use kafka_protocol::ResponseError::TopicAuthorizationFailed;
 use redrive::internals::ColdCollect;
 use redrive::types::TopicPartition;
 
+use super::client::Client;
+use super::error::ClusterError;
 use super::leaders::{Leaders, leaders};
 use super::partitions::offset_ranges;
-use crate::cluster::{Bootstrap, Client, ClusterError};
+use super::topology::Bootstrap;
 use crate::failure::Failure;
 
 /// Returns each partition's offsets, from the log start to the high watermark. A partition that does not exist, or that

@@ -13,7 +13,7 @@ use redrive::batch::{BatchFrame, Decompressor, Limits};
 use redrive::log::LogListing;
 
 use crate::cluster::Broker;
-use crate::commands::probe::question::{FETCH_BYTES, newest_batches};
+use crate::diagnosis::question::{FETCH_BYTES, newest_batches};
 use crate::load_model::{Loader, Work};
 
 /// About this many commits fill [`FETCH_BYTES`].

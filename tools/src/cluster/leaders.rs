@@ -10,7 +10,9 @@ use kafka_protocol::messages::{MetadataRequest, MetadataResponse};
 use redrive::internals::ColdCollect;
 use redrive::types::TopicPartition;
 
-use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Leader, broker_addresses, topic_name};
+use super::client::{Broker, Client};
+use super::error::ClusterError;
+use super::topology::{Bootstrap, Leader, broker_addresses, topic_name};
 use crate::failure::Failure;
 use crate::parallel::parallel_map;
 
@@ -20,20 +22,20 @@ const THREADS: NonZero<usize> = NonZero::new(16).unwrap();
 const PARTITIONS_PER_REQUEST: usize = 200;
 
 /// The result of a whole request, or of one partition in it.
-pub(super) type LeaderAnswer<T> = Result<T, ClusterError>;
+pub(crate) type LeaderAnswer<T> = Result<T, ClusterError>;
 /// A result for each partition.
-pub(super) type LeaderAnswers<T> = BTreeMap<TopicPartition, LeaderAnswer<T>>;
+pub(crate) type LeaderAnswers<T> = BTreeMap<TopicPartition, LeaderAnswer<T>>;
 /// The partitions that one broker leads, sorted.
-pub(super) type LedPartitions = [(TopicPartition, Leader)];
+pub(crate) type LedPartitions = [(TopicPartition, Leader)];
 
-pub(super) struct Leaders<'a> {
-    pub(super) client: &'a Client,
-    pub(super) bootstrap: Bootstrap<'a>,
+pub(crate) struct Leaders<'a> {
+    pub(crate) client: &'a Client,
+    pub(crate) bootstrap: Bootstrap<'a>,
 }
 
 impl Leaders<'_> {
     /// Describes these topics, or all that the user may see. Creates none.
-    pub(super) fn metadata(&mut self, topics: Option<BTreeSet<&str>>) -> LeaderAnswer<MetadataResponse> {
+    pub(crate) fn metadata(&mut self, topics: Option<BTreeSet<&str>>) -> LeaderAnswer<MetadataResponse> {
         self.client.retry(|| self.metadata_once(topics.clone()))
     }
 
@@ -48,7 +50,7 @@ impl Leaders<'_> {
     /// Calls `request` for the partitions of each leader, and repeats it for those that fail with a retriable error.
     /// `request` can fail as a whole, or for single partitions. Returns an answer or the last error for every
     /// partition.
-    pub(super) fn ask<T: Send>(
+    pub(crate) fn ask<T: Send>(
         &mut self,
         partitions: impl IntoIterator<Item = TopicPartition>,
         request: impl Fn(&mut Broker<'_>, &LedPartitions) -> LeaderAnswer<LeaderAnswers<T>> + Sync,
@@ -140,7 +142,7 @@ fn ask_leader<T>(
 }
 
 /// Each partition in the metadata, with its leader.
-pub(super) fn leaders(metadata: &MetadataResponse) -> impl Iterator<Item = (TopicPartition, Leader)> {
+pub(crate) fn leaders(metadata: &MetadataResponse) -> impl Iterator<Item = (TopicPartition, Leader)> {
     metadata.topics.iter().flat_map(|topic| {
         let name = topic.name.as_ref().map_or("", |name| name.as_str());
         topic.partitions.iter().map(move |one| {
@@ -153,13 +155,13 @@ pub(super) fn leaders(metadata: &MetadataResponse) -> impl Iterator<Item = (Topi
 }
 
 /// Converts the error code of a data partition or topic.
-pub(super) fn check_data(code: i16) -> LeaderAnswer<()> {
+pub(crate) fn check_data(code: i16) -> LeaderAnswer<()> {
     if code == ResponseError::TopicAuthorizationFailed.code() {
         return Err(ClusterError::Fatal("the user may not read the topic; add a READ ACL on it".to_owned()));
     }
     ClusterError::check(code)
 }
 
-pub(super) fn retriable(reason: &str) -> ClusterError {
+pub(crate) fn retriable(reason: &str) -> ClusterError {
     ClusterError::Retriable(reason.to_owned())
 }

@@ -19,27 +19,67 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use redrive::internals::ColdCollect;
 use redrive::transaction_log::partition_for;
+use serde::{Serialize, Serializer};
 
-use super::windows::Cause;
 use crate::cluster::{Broker, CONSUMER_REPLICA_ID, ClusterError, LATEST, MAX_TIMESTAMP, topic_name};
 use crate::input::coordinator::Coordinator;
 
 /// The start of the ids that are asked about, unless `--id-prefix` names another.
-pub(super) const DEFAULT_ID_PREFIX: &str = "redrive-probe-";
+pub(crate) const DEFAULT_ID_PREFIX: &str = "redrive-probe-";
 /// The last version of Fetch that a leader answers itself, without naming a preferred read replica.
 const FETCH_VERSION: i16 = 10;
-pub(super) const FETCH_BYTES: i32 = 1 << 20;
+pub(crate) const FETCH_BYTES: i32 = 1 << 20;
+
+/// The reason why a client cannot use a coordinator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    Disconnected,
+    NoResponse,
+    NotAvailable,
+    NotCoordinator,
+    Loading,
+    /// It answers, but cannot write: the ISR is below `min.insync.replicas`.
+    NotEnoughReplicas,
+}
+
+impl Cause {
+    pub(crate) const ALL: [Self; 6] = [
+        Self::Disconnected,
+        Self::NoResponse,
+        Self::NotAvailable,
+        Self::NotCoordinator,
+        Self::Loading,
+        Self::NotEnoughReplicas,
+    ];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Disconnected => "DISCONNECTED",
+            Self::NoResponse => "NO_RESPONSE",
+            Self::NotAvailable => "COORDINATOR_NOT_AVAILABLE",
+            Self::NotCoordinator => "NOT_COORDINATOR",
+            Self::Loading => "COORDINATOR_LOAD_IN_PROGRESS",
+            Self::NotEnoughReplicas => "NOT_ENOUGH_REPLICAS",
+        }
+    }
+}
+
+impl Serialize for Cause {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.name())
+    }
+}
 
 /// A coordinator's response.
-pub(super) struct Answer {
-    pub(super) throttle_time_ms: i32,
+pub(crate) struct Answer {
+    pub(crate) throttle_time_ms: i32,
     /// The error code of each id.
     codes: BTreeMap<StrBytes, i16>,
 }
 
 /// Asks a coordinator about `ids`, only to see their error codes. It describes transactional ids. For groups, it
 /// fetches their offsets with an empty list of topics.
-pub(super) fn ask(
+pub(crate) fn ask(
     broker: &mut Broker<'_>,
     coordinator: Coordinator,
     ids: impl Iterator<Item = StrBytes>,
@@ -74,7 +114,7 @@ pub(super) fn ask(
 
 /// For each partition of `__consumer_offsets`, returns the last leader epoch before the current one that has a record.
 /// `epochs` has each partition's number and current epoch.
-pub(super) fn previous_epochs(
+pub(crate) fn previous_epochs(
     broker: &mut Broker<'_>,
     epochs: &[(i32, i32)],
 ) -> Result<BTreeMap<i32, i32>, ClusterError> {
@@ -97,7 +137,7 @@ pub(super) fn previous_epochs(
 }
 
 /// The Unix time in ms of the newest record in these partitions, if they have one.
-pub(super) fn last_write_ms(
+pub(crate) fn last_write_ms(
     broker: &mut Broker<'_>,
     of: Coordinator,
     partitions: &[i32],
@@ -120,7 +160,7 @@ pub(super) fn last_write_ms(
 
 /// Reads up to [`FETCH_BYTES`] of a partition of `__consumer_offsets`, from so many `records` before its end. Returns
 /// `None` after any error, such as a missing ACL.
-pub(super) fn newest_batches(leader: &mut Broker<'_>, partition: i32, records: u64) -> Option<NewestBatches> {
+pub(crate) fn newest_batches(leader: &mut Broker<'_>, partition: i32, records: u64) -> Option<NewestBatches> {
     let name = topic_name(Coordinator::Group.topic());
     let latest = ListOffsetsPartition::default().with_partition_index(partition).with_timestamp(LATEST);
     let topic = ListOffsetsTopic::default().with_name(name.clone()).with_partitions(vec![latest]);
@@ -143,14 +183,14 @@ pub(super) fn newest_batches(leader: &mut Broker<'_>, partition: i32, records: u
 }
 
 /// The result of [`newest_batches`].
-pub(super) struct NewestBatches {
-    pub(super) bytes: Bytes,
+pub(crate) struct NewestBatches {
+    pub(crate) bytes: Bytes,
     /// The high watermark, which `bytes` do not reach if the records are large.
-    pub(super) end: i64,
+    pub(crate) end: i64,
 }
 
 /// Tests whether the user may ask about ids with this prefix, and returns the error code for one such id.
-pub(super) fn test_access(
+pub(crate) fn test_access(
     broker: &mut Broker<'_>,
     of: Coordinator,
     prefix: &str,
@@ -161,7 +201,7 @@ pub(super) fn test_access(
 
 impl Answer {
     /// Returns why the coordinator of `id` is unavailable, or `None` if it is serving.
-    pub(super) fn cause(&self, id: &StrBytes) -> Result<Option<Cause>, ClusterError> {
+    pub(crate) fn cause(&self, id: &StrBytes) -> Result<Option<Cause>, ClusterError> {
         let code =
             *self.codes.get(id).ok_or_else(|| ClusterError::Fatal("the response omits it".to_owned()))?;
         match ResponseError::try_from_code(code) {
@@ -177,7 +217,7 @@ impl Answer {
 }
 
 /// Returns an id that hashes to each partition. Both coordinators use the same hash.
-pub(super) fn probe_ids(prefix: &str, partitions: usize) -> Vec<StrBytes> {
+pub(crate) fn probe_ids(prefix: &str, partitions: usize) -> Vec<StrBytes> {
     let count = NonZero::new(partitions as u32).unwrap_or(NonZero::<u32>::MIN);
     let mut ids = BTreeMap::new();
     let mut number = 0u64;

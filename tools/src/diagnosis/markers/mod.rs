@@ -9,4 +9,4 @@ mod lookup;
 
 pub(crate) use lookup::{Markers, MarkersArgs};
 
-pub(crate) use crate::output::markers::{Marker, MarkerCounts, MarkerJson, PartitionMarkers, summary};
+pub(crate) use crate::output::markers::{MarkerCounts, PartitionMarkers, summary};

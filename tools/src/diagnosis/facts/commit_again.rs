@@ -1,6 +1,6 @@
 //! The steps that make the group coordinators write the offsets in their memory to the log again.
 
-use crate::commands::find_hanging::Step;
+use crate::diagnosis::step::Step;
 
 pub(super) const ALL_GROUPS: &str = "--all-groups";
 const RESET: &str = "--reset-offsets --all-topics --to-current --execute";

@@ -1,4 +1,4 @@
-//! A load that is running now: how far it has come, and how much longer it will take. `profile` uses this too.
+//! A load that is running now: how far it has come, and how much longer it will take.
 //!
 //! `sizes` gives each partition a modelled time, with the help of an `excerpt`. `pace` predicts later loads from
 //! finished ones, and `progress` applies both to one coordinator. `watch` follows a load through a coordinator's
@@ -23,4 +23,4 @@ pub(crate) use pace::{Remaining, Sample, TimeRange, pace};
 pub(crate) use progress::{Age, FinishedLoad, LoadProgress, OpenLoad, RESTART_WARNING, outlook, rounded};
 pub(crate) use sizes::{LARGE_BYTES, Sizes};
 pub(crate) use survey::{NO_TRANSACTION_LOG, Survey, SurveyResult};
-pub(super) use watch::LoadWatch;
+pub(crate) use watch::LoadWatch;

@@ -1,10 +1,10 @@
-//! The two entry points of a mirror: [`run`] for `redrive mirror`, and [`copy`] for the commands that make a temporary
+//! The two entry points of a mirror: [`update`] for `redrive mirror`, and [`copy`] for the commands that make a temporary
 //! mirror of a live cluster.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::time::Instant;
 use std::{env, io};
 
 use nix::errno::Errno;
@@ -15,91 +15,44 @@ use serde::Serialize;
 
 use super::rounds::{CopyFlags, Mirror, Scope};
 use super::space::{TemporarySpace, unusable};
-use crate::cluster::{Client, ClusterFlags};
+use crate::cluster::Client;
 use crate::failure::{Failure, Status};
-use crate::input::coordinator::{Coordinator, Coordinators};
+use crate::input::coordinator::Coordinator;
 use crate::input::coverage::{Coverage, Evidence};
-use crate::input::load::Format;
 use crate::input::manifest::{Manifest, PartitionState};
-use crate::input::values::parse_topic;
 use crate::output::console::Console;
-use crate::output::json::write_line;
-use crate::output::text::{counted, duration, sanitize, size};
-
-#[derive(Debug, clap::Args)]
-#[command(mut_arg("bootstrap_server", |arg| arg.required(true)))]
-pub(crate) struct MirrorArgs {
-    #[command(flatten)]
-    cluster: ClusterFlags,
-
-    /// A new or empty directory, or an earlier mirror to resume; it is closed to other users
-    #[arg(long, value_name = "DIR")]
-    out: PathBuf,
-
-    /// Topics to copy, separated by commas
-    ///
-    /// The copy has the transaction markers and the log start offset, so `redrive read` works on it at either isolation
-    /// level. It gains partitions that are added later.
-    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = parse_topic)]
-    topic: Vec<String>,
-
-    /// Whose log to copy [default without --topic: transaction]
-    ///
-    /// An earlier mirror also updates every log that it already has.
-    #[arg(long, value_enum)]
-    coordinator: Option<Coordinators>,
-
-    #[command(flatten)]
-    copy: CopyFlags,
-
-    /// Output format
-    #[arg(long, value_enum, default_value_t)]
-    format: Format,
-}
 
 /// A finished copy.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Mirrored {
+pub(crate) struct Mirrored {
     cluster_id: String,
-    bytes: u64,
+    pub(crate) bytes: u64,
     /// The bytes appended in this run.
-    fetched_bytes: u64,
-    elapsed_ms: u64,
-    partitions: Vec<MirroredPartition>,
+    pub(crate) fetched_bytes: u64,
+    pub(crate) elapsed_ms: u64,
+    pub(crate) partitions: Vec<MirroredPartition>,
 }
 
 #[derive(Debug, Serialize)]
-struct MirroredPartition {
+pub(crate) struct MirroredPartition {
     topic: String,
     #[serde(flatten)]
     state: PartitionState,
     coverage: Coverage,
 }
 
-pub(crate) fn run(args: &MirrorArgs, console: &mut Console) -> Result<Status, Failure> {
-    let client = args.cluster.service_client(console)?;
-    let coordinators = args.coordinator.map_or(&[][..], Coordinators::list);
-    let scope = Scope { coordinators, topics: &args.topic, ..Scope::default() };
+/// Creates or updates the mirror in `out`.
+pub(crate) fn update(
+    client: &Client,
+    out: &Path,
+    scope: Scope<'_>,
+    flags: CopyFlags,
+    console: &mut Console,
+) -> Result<Mirrored, Failure> {
     let started = Instant::now();
-    let mirror = Mirror::open(&client, &args.out, scope, args.copy, console)?;
-    let done = complete(mirror, &args.out, started, console)?;
-
-    let out = &mut *console.out;
-    let written = match args.format {
-        Format::Text => writeln!(
-            out,
-            "mirrored {} to {}: {} · fetched {} in {}",
-            counted(done.partitions.len() as u64, "partition"),
-            sanitize(&args.out.to_string_lossy()),
-            size(done.bytes),
-            size(done.fetched_bytes),
-            duration(Duration::from_millis(done.elapsed_ms)),
-        ),
-        Format::Json => write_line(out, &done),
-        Format::Ndjson => done.partitions.iter().try_for_each(|partition| write_line(out, partition)),
-    };
-    console.finish(written, Status::Fine)
+    let mirror = Mirror::open(client, out, scope, flags, console)?;
+    complete(mirror, out, started, console)
 }
 
 /// Copies topics up to their current ends. `out` is below `TMPDIR`, and is either new or an earlier copy.

@@ -16,9 +16,9 @@ use super::lost_files::FileLoss;
 use super::settings::{CLEANER_RATE, Settings};
 use super::topic::{Facts, Subject};
 use crate::cluster::Configs;
-use crate::commands::mirror;
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::Evidence;
+use crate::mirror;
 
 pub(crate) const METADATA_TOPIC: &str = "__cluster_metadata";
 

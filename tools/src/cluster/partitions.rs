@@ -9,20 +9,28 @@ use redrive::internals::ColdCollect;
 use redrive::producer_state::OngoingTransaction;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
+use super::client::Broker;
 use super::leaders::{LeaderAnswer, LeaderAnswers, LedPartitions, check_data, retriable};
-use crate::cluster::{Broker, CONSUMER_REPLICA_ID, EARLIEST, LATEST, topic_name};
-use crate::commands::find_hanging::report::EndOffsets;
+use super::log_starts::{CONSUMER_REPLICA_ID, EARLIEST, LATEST};
+use super::topology::topic_name;
 
 const READ_UNCOMMITTED: i8 = 0;
 const READ_COMMITTED: i8 = 1;
 
-/// A partition's open transactions and offsets, as its leader sees them.
-pub(super) struct Confirmed {
-    pub(super) open: Vec<OngoingTransaction>,
-    pub(super) offsets: EndOffsets,
+/// The offsets up to which `read_committed` consumers and other consumers can read a partition.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct EndOffsets {
+    pub(crate) last_stable_offset: i64,
+    pub(crate) high_watermark: i64,
 }
 
-pub(super) fn open_transactions(
+/// A partition's open transactions and offsets, as its leader sees them.
+pub(crate) struct Confirmed {
+    pub(crate) open: Vec<OngoingTransaction>,
+    pub(crate) offsets: EndOffsets,
+}
+
+pub(crate) fn open_transactions(
     broker: &mut Broker<'_>,
     led: &LedPartitions,
 ) -> LeaderAnswer<LeaderAnswers<Vec<OngoingTransaction>>> {
@@ -54,7 +62,7 @@ pub(super) fn open_transactions(
 
 /// Reads the open transactions again, and then the offsets. A lagging follower also answers DescribeProducers, but only
 /// the leader answers ListOffsets. So the second request proves that the first went to the leader.
-pub(super) fn confirm(
+pub(crate) fn confirm(
     broker: &mut Broker<'_>,
     led: &LedPartitions,
 ) -> LeaderAnswer<LeaderAnswers<Confirmed>> {

@@ -13,7 +13,7 @@ use super::progress::OpenLoad;
 use super::sizes::{LARGE_BYTES, Sizes};
 use super::watch::LoadWatch;
 use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Topic, Topology};
-use crate::commands::probe::question::{DEFAULT_ID_PREFIX, ask, last_write_ms, probe_ids};
+use crate::diagnosis::question::{DEFAULT_ID_PREFIX, ask, last_write_ms, probe_ids};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::output::console::{Console, Style};

@@ -19,9 +19,9 @@ use redrive::transaction_log::partition_for;
 use redrive::types::TopicPartition;
 
 use crate::cluster::{Bootstrap, Broker, Client, ClusterError, topic_name};
-use crate::commands::mirror::{self, Scope};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
+use crate::mirror::{self, Scope};
 use crate::output::console::Console;
 use crate::parallel::threads_or_cores;
 use crate::process::memory::map_budget;

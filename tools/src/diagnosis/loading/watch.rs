@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::progress::{Age, FinishedLoad, OpenLoad};
 use super::sizes::Sizes;
-use crate::commands::probe::windows::Cause;
+use crate::diagnosis::question::Cause;
 use crate::input::coordinator::Coordinator;
 
 /// The last write to a partition limits how long its load can have been running. If that write is older than this, the
@@ -34,11 +34,7 @@ impl LoadWatch {
     /// `None` if the coordinator serves the partition.
     ///
     /// Returns whether the load is new or has new partitions, so that the caller should read their sizes.
-    pub(in crate::commands::probe) fn observe(
-        &mut self,
-        now_ms: u64,
-        answers: &[(i32, Option<Cause>)],
-    ) -> bool {
+    pub(crate) fn observe(&mut self, now_ms: u64, answers: &[(i32, Option<Cause>)]) -> bool {
         let mut ready = BTreeSet::new();
         let mut pending = BTreeSet::new();
         for &(number, cause) in answers {

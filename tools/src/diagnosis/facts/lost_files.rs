@@ -14,7 +14,8 @@ use redrive::segment::SegmentFileKind;
 use redrive::types::Offset;
 
 use super::commit_again::{self, ALL_GROUPS};
-use crate::commands::find_hanging::{Connection, Step};
+use crate::diagnosis::connection::Connection;
+use crate::diagnosis::step::Step;
 use crate::input::coordinator::Coordinator;
 use crate::input::load::shown_path;
 use crate::input::partition::segment_path;
