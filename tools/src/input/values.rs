@@ -59,7 +59,7 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     bytes.ok_or_else(|| format!("{text:?} is not a size; write it like 4096, 64K, 512M or 1.5G"))
 }
 
-/// Parses a duration with units in any order: `90s`, `1d12h`, `6.6 s`, `2 hours`, or ISO 8601's `PT15M`.
+/// Parses a duration whose units descend: `90s`, `1d12h`, `6.6 s`, `2 hours`, or ISO 8601's `PT15M`.
 ///
 /// # Errors
 /// A message that shows the accepted forms.
@@ -69,26 +69,9 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     if text.contains(',') {
         return Err(invalid());
     }
-    let compact = text.to_ascii_lowercase().replace(char::is_whitespace, "");
-    let compact = compact.trim_end_matches("ago").as_bytes();
-    // jiff requires descending units, so any other order is parsed term by term.
-    parse_span(compact).or_else(|| sum_terms(compact)).ok_or_else(invalid)
-}
-
-/// Parses a duration in one of jiff's formats.
-fn parse_span(text: &[u8]) -> Option<Duration> {
-    let span: Span = str::from_utf8(text).ok()?.parse().ok()?;
-    Duration::try_from(span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?).ok()
-}
-
-/// Adds up the terms of a duration such as `30m1h`. A new term starts wherever a digit follows a letter.
-fn sum_terms(text: &[u8]) -> Option<Duration> {
-    let mut terms = text.chunk_by(|byte, next| !(byte.is_ascii_alphabetic() && next.is_ascii_digit()));
-    let mut sum = parse_span(terms.next()?)?;
-    for term in terms {
-        sum = sum.checked_add(parse_span(term)?)?;
-    }
-    Some(sum)
+    let span: Span = text.trim().to_ascii_lowercase().parse().map_err(|_| invalid())?;
+    let signed = span.to_duration(SpanRelativeTo::days_are_24_hours()).map_err(|_| invalid())?;
+    Duration::try_from(signed).map_err(|_| invalid())
 }
 
 /// Parses a number of milliseconds, or a duration with units.
@@ -227,23 +210,32 @@ mod tests {
     }
 
     #[test]
-    fn durations_parse_with_units_in_any_order() {
+    fn durations_parse_as_they_are_printed_and_in_iso_8601() {
         for (text, ms) in [
             ("90s", 90_000),
             ("1d12h", 129_600_000),
             (" 6 h 12 min ", 22_320_000),
             ("0ms", 0),
-            ("30m1h", 5_400_000),
+            ("4 min 50 s", 290_000),
             ("1.5H", 5_400_000),
             ("1w", 604_800_000),
-            ("2 hours ago", 7_200_000),
+            ("2 hours", 7_200_000),
             ("PT15M", 900_000),
         ] {
             assert_eq!(parse_duration(text), Ok(Duration::from_millis(ms)), "{text}");
         }
-        for bad in
-            ["", "5", "h", "-1s", "1y", "1,000ms", "99999999999999999999s", "18446744073709551615d", "é"]
-        {
+        for bad in [
+            "",
+            "5",
+            "h",
+            "-1s",
+            "30m1h",
+            "1y",
+            "1,000ms",
+            "99999999999999999999s",
+            "18446744073709551615d",
+            "é",
+        ] {
             assert!(parse_duration(bad).is_err(), "{bad}");
         }
         assert_eq!([parse_millis("15"), parse_millis("15m")], [Ok(15), Ok(900_000)]);
