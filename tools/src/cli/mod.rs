@@ -12,7 +12,7 @@ mod resolve;
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, IsTerminal, Write};
+use std::io::Write;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
@@ -76,7 +76,7 @@ fn execute(
     let parsed = definition().try_get_matches_from(&args);
     let (cli, matches) = match parsed.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches))) {
         Ok(parsed) => parsed,
-        Err(error) => return explain(&error, ColorChoice::guess(&args)),
+        Err(error) => return explain(&error),
     };
 
     raise_open_file_limit();
@@ -181,21 +181,17 @@ fn raise_open_file_limit() {
 }
 
 /// Prints help, the version or a usage error.
-fn explain(error: &clap::Error, color: ColorChoice) -> u8 {
-    let uses_stderr = error.use_stderr();
-    let is_terminal = if uses_stderr { io::stderr().is_terminal() } else { io::stdout().is_terminal() };
+fn explain(error: &clap::Error) -> u8 {
     let plain = error.render().to_string();
     let mut text = if plain.lines().any(|line| line.contains(is_hostile)) {
         // The message quotes the user's arguments, which may have control characters.
         plain.lines().map(|line| sanitize(line) + "\n").collect()
-    } else if color.applies(is_terminal) {
-        error.render().ansi().to_string()
     } else {
-        plain
+        error.render().ansi().to_string()
     };
 
     if error.kind() == ErrorKind::UnknownArgument
-        && text.lines().take(1).any(|line| line.contains("--bootstrap-server"))
+        && plain.lines().take(1).any(|line| line.contains("--bootstrap-server"))
     {
         text.push_str(
             "This command does not connect to a broker; pass a log directory. For the coordinators' logs or a topic, \
@@ -203,11 +199,11 @@ fn explain(error: &clap::Error, color: ColorChoice) -> u8 {
         );
     }
 
-    // A closed pipe is not an error here.
-    let _ = if uses_stderr {
-        io::stderr().write_all(text.as_bytes())
+    // These streams drop the colours unless they are a terminal. A closed pipe is not an error here.
+    let _ = if error.use_stderr() {
+        anstream::stderr().write_all(text.as_bytes())
     } else {
-        io::stdout().write_all(text.as_bytes())
+        anstream::stdout().write_all(text.as_bytes())
     };
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Status::Fine.code(),

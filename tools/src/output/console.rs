@@ -1,9 +1,12 @@
 //! [`Console`], through which a command writes results to standard output and messages to standard error, with or
 //! without colours.
 
-use std::ffi::OsString;
 use std::fmt;
 use std::io::{self, BufWriter, IsTerminal, Write};
+
+use anstream::AutoStream;
+use anstream::stream::RawStream;
+use clap::builder::styling::{self, AnsiColor};
 
 use crate::failure::{Failure, Status};
 use crate::output::text::sanitize;
@@ -23,32 +26,13 @@ pub(crate) enum ColorChoice {
 }
 
 impl ColorChoice {
-    /// Whether a stream gets colours. `NO_COLOR` counts if it is set to anything but the empty string
-    /// (<https://no-color.org>).
-    pub(crate) fn applies(self, is_terminal: bool) -> bool {
+    /// Whether a stream gets colours.
+    fn applies(self, stream: &impl RawStream) -> bool {
         match self {
             Self::Always => true,
             Self::Never => false,
-            Self::Auto => is_terminal && std::env::var_os("NO_COLOR").unwrap_or_default().is_empty(),
+            Self::Auto => AutoStream::choice(stream) != anstream::ColorChoice::Never,
         }
-    }
-
-    /// Finds `--color` in a command line that failed to parse, so that the usage error can respect it.
-    pub(crate) fn guess(args: &[OsString]) -> Self {
-        let mut choice = Self::default();
-        for (i, arg) in args.iter().enumerate() {
-            let value = match arg.to_str() {
-                Some("--color") => args.get(i + 1).and_then(|next| next.to_str()),
-                Some(arg) => arg.strip_prefix("--color="),
-                None => None,
-            };
-            choice = match value {
-                Some("always") => Self::Always,
-                Some("never") => Self::Never,
-                _ => choice,
-            };
-        }
-        choice
     }
 }
 
@@ -74,14 +58,14 @@ pub(crate) struct Paint(pub(crate) bool);
 impl Paint {
     /// Applies a style to text that is already safe for a terminal.
     pub(crate) fn style(self, style: Style, text: impl fmt::Display) -> String {
-        let code = match style {
-            Style::Bold => "1",
-            Style::Dim => "2",
-            Style::Good => "32",
-            Style::Warning => "33",
-            Style::Bad => "1;31",
+        let style = match style {
+            Style::Bold => styling::Style::new().bold(),
+            Style::Dim => styling::Style::new().dimmed(),
+            Style::Good => AnsiColor::Green.on_default(),
+            Style::Warning => AnsiColor::Yellow.on_default(),
+            Style::Bad => AnsiColor::Red.on_default().bold(),
         };
-        if self.0 { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_string() }
+        if self.0 { format!("{style}{text}{style:#}") } else { text.to_string() }
     }
 }
 
@@ -118,8 +102,8 @@ impl Console {
         let stderr = io::stderr();
         Self {
             out_is_terminal: stdout.is_terminal(),
-            paint_out: Paint(color.applies(stdout.is_terminal())),
-            paint_err: Paint(color.applies(stderr.is_terminal())),
+            paint_out: Paint(color.applies(&stdout)),
+            paint_err: Paint(color.applies(&stderr)),
             shows_progress: !quiet && stderr.is_terminal(),
             // Rust's standard output is line-buffered, and a list can have millions of lines.
             out: Box::new(BufWriter::with_capacity(64 << 10, FinalOutput(stdout))),
@@ -162,20 +146,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn colour_is_guessed_from_any_command_line() {
-        let guess = |args: &[&str]| ColorChoice::guess(&args.iter().map(OsString::from).collect::<Vec<_>>());
-        assert_eq!(guess(&["redrive", "--bad"]), ColorChoice::Auto);
-        assert_eq!(guess(&["redrive", "--color", "never"]), ColorChoice::Never);
-        assert_eq!(guess(&["redrive", "--color=always", "--bad"]), ColorChoice::Always);
-        assert_eq!(guess(&["redrive", "--color"]), ColorChoice::Auto);
-    }
-
-    #[test]
     fn colours_come_only_when_asked_for() {
         assert_eq!(Paint(false).style(Style::Bad, "x"), "x");
         assert_eq!(Paint(true).style(Style::Bold, "x"), "\x1b[1mx\x1b[0m");
-        assert!(ColorChoice::Always.applies(false));
-        assert!(!ColorChoice::Never.applies(true));
-        assert!(!ColorChoice::Auto.applies(false));
+        assert!(ColorChoice::Always.applies(&Vec::new()));
+        assert!(!ColorChoice::Never.applies(&io::stdout()));
     }
 }

@@ -2,10 +2,9 @@
 
 use std::io::{self, Write};
 
-use unicode_width::UnicodeWidthChar;
+use textwrap::core::{Word, display_width};
+use textwrap::{Options, WordSeparator, WordSplitter};
 
-/// The width of a terminal that does not report its own.
-const DEFAULT_COLUMNS: usize = 80;
 /// A narrower terminal is left to break the lines itself.
 const COLUMNS_MIN: usize = 40;
 
@@ -21,10 +20,7 @@ impl Wrap {
         if !is_terminal {
             return Self { columns: usize::MAX };
         }
-        let configured = std::env::var("COLUMNS").ok().and_then(|text| text.parse().ok());
-        let reported = || terminal_size::terminal_size().map(|(width, _)| usize::from(width.0));
-        let columns = configured.or_else(reported).unwrap_or(DEFAULT_COLUMNS);
-        Self { columns: columns.max(COLUMNS_MIN) }
+        Self { columns: textwrap::termwidth().max(COLUMNS_MIN) }
     }
 
     pub(crate) fn at_most(self, columns: usize) -> Self {
@@ -35,21 +31,18 @@ impl Wrap {
     /// the others with `indent` spaces. A word or a command in backticks is never broken, even if it is longer than a
     /// line.
     pub(crate) fn lines(self, prefix: &str, indent: usize, text: &str) -> Vec<String> {
-        if self.columns == usize::MAX {
+        // textwrap would drop the prefix of an empty text.
+        if self.columns == usize::MAX || text.is_empty() {
             return vec![format!("{prefix}{text}")];
         }
-        let mut lines = Vec::new();
-        let mut line = prefix.to_owned();
-        for (number, word) in words(text).enumerate() {
-            if number > 0 && width(&line) + 1 + width(word) > self.columns {
-                lines.push(std::mem::replace(&mut line, " ".repeat(indent)));
-            } else if number > 0 {
-                line.push(' ');
-            }
-            line.push_str(word);
-        }
-        lines.push(line);
-        lines
+        let indent = " ".repeat(indent);
+        let options = Options::new(self.columns)
+            .initial_indent(prefix)
+            .subsequent_indent(&indent)
+            .word_separator(WordSeparator::Custom(words))
+            .word_splitter(WordSplitter::NoHyphenation)
+            .break_words(false);
+        textwrap::wrap(text, options).into_iter().map(String::from).collect()
     }
 
     /// Writes the [lines](Self::lines) of a text.
@@ -70,32 +63,18 @@ impl Wrap {
 
     /// The number of rows that a terminal of this width needs for a line.
     pub(crate) fn rows(self, line: &str) -> usize {
-        width(line).div_ceil(self.columns).max(1)
+        display_width(line).div_ceil(self.columns).max(1)
     }
 }
 
 /// Splits at the spaces that are not between backticks.
-fn words(text: &str) -> impl Iterator<Item = &str> {
+fn words(text: &str) -> Box<dyn Iterator<Item = Word<'_>> + '_> {
     let mut is_quoted = false;
-    text.split(move |c| {
+    let pieces = text.split_inclusive(move |c| {
         is_quoted ^= c == '`';
         c == ' ' && !is_quoted
-    })
-}
-
-/// The number of columns that a text takes. Its only escape sequences are colours, which end with `m` and take no
-/// space.
-fn width(text: &str) -> usize {
-    let mut columns = 0;
-    let mut is_escape = false;
-    for c in text.chars() {
-        if c == '\x1b' || is_escape {
-            is_escape = c != 'm';
-        } else {
-            columns += c.width().unwrap_or(0);
-        }
-    }
-    columns
+    });
+    Box::new(pieces.map(Word::from))
 }
 
 #[cfg(test)]

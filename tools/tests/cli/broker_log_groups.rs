@@ -266,10 +266,9 @@ fn an_election_of_kafka_3_shows_a_partition_that_a_filter_has_removed() {
 }
 
 #[test]
-fn a_pasted_line_is_read_with_any_spaces_and_in_any_encoding() {
+fn a_line_is_read_after_a_byte_order_mark_or_the_zeros_of_a_rotation() {
     let line = format!("[2026-11-30 19:30:50,000] INFO {}", expand(&finished(2, 31_000)));
-    let pasted = line.replace(' ', "\u{a0}");
-    let marked = format!("\u{feff}{pasted}");
+    let marked = format!("\u{feff}{line}");
     let dir = tempfile::tempdir().unwrap();
     let windows = |bytes: &[u8]| {
         fs::write(dir.path().join("server.log"), bytes).unwrap();
@@ -281,10 +280,9 @@ fn a_pasted_line_is_read_with_any_spaces_and_in_any_encoding() {
     assert_eq!(expected[0]["seconds"], 31.0);
     for (name, bytes) in [
         ("UTF-8", marked.clone().into_bytes()),
-        ("ISO 8859-1", pasted.chars().map(|c| c as u8).collect()),
+        ("copytruncate", [&vec![0; 3 << 20], line.as_bytes()].concat()),
         ("UTF-16BE", marked.encode_utf16().flat_map(u16::to_be_bytes).collect()),
         ("UTF-16LE", marked.encode_utf16().flat_map(|unit| unit.swap_bytes().to_be_bytes()).collect()),
-        ("typography", line.replace(' ', "\u{202f}").replace('-', "\u{2011}\u{200b}").into_bytes()),
     ] {
         assert_eq!(windows(&bytes), expected, "{name}");
     }

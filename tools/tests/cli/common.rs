@@ -44,7 +44,8 @@ pub(crate) fn command() -> Command {
         signal_hook::flag::register_conditional_default(libc::SIGHUP, always).unwrap();
     });
     let mut command = Command::new(env!("CARGO_BIN_EXE_redrive"));
-    command.env_remove("NO_COLOR").env_remove("RUST_BACKTRACE").env_remove("RUST_LOG").stdin(Stdio::null());
+    command.env_remove("NO_COLOR").env_remove("CLICOLOR").env_remove("CLICOLOR_FORCE");
+    command.env_remove("RUST_BACKTRACE").env_remove("RUST_LOG").stdin(Stdio::null());
     command
 }
 

@@ -228,7 +228,6 @@ fn colours_appear_only_on_terminals_without_no_color() {
     assert!(!on_terminal(&["replay", "--color", "never", &dir], None));
     assert!(on_terminal(&["replay", "--color", "always", &dir], Some("1")));
     assert!(on_terminal(&["--help"], None));
-    assert!(!on_terminal(&["--help", "--color", "never"], None));
     assert!(!on_terminal(&["--help"], Some("1")));
 
     let piped = |args: &[&str]| redrive(args).expect(0).stdout.contains(&0x1b);

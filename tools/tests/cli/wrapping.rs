@@ -17,7 +17,7 @@ const COLUMNS: u16 = 72;
 fn on_terminal(dir: &Path, args: &str) -> String {
     let pty = openpty(&Winsize { ws_row: 24, ws_col: COLUMNS, ws_xpixel: 0, ws_ypixel: 0 }, None).unwrap();
     let mut command = command();
-    command.current_dir(dir).args(args.split(' ')).args(["--quiet", "--color=never"]).env_remove("COLUMNS");
+    command.current_dir(dir).args(args.split(' ')).args(["--quiet", "--color=never"]);
     let mut child = command.stdout(pty.slave.try_clone().unwrap()).stderr(pty.slave).spawn().unwrap();
 
     // The command holds the terminal's other end until it is dropped.

@@ -5,7 +5,7 @@
 
 use std::{io, mem};
 
-use super::lines::{Line, PIECE_BYTES_MAX, plain_char};
+use super::lines::{Line, PIECE_BYTES_MAX};
 use super::records::{Container, Records};
 use super::time::FIELD_BYTES_MAX;
 
@@ -149,7 +149,7 @@ impl JsonReader {
                 match digits {
                     ..3 => self.place = InToken::Unicode { digits: digits + 1, value },
                     // A surrogate is dropped. No message of Kafka has a character that needs a pair of them.
-                    _ => self.token.extend(char::from_u32(value).and_then(plain_char)),
+                    _ => self.token.extend(char::from_u32(value)),
                 }
             }
             (_, '\\') => self.place = InToken::Escape,

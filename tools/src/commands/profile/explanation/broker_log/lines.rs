@@ -1,12 +1,12 @@
-//! Opens a broker log, plain or gzip, and splits it into lines. Other encodings than UTF-8 are read as far as possible,
-//! and other compression formats are refused.
+//! Opens a broker log, plain or gzip, and splits it into lines. The text is UTF-8, or UTF-16 with a byte order mark, as
+//! PowerShell writes it. Other compression formats are refused.
 
-use std::borrow::Cow;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, IsTerminal};
+use std::io::{self, BufRead, BufReader, IsTerminal, Read};
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
+use encoding_rs_io::DecodeReaderBytes;
 use flate2::bufread::MultiGzDecoder;
 
 /// A line that is longer than this is read in pieces. So is a longer string in a JSON file.
@@ -32,7 +32,7 @@ pub(super) struct Line<'a> {
     pub(super) is_complete: bool,
 }
 
-/// Opens a plain or gzip file, or standard input for `-`.
+/// Opens a plain or gzip file, or standard input for `-`. The result is UTF-8.
 pub(super) fn open(path: &Path) -> io::Result<Box<dyn BufRead>> {
     let mut input: Box<dyn BufRead> = if path == Path::new("-") {
         if io::stdin().is_terminal() {
@@ -52,16 +52,14 @@ pub(super) fn open(path: &Path) -> io::Result<Box<dyn BufRead>> {
             "it is compressed, so pipe it: {tool} FILE | redrive profile --broker-log -"
         )));
     }
-    Ok(if start.starts_with(GZIP_SIGNATURE) {
-        Box::new(BufReader::new(MultiGzDecoder::new(input)))
-    } else {
-        input
-    })
+    let bytes: Box<dyn Read> =
+        if start.starts_with(GZIP_SIGNATURE) { Box::new(MultiGzDecoder::new(input)) } else { input };
+    Ok(Box::new(BufReader::new(DecodeReaderBytes::new(bytes))))
 }
 
 /// Calls `visit` with each line that is not empty.
 ///
-/// Lines end with LF, CRLF or CR. Zero bytes are dropped, which also makes UTF-16 readable.
+/// Lines end with LF, CRLF or CR. Zero bytes are dropped, because logrotate's `copytruncate` leaves them before the first line.
 pub(super) fn each_line(
     input: &mut dyn BufRead,
     mut visit: impl FnMut(Line<'_>) -> io::Result<()>,
@@ -69,7 +67,7 @@ pub(super) fn each_line(
     // Visits and empties `piece`. `is_complete` is false only if the line is too long, and continues in another piece.
     let mut flush = |piece: &mut Vec<u8>, number, is_complete| {
         if !piece.is_empty() {
-            visit(Line { text: &plain_text(piece), number, is_complete })?;
+            visit(Line { text: &String::from_utf8_lossy(piece), number, is_complete })?;
             piece.clear();
         }
         Ok(())
@@ -100,32 +98,5 @@ pub(super) fn each_line(
         }
         let read = chunk.len();
         input.consume(read);
-    }
-}
-
-/// Decodes a line, and makes its characters [plain](plain_char).
-fn plain_text(line: &[u8]) -> Cow<'_, str> {
-    if line.is_ascii() {
-        return String::from_utf8_lossy(line);
-    }
-    let mut text = String::with_capacity(line.len());
-    for chunk in line.utf8_chunks() {
-        text.extend(chunk.valid().chars().filter_map(plain_char));
-        // Other bytes count as ISO 8859-1, which is also what remains of UTF-16 without its zeros.
-        text.extend(chunk.invalid().iter().copied().map(char::from).filter_map(plain_char));
-    }
-    text.into()
-}
-
-/// Undoes what a browser, a chat or a word processor does to a character of pasted text.
-pub(super) fn plain_char(c: char) -> Option<char> {
-    match c {
-        _ if c.is_ascii() => Some(c),
-        // Dropped: a soft hyphen, zero-width characters and a byte order mark. FE and FF are the bytes of UTF-16's byte
-        // order mark, which `plain_text` has read as ISO 8859-1.
-        '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' | '\u{fe}' | '\u{ff}' => None,
-        '\u{2010}'..='\u{2013}' => Some('-'),
-        _ if c.is_whitespace() => Some(' '),
-        _ => Some(c),
     }
 }
