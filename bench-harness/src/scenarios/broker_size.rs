@@ -12,7 +12,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use redrive::io::FileSystem;
 use redrive::log::LogConfig;
 use redrive::log_dir::files::layout::{CLEAN_SHUTDOWN, META_PROPERTIES, RECOVERY_POINTS};
-use redrive::{Logs, Store, TopicConfig, block_on};
+use redrive::{Durability, Logs, LogsOptions, Store, TopicConfig, block_on};
 
 use self::hooked::hooked;
 use super::nodes::finish_writeback;
@@ -28,7 +28,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "broker-size",
     "A broker's number of partitions",
     "A store takes 2,000 commits a second, each to two partitions, for long enough to switch its journal. A latency counts from \
-     when the commit was due. A simulated slow disk delays each sync by 1 ms. `Logs` and Kafka's LogManager then open the same \
+     when the commit was due. A simulated slow disk delays each sync by 1 ms. `Logs`, with `PageCache`, and Kafka's LogManager then open the same \
      files in turn, with a warm cache and a thread for each core. After a kill, each log has one unflushed batch.",
     run,
 )
@@ -105,7 +105,9 @@ fn open(b: &mut Bench, partitions: u32) -> Outcome {
     let dir = b.temp_dir()?;
     let root = dir.path().join("logs");
     let config = LogConfig { retention_ms: -1, ..LogConfig::default() };
-    let logs = Logs::open(&root, config.clone())?;
+    // Kafka's mode, in which an open after a kill does not sync the logs.
+    let options = LogsOptions::new(config).durability(Durability::PageCache);
+    let logs = Logs::open(&root, options.clone())?;
     for partition in 0..partitions as i32 {
         logs.log("orders", partition)?.append_coordinator_records([RECORD], 0, NOW_MS)?;
     }
@@ -122,7 +124,7 @@ fn open(b: &mut Bench, partitions: u32) -> Outcome {
                     let [_, nanos, records] = without_guard(&root, || driver.ask("open logs"))?;
                     (of_kafka.as_str(), nanos as f64 / 1e9, records)
                 } else {
-                    let (logs, seconds) = timed(|| Logs::open(&root, config.clone()));
+                    let (logs, seconds) = timed(|| Logs::open(&root, options.clone()));
                     (case, seconds, logs?.all().iter().map(|log| log.log_end_offset().0).sum())
                 };
                 b.same_answer("records", records, partitions.into())?;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
 use std::num::NonZero;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::error::Error;
@@ -87,6 +88,7 @@ struct SyncQueue {
     scheduled: Mutex<BTreeMap<Instant, Vec<Arc<dyn SyncTarget>>>>,
     /// Asks for a call of [`sync_due`](Self::sync_due) at the given time.
     wake: Box<dyn Fn(Due) + Send + Sync>,
+    is_interrupted: AtomicBool,
 }
 
 impl Debug for SyncQueue {
@@ -133,14 +135,21 @@ impl Syncer {
 
     /// Syncs the logs that are due, until none is left.
     pub(crate) fn sync_due(&self) {
-        if !self.is_manual {
-            return self.queue.sync_due();
+        if self.is_manual {
+            // This thread has other work too. A log that becomes due meanwhile asks for another call.
+            return self.queue.sync_once(SyncSelection::Overdue);
         }
-        // This thread has other work too. A log that becomes due meanwhile asks for another call.
-        self.queue.release_scheduled(SyncSelection::Overdue);
-        for _ in 0..self.queue.due.len() {
-            self.queue.sync_next();
-        }
+        self.queue.sync_due();
+    }
+
+    /// Makes [`sync_due`](Self::sync_due) return, now and later. Appends could otherwise keep a close waiting for it.
+    pub(crate) fn interrupt(&self) {
+        self.queue.is_interrupted.store(true, Ordering::Release);
+    }
+
+    /// Like [`sync_waiting`](Self::sync_waiting), but leaves out the appends that arrive during the call.
+    pub(crate) fn sync_waiting_once(&self) {
+        self.queue.sync_once(SyncSelection::All);
     }
 
     /// Syncs every waiting log on the calling thread, whether or not it is due.
@@ -163,7 +172,13 @@ impl Syncer {
 impl SyncQueue {
     fn new(wake: impl Fn(Due) + Send + Sync + 'static) -> Arc<Self> {
         let wake = Box::new(wake);
-        Arc::new(Self { due: SegQueue::new(), unstarted: SegQueue::new(), scheduled: Mutex::default(), wake })
+        Arc::new(Self {
+            due: SegQueue::new(),
+            unstarted: SegQueue::new(),
+            scheduled: Mutex::default(),
+            wake,
+            is_interrupted: AtomicBool::new(false),
+        })
     }
 
     fn push(&self, target: Arc<dyn SyncTarget>) {
@@ -201,22 +216,31 @@ impl SyncQueue {
         true
     }
 
+    /// Syncs as many logs as are selected now.
+    fn sync_once(&self, selection: SyncSelection) {
+        self.release_scheduled(selection);
+        for _ in 0..self.due.len() {
+            self.sync_next();
+        }
+    }
+
     fn sync_due(&self) {
-        self.sync_until_empty(SyncSelection::Overdue);
-    }
-
-    fn drain(&self) {
-        self.sync_until_empty(SyncSelection::All);
-    }
-
-    fn sync_until_empty(&self, selection: SyncSelection) {
-        loop {
-            self.release_scheduled(selection);
-            let has_synced = self.sync_next();
+        while !self.is_interrupted.load(Ordering::Acquire) {
+            let has_synced = self.sync_selected(SyncSelection::Overdue);
             if !has_synced {
                 return;
             }
         }
+    }
+
+    fn drain(&self) {
+        while self.sync_selected(SyncSelection::All) {}
+    }
+
+    /// Syncs one selected log, and returns whether there was one.
+    fn sync_selected(&self, selection: SyncSelection) -> bool {
+        self.release_scheduled(selection);
+        self.sync_next()
     }
 }
 

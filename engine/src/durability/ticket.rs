@@ -15,6 +15,7 @@ use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use super::group_commit::SyncTarget;
+use crate::machine::fork::Process;
 use crate::machine::sync::{AtomicI64, Mutex};
 use crate::types::{Offset, TopicPartition};
 
@@ -208,8 +209,8 @@ pub(crate) struct Progress {
     partition: TopicPartition,
     durable: AtomicI64,
     waiters: Mutex<Waiters>,
-    /// The log, if no thread of its own syncs it.
-    manual_log: OnceLock<Weak<dyn SyncTarget>>,
+    /// The log, if no thread of its own syncs it, and the process that may do so.
+    manual_log: OnceLock<(Weak<dyn SyncTarget>, Process)>,
 }
 
 #[derive(Debug, Default)]
@@ -267,11 +268,13 @@ impl Progress {
 
     /// Has each later wait for a ticket sync `log`.
     pub(crate) fn sync_when_awaited(&self, log: Weak<dyn SyncTarget>) {
-        let _ = self.manual_log.set(log);
+        self.manual_log.get_or_init(|| (log, Process::current()));
     }
 
     fn sync_if_manual(&self, offset: Offset) {
-        if let Some(log) = self.manual_log.get().and_then(Weak::upgrade)
+        if let Some((log, process)) = self.manual_log.get()
+            && !process.is_forked()
+            && let Some(log) = log.upgrade()
             && self.status(offset).is_none()
         {
             log.sync_for_waiter();

@@ -71,8 +71,8 @@ impl Log {
     /// segments are [flushed](Self::flush) in the background in any mode, which advances the recovery point and
     /// shortens crash recovery.
     ///
-    /// A log of [`Logs`](crate::Logs) starts with the [durability of the handle](crate::LogsOptions::durability), and keeps
-    /// the handle's syncer if you pass `None`. Any other starts with [`Durability::PageCache`].
+    /// A log of [`Logs`](crate::Logs) starts with the [durability of the handle](crate::LogsOptions::durability), and
+    /// any other with [`Durability::PageCache`]. Pass `None` to keep the syncer that the log has, such as that of its handle.
     ///
     /// # Errors
     /// [`Error::Config`] for [`Durability::Group`] without a syncer; [`Error::Io`]; [`Error::Poisoned`]
@@ -577,9 +577,9 @@ impl Log {
         flushed
     }
 
-    /// Has the syncer flush the sealed segments.
-    pub(crate) fn flush_sealed_soon(&self) {
-        self.core.schedule_flush();
+    /// Whether the log's owner starts no threads.
+    pub(crate) fn is_manual(&self) -> bool {
+        self.core.syncer().is_some_and(|syncer| syncer.is_manual)
     }
 
     /// Flushes the log, trims the index files and writes a producer snapshot. It syncs only the files that have

@@ -110,9 +110,8 @@ impl Log {
             return Ok(());
         }
         self.check_process()?;
-        let synced = self.core.sync_to(offset);
-        self.core.notify();
-        synced
+        // The group's own sync notifies the waiters. Their callbacks may need a lock that this caller holds.
+        self.core.sync_to(offset)
     }
 
     /// Like [`increment_high_watermark`](Self::increment_high_watermark), also on a store's log.

@@ -15,6 +15,11 @@ use crate::types::{Offset, TopicPartition};
 /// The most partitions that are synced at once. The threads only wait for the disk, so there may be more than cores.
 const SYNC_THREADS: usize = 16;
 
+/// The threads that may wait for the syncs of `logs`, including the caller's.
+fn sync_threads<'l>(mut logs: impl Iterator<Item = &'l Log>) -> usize {
+    if logs.any(Log::is_manual) { 1 } else { SYNC_THREADS }
+}
+
 /// One transaction in a WriteTxnMarkers request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndedTransaction {
@@ -130,7 +135,8 @@ pub fn end_transactions(
             Err(error) => results.refuse(group, &error),
         }
     }
-    let appended = map_on_threads(&in_new_epoch, SYNC_THREADS, |(group, led)| write(group, led));
+    let threads = sync_threads(in_new_epoch.iter().map(|(_, led)| &*led.log));
+    let appended = map_on_threads(&in_new_epoch, threads, |(group, led)| write(group, led));
     for ((group, led), appended) in in_new_epoch.into_iter().zip(appended) {
         results.record(group, appended, led.log);
     }
@@ -251,7 +257,8 @@ impl<'a> Results<'a> {
         // With the writes of all logs under way, most syncs only have to flush the disk's cache.
         let unsynced = std::mem::take(&mut self.unsynced);
         unsynced.iter().for_each(|(_, _, log)| log.start_writeback());
-        let synced = map_on_threads(&unsynced, SYNC_THREADS, |(_, appended, log)| {
+        let threads = sync_threads(unsynced.iter().map(|(_, _, log)| &**log));
+        let synced = map_on_threads(&unsynced, threads, |(_, appended, log)| {
             appended.ticket.as_ref().map_or(Ok(()), |ticket| log.sync_each_append(ticket))
         });
 

@@ -173,6 +173,7 @@ impl Upkeep {
         let core = &self.core;
         // No append is left to wait for the disk, so deleted files are now freed at once.
         core.freeing.close();
+        core.syncer.interrupt();
         core.quiesce(|_| true);
 
         // A new high watermark can make work due too, so any log may have changed.
@@ -186,8 +187,9 @@ impl Upkeep {
         core.scheduler.close();
         let Self { core, root, .. } = Arc::into_inner(self).expect("the scheduler's threads have ended");
         drop(root);
+        // A failed last sync matters more than an earlier failure of a job.
         let journal = None;
-        core.close(journal, health)
+        core.close(journal, Ok(())).and(health)
     }
 
     /// Schedules the jobs that a log needs.
@@ -200,10 +202,6 @@ impl Upkeep {
         log.set_reclaim(reclaim(&log.config()));
         self.core.schedule_upkeep(&log, name);
 
-        // A crash, or a lack of descriptors, may have kept a roll from its flush.
-        if log.recovery_point() < active_base_offset(&log) {
-            log.flush_sealed_soon();
-        }
         // The open has just written the checkpoints. But another crash may follow one soon, and the next open can
         // compact only below the stored high watermark.
         if self.published_before_crash.get(name).is_some_and(|published| log.high_watermark() > *published) {
@@ -218,12 +216,21 @@ impl Upkeep {
         self.core.scheduler.schedule(&Job::FillReserve, Due::Now);
     }
 
-    /// An open cuts damage after the recovery point, so that must cover the synced records. A failed sync poisons the log,
-    /// which `check` reports.
-    fn flush_synced_records(&self) {
-        for log in self.root.logs().iter().filter(|log| log.durable_offset() > log.recovery_point()) {
-            let _ = log.flush(log.durable_offset());
+    /// Advances the recovery points. An open cuts damage after that point, so it must cover the synced records. It covers the
+    /// sealed segments too, because a crash or a lack of descriptors may have kept a roll from its own flush.
+    fn flush_logs(&self) -> Result<(), Error> {
+        let mut result = Ok(());
+        for log in self.root.logs() {
+            let end = log.durable_offset().max(active_base_offset(&log));
+            // Any other failure has poisoned the log, which `check` reports.
+            if end > log.recovery_point()
+                && let Err(error) = log.flush(end)
+                && error.is_transient()
+            {
+                result = Err(error);
+            }
         }
+        result
     }
 }
 
@@ -236,12 +243,11 @@ impl Runner<Job> for Upkeep {
             }
             Job::FillReserve => Ok((self.restore_reserve() == Reserve::Owed).then_some(Due::Now)),
             Job::Core(job) => {
-                if *job == CoreJob::CheckpointDirectory {
-                    self.flush_synced_records();
-                }
+                let flushed = if *job == CoreJob::CheckpointDirectory { self.flush_logs() } else { Ok(()) };
                 // A failed log does not stop the others.
                 let has_stopped = || false;
-                self.core.run(job, occasion, &has_stopped)
+                let next = self.core.run(job, occasion, &has_stopped)?;
+                Ok(flushed.map(|()| next)?)
             }
         }
     }

@@ -1,6 +1,6 @@
 //! The durability, the clock and the manual mode of `Logs`.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 
 use redrive::batch::{BatchBuilder, NewRecord};
@@ -150,6 +150,31 @@ fn in_the_manual_mode_the_caller_does_all_work_and_its_clock_decides_when() -> O
     Logs::open(DIRECTORY, options)?.close()?;
 
     assert!(threads.lock().unwrap().iter().all(|thread| *thread == thread::current().id()));
+    Ok(())
+}
+
+/// Appends until the log refuses, each time when the previous append is durable.
+fn append_on_and_on(log: Arc<Log>, ended: mpsc::Sender<()>) {
+    match put(&log, b"1") {
+        Ok(ticket) => ticket.on_done(move |_| append_on_and_on(log, ended)),
+        Err(_) => ended.send(()).unwrap(),
+    }
+}
+
+#[test]
+fn a_close_ends_although_each_sync_is_followed_by_another_append() -> Outcome {
+    for is_manual in [false, true] {
+        let options = options(&disk_with(DIRECTORY, 0));
+        let logs = Logs::open(DIRECTORY, if is_manual { options.manual() } else { options })?;
+        let (ended, has_ended) = mpsc::channel();
+        append_on_and_on(logs.log("stock", 0)?, ended);
+        if is_manual {
+            logs.run_due_jobs()?;
+        }
+
+        logs.close()?;
+        has_ended.recv()?;
+    }
     Ok(())
 }
 

@@ -67,8 +67,9 @@ impl<J: OwnerJob> LogsCore<J> {
         self.cleaner.stop();
         self.scheduler.close();
         self.stop_freeing();
-        // This completes the flushes of rolled segments, and the tickets of the last appends.
-        self.syncer.sync_waiting();
+        // This completes the flushes of rolled segments, and the tickets of the last appends. A bare log takes further appends
+        // until its own close, which then syncs those.
+        self.syncer.sync_waiting_once();
 
         let root = self.root.lock().take().expect("a directory is closed once");
         let logs = root.logs();
@@ -86,10 +87,6 @@ impl<J: OwnerJob> LogsCore<J> {
         // Nor must they keep the space of the files that the next owner deletes.
         self.files.close_idle();
         create_owed_markers(&logs).map_err(E::from).and(health).and(closed.map_err(E::from))
-    }
-
-    fn logs(&self) -> Vec<Arc<Log>> {
-        self.root().map(|root| root.logs()).unwrap_or_default()
     }
 
     /// Runs one of a log's jobs for the last time, on this thread.

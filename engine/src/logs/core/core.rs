@@ -87,6 +87,11 @@ impl<J: OwnerJob> LogsCore<J> {
         self.root.lock().clone()
     }
 
+    /// The open logs. A job that syncs them must not hold the directory itself, because a ticket's callback may close it.
+    pub(super) fn logs(&self) -> Vec<Arc<Log>> {
+        self.root().map(|root| root.logs()).unwrap_or_default()
+    }
+
     /// The name of a job that has failed and not yet succeeded again, and the reason.
     pub(crate) fn failure(&self) -> Option<(&'static str, String)> {
         let uncleanable = self.cleaner.metrics().uncleanable.pop_first();

@@ -10,7 +10,6 @@ use super::job::OwnerJob;
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::log::Log;
-use crate::log_dir::LogManager;
 use crate::scheduler::{Due, Occasion};
 use crate::threshold::Threshold;
 
@@ -47,13 +46,12 @@ impl<J: OwnerJob> LogsCore<J> {
     /// Checkpoints the logs with the longest tails, until the sum of all tails is within the limit.
     pub(super) fn checkpoint_longest_logs(
         &self,
-        root: &LogManager,
         has_stopped: &dyn Fn() -> bool,
     ) -> Result<Option<Due>, Error> {
         let Some(bytes_min) = self.settings.recovery_checkpoint_bytes_min else { return Ok(None) };
         let long_bytes = long_tail_bytes(bytes_min);
         let allowed_bytes = bytes_min.saturating_mul(ALL_TAILS_FACTOR.get());
-        let logs = root.logs();
+        let logs = self.logs();
         let mut tails = Vec::from_iter(logs.iter().map(|log| (log.recovery_tail_bytes(), log)));
         let mut total_bytes: u64 = tails.iter().map(|(bytes, _)| bytes).sum();
         tails.retain(|(bytes, _)| *bytes >= long_bytes);

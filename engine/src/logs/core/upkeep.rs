@@ -9,7 +9,6 @@ use super::settings::FLUSH_INTERVAL_MS;
 use crate::compaction::{Interest, Step};
 use crate::error::Error;
 use crate::log::{Log, LogConfig};
-use crate::log_dir::LogManager;
 use crate::scheduler::{Due, Occasion};
 use crate::types::TopicPartition;
 
@@ -88,18 +87,15 @@ impl<J: OwnerJob> LogsCore<J> {
 
     /// Runs a job. One that takes many steps ends early once its owner `has_stopped`.
     pub(crate) fn run(&self, job: &CoreJob, occasion: Occasion, has_stopped: &dyn Fn() -> bool) -> JobResult {
-        let on_root = |work: &dyn Fn(&LogManager) -> Result<Option<Due>, Error>| {
-            self.root().map_or(Ok(None), |root| work(&root))
-        };
         Ok(match job {
             CoreJob::Sync => {
                 self.syncer.sync_due();
                 None
             }
-            CoreJob::CheckpointDirectory => on_root(&|root| root.checkpoint().map(|()| None))?,
-            CoreJob::CheckpointLongestLogs => {
-                on_root(&|root| self.checkpoint_longest_logs(root, has_stopped))?
+            CoreJob::CheckpointDirectory => {
+                self.root().map_or(Ok(()), |root| root.checkpoint()).map(|()| None)?
             }
+            CoreJob::CheckpointLongestLogs => self.checkpoint_longest_logs(has_stopped)?,
             CoreJob::RemovePartitions => self.remove_partitions(self.now_ms())?,
             CoreJob::Free => {
                 // A segment's file is in use until the segment is dropped, so collect the garbage first.
