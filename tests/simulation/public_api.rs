@@ -62,7 +62,7 @@ const SIMULATED: [(&str, &str); 20] = [
 ];
 
 /// The other methods, with the reason.
-const EXCEPTIONS: [(&str, &str); 9] = [
+const EXCEPTIONS: [(&str, &str); 10] = [
     ("Broker::fetch", "it only reads, through `Partition::fetch`; the server's tests compare it with Kafka"),
     (
         "Broker::is_internal Partition::check_delete_records Partition::epoch_end Store::suspected_losses",
@@ -75,6 +75,7 @@ const EXCEPTIONS: [(&str, &str); 9] = [
         "StoreOptions::authorizer StoreOptions::observer",
         "they replace a part of the store with the caller's code",
     ),
+    ("StoreOptions::durable_ends", "it only makes an open refuse damage; the server's tests cover it"),
     ("StoreOptions::clock", "the system clock itself is simulated"),
     (
         "Broker::coordinator Broker::transaction_version Broker::max_hold GroupPartition::is_current \

@@ -10,6 +10,7 @@ use super::{Contents, Journal, JournalFiles, JournaledLog, SegmentSink, SyncedLo
 use crate::error::Error;
 use crate::io::Storage;
 use crate::io::memory::MemoryStorage;
+use crate::lock_order::{LogWriter, OrderedMutex};
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 fn log() -> FrameEntry<'static> {
@@ -125,6 +126,13 @@ impl SyncedLog for CountingLog {
     }
 }
 
+/// Queues an append under a writer lock, as a log does.
+fn push(journaled: &JournaledLog, log: &Arc<CountingLog>, batches: &[u8], end: Offset) {
+    let writer = OrderedMutex::<LogWriter, _>::new(());
+    let _writing = writer.lock();
+    journaled.push(Arc::<CountingLog>::clone(log), batches, end);
+}
+
 /// Starts a journal with files of 4 MiB, and queues 100 bytes for its only log.
 fn with_queued_append(counts: &Arc<CountingLog>) -> Result<JournaledLog, Error> {
     let memory = MemoryStorage::new();
@@ -136,7 +144,7 @@ fn with_queued_append(counts: &Arc<CountingLog>) -> Result<JournaledLog, Error> 
     let journaled = journal.attach(entry, Arc::<CountingLog>::downgrade(counts));
     let was_clean = false;
     journal.start(was_clean)?;
-    journaled.push(Arc::<CountingLog>::clone(counts), &[7; 100], Offset(2));
+    push(&journaled, counts, &[7; 100], Offset(2));
     Ok(journaled)
 }
 
@@ -149,7 +157,7 @@ fn an_append_flushes_the_queue_only_if_that_exceeds_a_mebibyte() -> Result<(), E
     assert_eq!(counts.written_bytes.load(Ordering::Relaxed), 0);
 
     let large = vec![7; 1 << 20];
-    journaled.push(Arc::<CountingLog>::clone(&counts), &large, Offset(3));
+    push(&journaled, &counts, &large, Offset(3));
     journaled.journal.admit()?;
     assert_eq!(counts.written_bytes.load(Ordering::Relaxed), 1_048_676);
     Ok(())

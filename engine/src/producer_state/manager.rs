@@ -92,7 +92,7 @@ impl ProducerStateManager {
     }
 
     /// First offset of the oldest undecided transaction: one that has no marker or is not yet
-    /// [completed](Self::complete).
+    /// [completed](Self::complete_transaction).
     pub fn first_undecided_offset(&self) -> Option<Offset> {
         self.transactions.first_undecided_offset()
     }

@@ -437,7 +437,11 @@ fn any_progress_interval_works_and_a_refused_partition_counts_as_scanned() {
     for interval in [std::time::Duration::ZERO, std::time::Duration::MAX] {
         let replay = Replay::open(Arc::new(storage.clone()), [ROOT]).expect("a log directory");
         let mut last = Last(Progress::default());
-        let loaded = replay.progress_interval(interval).run_with(&mut last, &Cancel::new()).expect("a load");
+        let loaded = replay
+            .skip_refused()
+            .progress_interval(interval)
+            .run_with(&mut last, &Cancel::new())
+            .expect("a load");
         assert_eq!(loaded.refused().count(), 1);
         assert_eq!((last.0.bytes, last.0.ids, last.0.partitions), (last.0.bytes_total, 1, 2));
     }

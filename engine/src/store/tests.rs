@@ -36,7 +36,13 @@ fn shard_error(value: Option<&[u8]>, end: i64) -> Error {
     let storage: Arc<dyn Storage> = Arc::new(memory);
     let log = Arc::new(open(Arc::clone(&storage), "/logs"));
     append(&log, value).unwrap();
-    let loaded = Replay::open(Arc::clone(&storage), ["/logs"]).unwrap().run().unwrap().partitions.remove(0);
+    let loaded = Replay::open(Arc::clone(&storage), ["/logs"])
+        .unwrap()
+        .skip_refused()
+        .run()
+        .unwrap()
+        .partitions
+        .remove(0);
     log.truncate_to(Offset(end), 0).unwrap();
     let ids = Arc::new(ProducerIdFile::open(storage, Path::new("/ids"), ProducerId(0)).unwrap());
     Shard::new(log, loaded, Leadership::new(1), ids, 0).unwrap_err()

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use redrive::io::FileSystem;
+use redrive::io::{FileSystem, Storage};
 use redrive::log_dir::LogDir;
 use redrive::replay::Replay;
 use redrive::testing::CrashStorage;
@@ -137,6 +137,9 @@ fn a_servers_partitions_count_as_whole_while_it_runs_but_not_without_its_state_f
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("node");
     copy_tree(&fixtures().join("released-56e8cf9/server-clean"), &path)?;
+    let store = Store::open(&path)?;
+    store.topic(OFFSETS, redrive::TopicConfig::consumer_offsets(1))?;
+    store.close()?;
     let may_lack_records = || LogDir::open(Arc::new(FileSystem), &path)?.may_lack_raft_records();
 
     fs::write(path.join("redrive-raft-state"), "damaged")?;
@@ -144,12 +147,11 @@ fn a_servers_partitions_count_as_whole_while_it_runs_but_not_without_its_state_f
     fs::remove_file(path.join("redrive-raft-state"))?;
     assert!(may_lack_records()?);
 
-    let store = Store::options().replicated().open(&path)?;
+    let running = FileSystem.lock_file(&path.join(".lock"))?;
     assert!(!may_lack_records()?);
-    store.topic(OFFSETS, redrive::TopicConfig::consumer_offsets(1))?;
     assert!(redrive::replay(&path)?.run_offsets()?.is_complete());
 
-    store.close()?;
+    drop(running);
     assert!(matches!(cause(redrive::replay(&path)?.run_offsets()), Error::NeedsRecovery { .. }));
     Ok(())
 }

@@ -24,7 +24,7 @@ pub(crate) fn write_json(out: &mut dyn Write, value: &impl Serialize) -> io::Res
     value.serialize(&mut serde_json::Serializer::with_formatter(out, SafeFormatter)).map_err(io::Error::from)
 }
 
-/// [`write_json`] followed by a line feed.
+/// Writes a value as JSON, followed by a line feed.
 ///
 /// # Errors
 /// The writer's error.
