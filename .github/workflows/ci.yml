@@ -17,6 +17,6 @@ jobs:
       - uses: actions/setup-java@v4
         with:
           distribution: temurin
-          java-version: 17
+          java-version: 25
       # Two stages need root, and root must find the runner's Rust and Java.
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run

@@ -42,7 +42,7 @@ pub(crate) const CONTROLLER: i32 = 2;
 /// Finds or downloads Kafka. Its heap is half the memory; the other half caches the log.
 pub(crate) fn fetch(version: &str, cache: &Path) -> Result<Kafka, BenchError> {
     let kafka = Kafka::fetch(version, cache)
-        .map_err(|error| BenchError::Broker(format!("{error}; it needs JDK 17 and Maven")))?;
+        .map_err(|error| BenchError::Broker(format!("{error}; it needs JDK 25 and Maven 3.10")))?;
     let half_of_memory_mib = (crate::facts::memory_bytes() >> 20) / 2;
     Ok(kafka.with_jvm(Jvm::Production { heap_mib: half_of_memory_mib }))
 }

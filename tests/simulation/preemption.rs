@@ -78,7 +78,7 @@ fn count_down(site: &Location<'_>, file: u64, is_new: bool) {
     let is_eligible =
         window == Window::Early as u64 || is_new && (window == Window::NewSite as u64 || is_after_check);
 
-    if is_eligible && COUNTDOWN.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)) == Ok(1) {
+    if is_eligible && COUNTDOWN.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)) == Ok(1) {
         trace(|| format!("    [{}] is overtaken at {site}", thread::current().name().unwrap_or("main")));
         hold_back_as(Rank::Overtaken);
     }

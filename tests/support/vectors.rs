@@ -49,7 +49,7 @@ pub fn hex(text: &str) -> Vec<u8> {
     assert!(text.len().is_multiple_of(2), "odd number of hex digits");
     let digit =
         |byte: u8| (byte as char).to_digit(16).unwrap_or_else(|| panic!("{byte:#x} is no hex digit")) as u8;
-    text.as_bytes().chunks_exact(2).map(|pair| digit(pair[0]) << 4 | digit(pair[1])).collect()
+    text.as_bytes().as_chunks().0.iter().map(|&[high, low]| digit(high) << 4 | digit(low)).collect()
 }
 
 /// Lower-case hex without separators.

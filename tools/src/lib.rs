@@ -24,6 +24,10 @@
 
 #![deny(unsafe_code)]
 
+// It has no code, and only selects the features of other dependencies.
+#[cfg(feature = "default")]
+use redrive_features as _;
+
 mod cli;
 mod cluster;
 mod commands;

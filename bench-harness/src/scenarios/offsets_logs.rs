@@ -13,6 +13,8 @@ use crate::suite::{Bench, Outcome, stdout_of};
 const LOAD_LIMIT: Duration = Duration::from_secs(300);
 /// The number of groups whose offsets are compared with the broker's.
 const GROUPS_CHECKED: usize = 1000;
+/// Later versions identify a topic by its id, and not by its name.
+const OFFSET_FETCH_VERSION: i16 = 9;
 
 /// Writes a log with `redrive generate`. `options` start with the workload. The default is one partition.
 pub(super) fn generate(b: &Bench, keys: u64, options: &str) -> Outcome<TempDir> {
@@ -58,7 +60,7 @@ pub(super) fn kafka_load(b: &Bench, kafka: &Kafka, logs: &Path) -> Outcome<f64> 
     let request = OffsetFetchRequest::default()
         .with_groups(groups.iter().map(|group| all_offsets_of(&group.id)).collect());
     let answers = wait_for("OffsetFetch", LOAD_LIMIT, || {
-        let answers = cluster.call(&request)?.groups;
+        let answers = cluster.call_up_to(&request, OFFSET_FETCH_VERSION)?.groups;
         let are_all_served = answers.iter().all(|group| group.error_code == 0);
         Ok(are_all_served.then_some(answers))
     })?;

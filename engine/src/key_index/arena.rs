@@ -91,7 +91,7 @@ impl Arena {
     #[cold]
     fn take(&self, count: usize) -> Option<ArenaExtent> {
         let add_if_fits = |used: usize| Some(used + count).filter(|end| *end <= self.lines.flat().len());
-        let Ok(start) = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_if_fits) else {
+        let Ok(start) = self.used.try_update(Ordering::Relaxed, Ordering::Relaxed, add_if_fits) else {
             self.is_full.store(true, Ordering::Relaxed);
             return None;
         };

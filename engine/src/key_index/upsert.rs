@@ -11,8 +11,10 @@
 //! A slot never changes its key, so the comparison in step 2 is valid even if the slot was updated after step 1. Each
 //! of the first two loops is compiled as a function of its own, so that it has all registers to itself.
 
+use std::hint::cold_path;
+
 use super::table::{ProbeResult, ProbedSlot, TableShape, Words};
-use crate::machine::cpu::{Cpu, Work, cold_path, loops};
+use crate::machine::cpu::{Cpu, Work, loops};
 
 /// The prefetch distance, in candidates.
 const AHEAD: usize = 32;

@@ -21,6 +21,7 @@ pub(crate) type Event = Preemptible<event_listener::Event>;
 pub(crate) type Mutex<T> = Preemptible<parking_lot::Mutex<T>>;
 pub(crate) type OnceLock<T> = Preemptible<std::sync::OnceLock<T>>;
 pub(crate) type PoisoningMutex<T> = Preemptible<std::sync::Mutex<T>>;
+pub(crate) type RecursiveRwLock<T> = Preemptible<parking_lot::RecursiveRwLock<T>>;
 pub(crate) type ReentrantMutex<T> = Preemptible<parking_lot::ReentrantMutex<T>>;
 pub(crate) type RwLock<T> = Preemptible<parking_lot::RwLock<T>>;
 pub(crate) type SegQueue<T> = Preemptible<crossbeam::queue::SegQueue<T>>;

@@ -167,10 +167,15 @@ impl Cluster {
 
     /// Sends a request to the first broker that answers.
     pub fn call<R: Request>(&self, request: &R) -> io::Result<R::Response> {
+        self.call_up_to(request, i16::MAX)
+    }
+
+    /// Like [`Self::call`], in a version that is not above `newest`.
+    pub fn call_up_to<R: Request>(&self, request: &R, newest: i16) -> io::Result<R::Response> {
         let mut errors = Vec::new();
         for broker in &self.nodes[..self.brokers] {
             match Connection::connect(broker.address(), Duration::from_secs(30))
-                .and_then(|mut to| to.call(request))
+                .and_then(|mut to| to.call_at(request, to.version::<R>(0..=newest)?))
             {
                 Ok(response) => return Ok(response),
                 Err(error) => errors.push(error.to_string()),

@@ -22,7 +22,7 @@ pub const QUIET: [&str; 5] = [
     "log.retention.ms=-1",
 ];
 
-const JAVA_VERSION_MIN: u32 = 17;
+const JAVA_VERSION_MIN: u32 = 25;
 /// The flags of Kafka's start scripts. They override those of `start.sh`.
 const PRODUCTION_FLAGS: &str = "-XX:TieredStopAtLevel=4 -XX:-UseSerialGC -XX:+UseG1GC -XX:MaxGCPauseMillis=20 \
                                 -XX:InitiatingHeapOccupancyPercent=35 -XX:+ExplicitGCInvokesConcurrent";

@@ -211,7 +211,7 @@ impl<'a> Action<'a> {
         if let Ok(Some(_)) = answer {
             self.world.count_success(self.operation);
             let answers = &self.process.answers_until_crash;
-            if answers.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)) == Ok(1) {
+            if answers.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)) == Ok(1) {
                 self.world.crash(self.world.disk.fingerprint());
                 self.world.count_event("crashes at acknowledgements", 1);
             }

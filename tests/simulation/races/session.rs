@@ -88,7 +88,7 @@ impl Session {
             if partition.topic == TOPICS[STATE] && appends.fetch_add(1, Relaxed).is_multiple_of(3) {
                 (0..12).for_each(|_| hold_back());
             }
-            if calls.fetch_update(Relaxed, Relaxed, |calls| calls.checked_sub(1)) == Ok(1) {
+            if calls.try_update(Relaxed, Relaxed, |calls| calls.checked_sub(1)) == Ok(1) {
                 resume_unwind(Box::new(PlannedPanic));
             }
         });

@@ -265,7 +265,8 @@ fn javas_reader_opens_the_histograms_of_a_profile() {
     let out = run.dir.path().join("profile");
     let arguments = ["redrive", "profile", "--quiet", "--runs", "2"];
     let arguments = arguments.iter().map(Into::into);
-    redrive_tools::run(arguments.chain([log_dir.into(), "--out".into(), out.clone().into()]));
+    let status = redrive_tools::run(arguments.chain([log_dir.into(), "--out".into(), out.clone().into()]));
+    assert_eq!(status, std::process::ExitCode::SUCCESS);
 
     let profile = fs::read_to_string(out.join("profile.json")).expect("a profile");
     let profile: Value = serde_json::from_str(&profile).expect("JSON");

@@ -439,7 +439,7 @@ fn append_forever(log_dir: &Path) {
         root.logs().into_iter().filter(|log| topic_of(log.topic_partition()).is_some()).collect();
     let mut leaders: Vec<_> = logs.iter().map(|log| Leader::of(log, 0)).collect();
 
-    for n in 0.. {
+    for n in 0..i64::MAX {
         for leader in &mut leaders {
             let partition = leader.log.topic_partition();
             let codec = Compression::ALL[n as usize % 5];

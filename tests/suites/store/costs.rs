@@ -47,6 +47,7 @@ fn a_read_only_store_loads_its_positions_once() -> Outcome {
 /// A waker that does nothing.
 struct Task;
 
+#[expect(clippy::manual_noop_waker, reason = "a test counts its references")]
 impl Wake for Task {
     fn wake(self: Arc<Self>) {}
 }

@@ -125,7 +125,7 @@ fn retention_that_ran_out_of_file_descriptors_leaves_a_store_that_opens() -> Out
     let fail_epochs = move |call, path: &Path| {
         let is_epochs = call == "create_file" && path.ends_with("leader-epoch-checkpoint.tmp");
         let take = |left: usize| left.checked_sub(1);
-        if is_epochs && left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, take).is_ok() {
+        if is_epochs && left.try_update(Ordering::SeqCst, Ordering::SeqCst, take).is_ok() {
             return Err(io::Error::from_raw_os_error(EMFILE));
         }
         Ok(())

@@ -134,7 +134,7 @@ impl Call {
         Self { key: header.get_i16(), version: header.get_i16(), correlation_id: header.get_i32(), frame }
     }
 
-    /// kafka-protocol's own `decode` allocates whatever an array's length claims, so `redrive_wire` bounds it.
+    /// kafka-protocol's own `decode` can allocate a hundred times a frame's size, so `redrive_wire` bounds it.
     pub(crate) fn decode<M: Decodable + HeaderVersion>(&self) -> io::Result<M> {
         let mut input = self.frame.clone();
         redrive_wire::decode::<RequestHeader>(&mut input, M::header_version(self.version), REQUEST_FIELDS_MAX)

@@ -119,6 +119,9 @@
 // A request passes from `server` through `connection` and `transfer` to `api`, whose handlers call the store, `groups`
 // and `replication`.
 
+// It has no code, and only selects the features of other dependencies.
+use redrive_features as _;
+
 mod api;
 mod budget;
 mod config;

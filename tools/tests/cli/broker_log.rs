@@ -112,6 +112,7 @@ fn every_layout_gives_the_same_window() {
     ];
 
     let texts = layouts.map(|(name, layout)| (name, render(layout, &load(0, 1, 20))));
+    #[expect(clippy::little_endian_bytes, reason = "PowerShell writes UTF-16LE")]
     let utf16 = format!("\u{feff}{}", texts[0].1).encode_utf16().flat_map(u16::to_le_bytes).collect();
     for (name, bytes) in
         texts.map(|(name, text)| (name, text.into_bytes())).into_iter().chain([("UTF-16", utf16)])

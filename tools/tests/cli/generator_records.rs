@@ -271,7 +271,8 @@ fn indexes_equal_those_that_a_broker_would_write() {
     let (out, summary) = generated(&spec);
 
     let mut entries = 0;
-    for number in 0..PARTITIONS {
+    assert_eq!(summary.partitions.len(), PARTITIONS);
+    for (number, reported) in summary.partitions.iter().enumerate() {
         let dir = partition(out.path(), number);
         let files = files_in(&dir, "log");
         for (index, file) in files.iter().enumerate() {
@@ -296,7 +297,7 @@ fn indexes_equal_those_that_a_broker_would_write() {
         }
 
         // A broker takes a producer snapshot at each roll, and at shutdown.
-        let end = summary.partitions[number].log_end_offset;
+        let end = reported.log_end_offset;
         let snapshots = files.iter().skip(1).map(|file| file.with_extension("snapshot"));
         for snapshot in snapshots.chain([dir.join(format!("{end:020}.snapshot"))]) {
             assert_eq!(

@@ -1,7 +1,9 @@
 //! Decodes untrusted Kafka messages with bounded memory.
 //!
-//! The kafka-protocol crate passes array lengths to `Vec::with_capacity`, so four bad bytes can abort the process. The
-//! crate reads its input through a trait, so this module can change the numbers that the crate sees. It knows no
+//! The kafka-protocol crate accepts an array length up to the number of bytes that are left, and reserves a whole struct
+//! for each element. So one bad frame can make it allocate a hundred times the frame's size, and abort the process.
+//!
+//! The crate reads its input through a trait, so this module can change the numbers that the crate sees. It knows no
 //! schema, and so cannot tell which numbers are array lengths. It therefore *clamps* every large varint or `i32`: it
 //! lowers the number to just above the count of fields that can still follow. The effect depends on what the number
 //! was:

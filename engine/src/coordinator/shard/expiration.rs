@@ -108,7 +108,7 @@ impl Shard {
     /// Like `remove_expired`, and also returns when the next id may expire.
     pub(crate) fn expire_ids(&self, now_ms: i64) -> Result<Expired, AppendError> {
         // This lock keeps a standby, which updates an index of the log in the background, from replacing the map.
-        let _scanning = self.scanning.read_recursive();
+        let _scanning = self.scanning.read();
         let mut progress = ExpirationProgress::default();
 
         let flow = self.expire_decoded_ids(&mut progress, now_ms)?;

@@ -148,7 +148,7 @@ impl Shard {
             drop(inner);
             // Block the next replacement of the map, so that the retry finishes. The first attempt does not block it,
             // because constant listing could then prevent eviction.
-            scan_guard.get_or_insert_with(|| self.scanning.read_recursive());
+            scan_guard.get_or_insert_with(|| self.scanning.read());
         }
     }
 

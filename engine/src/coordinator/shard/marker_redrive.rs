@@ -116,7 +116,7 @@ impl Shard {
     /// Decodes and resumes the ids of the loaded map whose state `is_wanted`.
     pub(super) fn resume_loaded(&self, is_wanted: fn(TransactionState) -> bool) -> Result<(), Error> {
         // This lock keeps a standby from replacing the map during the scan.
-        let _scanning = self.scanning.read_recursive();
+        let _scanning = self.scanning.read();
         let loaded = Arc::clone(self.inner.lock().ids.loaded());
         let Some(map) = loaded.map() else { return Ok(()) };
 

@@ -29,7 +29,7 @@ use crate::coordinator::state_machine::{
 use crate::durability::Ticket;
 use crate::error::Error;
 use crate::log::Log;
-use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex, OnceLock, RwLock};
+use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex, OnceLock, RecursiveRwLock};
 use crate::replay::{ReplayedPartition, TransactionEntry, canonical};
 use crate::threshold::Threshold;
 use crate::transaction_log::STRING_BYTES_MAX;
@@ -98,7 +98,7 @@ pub struct Shard {
     /// Held during appends, so that they are recorded in log order. It holds the queue that is being written.
     pub(super) appending: Mutex<AppendQueue>,
     /// Scans of the loaded map hold this for reading. A standby holds it for writing while it replaces the map.
-    pub(crate) scanning: RwLock<()>,
+    pub(crate) scanning: RecursiveRwLock<()>,
     /// Wakes the serving thread, if there is one.
     wake: OnceLock<Notify>,
     /// Whether unfinished transactions still have to be resumed.
@@ -259,7 +259,7 @@ impl Shard {
             pinned_ids,
             inner: Mutex::new(inner),
             appending: Mutex::default(),
-            scanning: RwLock::default(),
+            scanning: RecursiveRwLock::default(),
             wake: OnceLock::new(),
             needs_take_over: AtomicBool::new(true),
             take_overs: AtomicUsize::new(0),

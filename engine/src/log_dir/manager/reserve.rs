@@ -63,9 +63,9 @@ pub(crate) fn release(storage: &dyn Storage, directory: &Path) -> Result<bool, E
 /// Returns bytes that a file system can neither compress nor deduplicate.
 fn noise(mut state: u64) -> Vec<u8> {
     let mut bytes = vec![0; WRITE_BYTES as usize];
-    for word in bytes.chunks_exact_mut(8) {
+    for word in bytes.as_chunks_mut().0 {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        word.copy_from_slice(&state.to_be_bytes());
+        *word = state.to_be_bytes();
     }
     bytes
 }

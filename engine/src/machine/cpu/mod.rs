@@ -17,11 +17,6 @@ mod neon;
 mod ops;
 mod portable;
 
-/// Marks the calling branch as unlikely. `std::hint::cold_path` needs Rust 1.95.
-#[cold]
-#[inline(always)]
-pub(crate) fn cold_path() {}
-
 #[cfg(test)]
 mod tests;
 

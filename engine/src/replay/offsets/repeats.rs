@@ -17,11 +17,12 @@
 //! The filter runs once the step's transactions are decided, so a committed transactional value is dropped like any other.
 //! Tombstones and uncommitted values are always kept, and supersede nothing here. Every record has been validated before.
 
+use std::hint::cold_path;
 use std::ops::Range;
 
 use super::row::{self, COLUMNS};
 use super::update::{Effect, Update};
-use crate::machine::cpu::{Cpu, CpuKind, Work, cold_path, loops};
+use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
 use crate::machine::prefetch::prefetch_at;
 
 /// The size of the direct-mapped cache of stems. A stem whose place is taken keeps all its updates.

@@ -41,7 +41,7 @@ impl TableBudget {
         let limit = self.limit.unwrap_or(u64::MAX);
         let total = |used: u64| used - *held + wanted;
         let total_if_it_fits = |used| Some(total(used)).filter(|total| *total <= limit);
-        if let Err(used) = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, total_if_it_fits) {
+        if let Err(used) = self.used.try_update(Ordering::Relaxed, Ordering::Relaxed, total_if_it_fits) {
             let reason = format!("the table's budget is {limit} bytes; raise TableOptions::memory_bytes_max");
             let partition = partition.topic_partition().clone();
             return Err(Error::Memory { partition, needed: total(used), ids: keys() as u64, reason }.into());

@@ -85,10 +85,10 @@ impl History {
     }
 
     fn record(&mut self, offset_delta: i32) -> RecordSpec {
-        let key = Some(self.key()).filter(|_| !self.rng.once_in(30));
+        let key = (!self.rng.once_in(30)).then(|| self.key());
         let len = if self.rng.once_in(200) { 9000 } else { *self.rng.pick(&[0, 1, 20, 63, 64, 200]) };
-        let value = Some(vec![self.rng.draw() as u8; len]).filter(|_| !self.rng.once_in(6));
-        let header = (b"trace".to_vec(), Some(vec![7; 3]).filter(|_| self.rng.once_in(2)));
+        let value = (!self.rng.once_in(6)).then(|| vec![self.rng.draw() as u8; len]);
+        let header = (b"trace".to_vec(), self.rng.once_in(2).then(|| vec![7; 3]));
         RecordSpec {
             attributes: 0,
             timestamp_delta: *self.rng.pick(&[0, 0, 0, 70, -5, 1 << 22, 1 << 30, 1 << 36]),

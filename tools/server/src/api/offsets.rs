@@ -154,7 +154,10 @@ pub(super) async fn commit_in_transaction(
         let transaction =
             context.broker.verify_offsets(id, producer, group, protocol).await.map_err(group_error)?;
         let identity = Identity::new(&request.member_id, &request.group_instance_id);
-        context.groups.commit(group, identity, request.generation_id, &commits.valid, Some(transaction)).await
+        context
+            .groups
+            .commit(group, identity, request.generation_id_or_member_epoch, &commits.valid, Some(transaction))
+            .await
     };
     let result = commit.await;
 

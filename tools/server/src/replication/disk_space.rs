@@ -140,7 +140,7 @@ impl DiskSpace {
             let sum = requested + bytes;
             (sum <= self.requested_max.load(Relaxed)).then_some(sum)
         };
-        let fits = self.requested.fetch_update(Relaxed, Relaxed, add_if_it_fits).is_ok();
+        let fits = self.requested.try_update(Relaxed, Relaxed, add_if_it_fits).is_ok();
         if fits {
             self.admitted.fetch_add(bytes, Relaxed);
         }

@@ -79,7 +79,8 @@ impl FrameWriter {
     }
 
     pub(super) fn write(&mut self, value: &impl Serialize) -> io::Result<()> {
-        let mut frame = postcard::to_io(value, vec![0; HEADER_BYTES]).map_err(io::Error::other)?;
+        let mut frame =
+            postcard::serialize_with_flavor(value, vec![0; HEADER_BYTES]).map_err(io::Error::other)?;
         let (header, body) = frame.split_at_mut(HEADER_BYTES);
         header[..4].copy_from_slice(&u32::try_from(body.len()).map_err(io::Error::other)?.to_be_bytes());
         header[4..8].copy_from_slice(&crc32c(body).to_be_bytes());

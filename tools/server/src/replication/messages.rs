@@ -120,10 +120,7 @@ mod tests {
             (Err(AppendError::Conflict { log_id: id(5), hint: None }), &[2]),
         ];
         for (result, bytes) in cases {
-            assert_eq!(
-                postcard::to_stdvec(&AppendResponse::from_raft(result.clone(), range)).unwrap(),
-                bytes
-            );
+            assert_eq!(postcard::to_vec(&AppendResponse::from_raft(result.clone(), range)).unwrap(), bytes);
             assert_eq!(
                 postcard::from_bytes::<AppendResponse>(bytes).unwrap().into_raft(range).unwrap(),
                 result

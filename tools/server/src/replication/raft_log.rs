@@ -17,7 +17,6 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::{LogIdOptionExt, LogState, RaftLogReader};
 use parking_lot::Mutex;
-use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize};
 
 use super::error::{Error, Result};
@@ -323,7 +322,7 @@ pub(super) fn read_entries(path: &Path) -> io::Result<Vec<Entry>> {
 }
 
 fn size(entry: &Entry) -> u64 {
-    (size_of::<Entry>() + postcard::serialize_with_flavor(entry, Size::default()).unwrap_or(0)) as u64
+    (size_of::<Entry>() + postcard::serialized_size(entry).unwrap_or(0)) as u64
 }
 
 /// Reads the journal and opens it for appends. Every record that it returns is durable.
@@ -438,7 +437,7 @@ impl Journal {
         let Some(last) = jobs.iter().rposition(|job| job.replacement.is_some()) else { return Ok(None) };
         let later = jobs[last + 1..].iter().flat_map(|job| &job.records);
         let records: Vec<_> = jobs[last].replacement.iter().flatten().chain(later).collect();
-        let bytes = postcard::serialize_with_flavor(&records, Size::default()).map_err(io::Error::other)?;
+        let bytes = postcard::serialized_size(&records).map_err(io::Error::other)?;
         files::replace_if_it_fits(&self.path, bytes as u64, |file| files::write_one_frame(file, &records))
     }
 }

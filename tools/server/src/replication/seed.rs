@@ -142,7 +142,7 @@ fn create(
         });
     }
 
-    hash.write(&postcard::to_stdvec(&state).map_err(Error::stopped)?);
+    hash.write(&postcard::to_vec(&state).map_err(Error::stopped)?);
     store.sync()?;
     ProducerIdFloor::open(dir)?.skip_gap()?;
     if voters.len() > 1 {

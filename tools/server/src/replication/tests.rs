@@ -324,13 +324,13 @@ fn version_2_messages_are_stable() {
         Request::Forward(create_topic()),
     ];
     let responses = (AppendResponse::HigherVote(vote), VoteResponse::<Types>::new(vote, None, true));
-    let bytes = postcard::to_stdvec(&(hello, requests, responses)).unwrap();
+    let bytes = postcard::to_vec(&(hello, requests, responses)).unwrap();
     assert_eq!(bytes, fs::read(fixture("raft-v2/messages")).unwrap());
 }
 
 #[test]
 fn the_read_index_request_is_stable() {
-    assert_eq!(postcard::to_stdvec(&Request::ReadIndex { spare_bytes: 300 }).unwrap(), [7, 0xac, 2]);
+    assert_eq!(postcard::to_vec(&Request::ReadIndex { spare_bytes: 300 }).unwrap(), [7, 0xac, 2]);
 }
 
 /// Deletes `t`, and creates it again with one record.
@@ -468,7 +468,7 @@ impl SlowFollower {
         let mut stream = TcpStream::connect(&self.address).await.unwrap();
         stream.set_nodelay(true).unwrap();
         let hello = read_frame(&mut stream).await;
-        for frame in [hello, postcard::to_stdvec(&request).unwrap()] {
+        for frame in [hello, postcard::to_vec(&request).unwrap()] {
             stream.write_u32(frame.len() as u32).await.unwrap();
             stream.write_all(&frame).await.unwrap();
         }

@@ -99,7 +99,7 @@ impl Channel {
     }
 
     pub(super) async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
-        let mut frame = postcard::to_io(message, vec![0; 4]).map_err(io::Error::other)?;
+        let mut frame = postcard::serialize_with_flavor(message, vec![0; 4]).map_err(io::Error::other)?;
         let size = u32::try_from(frame.len() - 4).map_err(io::Error::other)?;
         frame[..4].copy_from_slice(&size.to_be_bytes());
         self.0.write_all(&frame).await

@@ -110,7 +110,7 @@ impl Member {
             .with_group_id(self.group.clone())
             .with_member_id(self.id.clone())
             .with_group_instance_id(self.instance.clone())
-            .with_generation_id(self.generation)
+            .with_generation_id_or_member_epoch(self.generation)
             .with_topics(vec![topic.with_partitions(vec![entry.with_committed_offset(offset)])])
     }
 

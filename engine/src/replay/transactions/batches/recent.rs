@@ -11,11 +11,13 @@
 //! An id is *short* if it fits one block of 64 bytes, the *head* of a candidate, and otherwise *long*. Each record also
 //! takes one step of prefetching the next run.
 
+use std::hint::cold_path;
+
 use super::framing::Single;
 use super::layout::{PRODUCER_ID_AT, RunPrefetcher, RunView, bytes, is_in_view};
 use crate::hash::{IdHasher, short_hash};
+use crate::machine::cpu::loops;
 use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
-use crate::machine::cpu::{cold_path, loops};
 use crate::replay::transactions::index::{CandidateList, IdCandidate, NewestRecord};
 
 /// The position in a value of the lower half of the producer id, which the records of one transaction share.

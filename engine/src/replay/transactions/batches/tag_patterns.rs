@@ -13,7 +13,8 @@
 //! have any value, drawn as dots above. So the simple loop would also accept whatever matches the pattern. No tag is
 //! built in, so the tags of a later Kafka are as fast as today's.
 
-use crate::machine::cpu::cold_path;
+use std::hint::cold_path;
+
 use crate::transaction_log::is_plain_tags;
 
 /// The bytes that are loaded to compare the tagged fields and the header count. Kafka's usual fields take 19.

@@ -7,10 +7,11 @@
 //!
 //! A value stores each length and count plus one, and 0 means null. The view may be read past the end of a batch.
 
+use std::hint::cold_path;
+
 use super::framing::{CLASSES, FramedRun};
 use super::layout::{RunPrefetcher, RunView, STATUS_AT, TOPIC_COUNT_AT, ViewSpan, bytes, is_in_view};
 use super::tag_patterns::{PATTERN_BYTES, TagPatterns};
-use crate::machine::cpu::cold_path;
 use crate::transaction_log::{TransactionState, Value, is_plain_tags, plain_state};
 
 /// The first two bytes of a value of version 1.

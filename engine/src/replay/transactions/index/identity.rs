@@ -265,7 +265,7 @@ impl<K: LogKeys, N: Note> IdComparison for Noted<'_, K, N> {
     fn locate(&self, slot: ProbedSlot, candidate: &IdCandidate) -> Self::Location {
         let note = self.notes[slot.at].load(Ordering::Acquire);
         if note == 0 {
-            crate::machine::cpu::cold_path();
+            std::hint::cold_path();
             // The slot has no note yet, so prefetch its key in the log for `is_key`.
             self.log.locate(slot, candidate);
             return None;

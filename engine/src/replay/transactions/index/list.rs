@@ -16,6 +16,7 @@
 //! finds the part, then the run, and then reads that run's entries.
 
 use std::collections::BTreeMap;
+use std::hint::cold_path;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use super::candidate::IdCandidate;
@@ -23,7 +24,7 @@ use super::entry::NewestRecord;
 use super::identity::LogKeys;
 use crate::key_index::arena::{self, Arena, LEN_BITS};
 use crate::key_index::{ProbeResult, SlotTable, Words};
-use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, cold_path, loops};
+use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops};
 use crate::machine::lines::WORDS;
 use crate::machine::prefetch::prefetch_at;
 use crate::machine::sync::RwLock;

@@ -103,7 +103,7 @@ mod tests {
     }
 
     fn time() -> SystemTime {
-        "2026-12-27T09:04:44Z".parse::<jiff::Timestamp>().unwrap().into()
+        "2026-12-27T09:04:44Z".parse::<jiff::Timestamp>().unwrap().try_into().unwrap()
     }
 
     #[test]
