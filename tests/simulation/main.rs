@@ -17,6 +17,7 @@
 //! | `lost_segments` | remove or shorten its sealed segments, which must be detected |
 //! | `scheduler`, `preemption`, `disk` | replace the kernel |
 //! | `cluster/` | three stores that replicate each other, with spread leaders |
+//! | `logs/` | histories of a directory of `Logs` |
 //! | `pairs/` | each operation inside each storage call of each other one, also on bare logs |
 //! | `races/` | a denser workload that checks every concurrent read, also on the real kernel |
 //! | `serializable/` | transactions that read, and a checker that searches for their serial order |
@@ -41,6 +42,7 @@ mod history_search;
 #[path = "../../engine/src/machine/interpose.rs"]
 mod interpose;
 mod jobs;
+mod logs;
 mod lookups;
 mod lost_segments;
 mod model;

@@ -1,6 +1,6 @@
 //! Durability modes, and recovery after simulated crashes and killed processes.
 //!
-//! Read `support` first. `simulation` and `kills` run random workloads; the other modules test fixed cases.
+//! Read `support` first. `kills` runs random workloads; the other modules test fixed cases.
 
 mod group_commit;
 mod io_errors;
@@ -10,6 +10,5 @@ mod modes;
 mod owed_markers;
 mod power_loss;
 mod retries;
-mod simulation;
 mod support;
 mod tickets;

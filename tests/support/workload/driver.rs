@@ -62,6 +62,15 @@ pub struct Workload {
     pub model: Partition,
     /// The operations that were drawn.
     pub counts: Counts,
+    /// Whether the jobs of the log's owner may sync it and delete its segments during an operation.
+    pub has_background_jobs: bool,
+}
+
+/// The state of a log before an operation.
+#[derive(Clone, Copy)]
+struct Before {
+    segments: usize,
+    durable_offset: i64,
 }
 
 impl Workload {
@@ -71,6 +80,7 @@ impl Workload {
             generator: Generator::new(seed, shape),
             model: Partition::default(),
             counts: Counts::default(),
+            has_background_jobs: false,
         }
     }
 
@@ -122,7 +132,7 @@ impl Workload {
     /// [`Stopped`]
     pub fn try_run(&mut self, log: &Log, operation: &Operation) -> Result<Outcome, Stopped> {
         self.model.pending = self.pending(operation);
-        let segments = log.segments_count();
+        let before = Before { segments: log.segments_count(), durable_offset: log.durable_offset().0 };
         let outcome = match (operation.perform(log, self.generator.now_ms), operation) {
             (Ok(outcome), _) => outcome,
             (Err(AppendError::Log(error)), _) => return Err(Stopped::Failed(error)),
@@ -135,7 +145,7 @@ impl Workload {
             (Err(error), _) => violated(Invariant::Answers, format!("{operation:?} was refused: {error}"))?,
         };
 
-        if !self.is_expected(log, operation, &outcome, segments) {
+        if !self.is_expected(log, operation, &outcome, before) {
             let what = format!("{operation:?} gave {outcome:?} and left {:?}", log.offsets());
             violated::<()>(Invariant::Answers, what)?;
         }
@@ -146,7 +156,7 @@ impl Workload {
     }
 
     /// What the operation may leave behind if it fails halfway.
-    fn pending(&self, operation: &Operation) -> Pending {
+    pub fn pending(&self, operation: &Operation) -> Pending {
         match *operation {
             Operation::Lead(ref batch) => Pending::Append(vec![batch.clone()]),
             Operation::Follow(ref batches) | Operation::Coordinate(ref batches) => {
@@ -172,8 +182,8 @@ impl Workload {
         offset.min(end).min(self.model.end)
     }
 
-    /// Compares an outcome with the model, which does not have the operation yet. `segments` is the earlier count.
-    fn is_expected(&self, log: &Log, operation: &Operation, outcome: &Outcome, segments: usize) -> bool {
+    /// Compares an outcome with the model, which does not have the operation yet.
+    fn is_expected(&self, log: &Log, operation: &Operation, outcome: &Outcome, before: Before) -> bool {
         let model = &self.model;
         let is_stored_as = |batches: &[Batch], is_duplicate: bool| {
             let Outcome::Appended(appended) = outcome else { return false };
@@ -192,13 +202,23 @@ impl Workload {
                 log.high_watermark().0 == self.clamped(log, model.start.max(*offset))
             }
             (Operation::RaiseHighWatermark(offset), _) => {
-                log.high_watermark().0 == self.clamped(log, *offset).max(model.high_watermark)
+                let highest = self.clamped(log, *offset);
+                // A job may have synced more records since the call.
+                let lowest = if self.has_background_jobs && log.durability().is_synced() {
+                    highest.min(before.durable_offset)
+                } else {
+                    highest
+                };
+                let expected = lowest.max(model.high_watermark)..=highest.max(model.high_watermark);
+                expected.contains(&log.high_watermark().0)
             }
             (Operation::Truncate(offset), Outcome::Truncated(has_removed)) => {
                 *has_removed == (*offset < model.end) && log.recovery_point().0 <= model.end.min(*offset)
             }
             (Operation::Delete { start, .. }, Outcome::Deleted { has_moved, segments: deleted }) => {
-                *has_moved == (*start > model.start) && log.segments_count() + deleted == segments
+                let is_counted =
+                    self.has_background_jobs || log.segments_count() + deleted == before.segments;
+                *has_moved == (*start > model.start) && is_counted
             }
             _ => true,
         }

@@ -220,7 +220,7 @@ impl Generator {
                 (end > log.segment_base_offsets()[0]).then_some(Operation::CompactElsewhere(end.0))?
             }
             Kind::CheckpointOffsets => Operation::CheckpointOffsets,
-            Kind::RunSyncer => Operation::RunSyncer,
+            Kind::RunJobs => Operation::RunJobs,
             Kind::CleanRestart => Operation::Restart { is_clean: true },
             Kind::UncleanRestart => Operation::Restart { is_clean: false },
         })

@@ -82,8 +82,8 @@ pub enum Kind {
     CompactElsewhere,
     /// The offset checkpoints of the log directory.
     CheckpointOffsets,
-    /// The syncer's pending work.
-    RunSyncer,
+    /// The background jobs that are due.
+    RunJobs,
     /// A restart after a close.
     CleanRestart,
     /// A restart without a close.
@@ -150,8 +150,8 @@ pub enum Operation {
     CompactElsewhere(i64),
     /// The log directory writes its offset checkpoints.
     CheckpointOffsets,
-    /// The syncer does its pending work.
-    RunSyncer,
+    /// The background jobs that are due run.
+    RunJobs,
     /// The log is closed or abandoned, and opened again.
     Restart {
         /// Whether it is closed.
@@ -186,7 +186,7 @@ impl Operation {
     pub fn needs_owner(&self) -> bool {
         matches!(
             self,
-            Self::CompactElsewhere(_) | Self::CheckpointOffsets | Self::RunSyncer | Self::Restart { .. }
+            Self::CompactElsewhere(_) | Self::CheckpointOffsets | Self::RunJobs | Self::Restart { .. }
         )
     }
 
@@ -237,7 +237,7 @@ impl Operation {
                 let report = cleaner.clean(log, range, now_ms, &|_| ControlFlow::Continue(()))?;
                 return Ok(Outcome::Compacted(report));
             }
-            Self::CompactElsewhere(_) | Self::CheckpointOffsets | Self::RunSyncer | Self::Restart { .. } => {
+            Self::CompactElsewhere(_) | Self::CheckpointOffsets | Self::RunJobs | Self::Restart { .. } => {
                 panic!("the suite must perform {self:?}")
             }
         }

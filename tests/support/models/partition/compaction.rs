@@ -96,7 +96,7 @@ impl Partition {
 
     /// Adopts those differences between the model and the log that a pass up to `end` may have made. The others are left
     /// for [`check`](Self::check) to report.
-    pub(super) fn absorb_compaction(&mut self, found: &Found, end: i64) {
+    pub fn absorb_compaction(&mut self, found: &Found, end: i64) {
         let (fates, newest) = self.fates_and_newest_below(end.min(found.end));
         let stored: BTreeMap<i64, &[u8]> =
             found.batches.iter().map(|bytes| (bounds(bytes).0, &bytes[..])).collect();

@@ -56,8 +56,8 @@ pub fn violated<T>(invariant: Invariant, what: impl Into<String>) -> Result<T, V
     Err(Violation { invariant, what: what.into() })
 }
 
-/// The batches that must have survived.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The batches that must have survived, from the strictest demand to the weakest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Survival {
     /// All of them: the page cache still has every write.
     All,
