@@ -1,15 +1,20 @@
 //! Logs and batches that several scenarios use.
 
+use std::fs;
 use std::num::NonZero;
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::compaction::LogCleanerConfig;
 use redrive::internals::CoordinatorRecord;
 use redrive::io::FileSystem;
-use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
-use redrive::log_dir::{LogManager, OpenOptions};
-use redrive::types::{Offset, ProducerId, TopicPartition};
+use redrive::log::{CleanupPolicy, Log, LogConfig};
+use redrive::log_dir::files::layout::{CLEAN_SHUTDOWN, RECOVERY_POINTS};
+use redrive::testing::ManualClock;
+use redrive::types::{Offset, ProducerId};
+use redrive::{Durability, Logs, LogsOptions};
 
 use crate::error::Outcome;
 
@@ -17,33 +22,70 @@ pub(crate) const NOW_MS: i64 = 1_700_000_000_000;
 pub(crate) const ONE_THREAD: NonZero<usize> = NonZero::<usize>::MIN;
 /// The leader epoch of all batches and appends.
 pub(crate) const LEADER_EPOCH: i32 = 0;
-/// The broker epoch with which a log directory outside a cluster is closed.
-pub(crate) const NO_BROKER_EPOCH: i64 = -1;
 /// A coordinator record that takes about 200 bytes with its batch.
 pub(crate) const RECORD: CoordinatorRecord<'static> =
     CoordinatorRecord { timestamp_ms: NOW_MS, key: &[b'k'; 40], value: Some(&[7; 85]) };
 
-/// Opens or creates the partition directory `name` in `dir`.
-pub(crate) fn open(dir: &Path, name: &str, clean_shutdown: bool) -> Log {
-    let (topic, number) = name.split_once('-').unwrap_or((name, "0"));
-    let partition = TopicPartition::new(topic, number.parse().expect("a partition number"));
-    let state = LogState { clean_shutdown, now_ms: NOW_MS, ..LogState::default() };
-    let opened = Log::open(Arc::new(FileSystem), &dir.join(name), partition, LogConfig::default(), &state);
-    let (log, _) = opened.expect("the log opens");
-    log
+/// Options under which the logs do only what a scenario asks for: no cleaner runs, and the clock stands still. The mode is
+/// `PageCache`, as in Kafka. No descriptor cache is used, so that the results do not depend on `ulimit`.
+pub(crate) fn options(config: LogConfig) -> LogsOptions {
+    LogsOptions::new(config)
+        .durability(Durability::PageCache)
+        .cleaner(LogCleanerConfig { threads: 0, ..LogCleanerConfig::default() })
+        .clock(Arc::new(ManualClock::new(NOW_MS)))
+        .storage(Arc::new(FileSystem))
 }
 
-/// Opens or creates a log directory.
-pub(crate) fn root(dir: &Path) -> LogManager {
-    let (manager, _) =
-        LogManager::open(Arc::new(FileSystem), dir, &options()).expect("the log directory opens");
-    manager
+/// Opens or creates a log directory that has no threads.
+pub(crate) fn open_root(dir: &Path, config: LogConfig) -> Logs {
+    Logs::open(dir, options(config).manual()).expect("the log directory opens")
 }
 
-/// Default settings, with one recovery thread.
-pub(crate) fn options() -> OpenOptions<'static> {
-    let config = &|_: &TopicPartition| LogConfig::default();
-    OpenOptions { threads: ONE_THREAD, config, may_reset: false, now_ms: NOW_MS, progress: None }
+/// A log that keeps its log directory open.
+pub(crate) struct OpenLog {
+    log: Arc<Log>,
+    root: Logs,
+}
+
+impl Deref for OpenLog {
+    type Target = Arc<Log>;
+
+    fn deref(&self) -> &Arc<Log> {
+        &self.log
+    }
+}
+
+impl OpenLog {
+    pub(crate) fn close(self) -> Outcome {
+        Ok(self.root.close()?)
+    }
+}
+
+/// Opens or creates the partition `name`, such as `log-0`, in the log directory `dir`.
+pub(crate) fn open_log(dir: &Path, name: &str) -> OpenLog {
+    open_log_with(dir, name, LogConfig::default())
+}
+
+/// Like [`open_log`], with other settings than the default ones.
+pub(crate) fn open_log_with(dir: &Path, name: &str, config: LogConfig) -> OpenLog {
+    let (topic, number) = name.rsplit_once('-').expect("a topic and a partition");
+    let root = open_root(dir, config);
+    let log = root.log(topic, number.parse().expect("a partition number")).expect("the log opens");
+    OpenLog { log, root }
+}
+
+/// Leaves a closed log directory as after a kill before the first flush.
+pub(crate) fn forget_shutdown(dir: &Path) -> Outcome {
+    Ok([CLEAN_SHUTDOWN, RECOVERY_POINTS].iter().try_for_each(|name| fs::remove_file(dir.join(name)))?)
+}
+
+/// Has `write` fill a temporary log directory, and moves only its partition `name` into `dir`. Both a store and `Logs` can
+/// then open `dir` as their own.
+pub(crate) fn import_partition(dir: &Path, name: &str, write: impl FnOnce(&Path) -> Outcome) -> Outcome {
+    fs::create_dir_all(dir)?;
+    let staged = tempfile::tempdir_in(dir)?;
+    write(staged.path())?;
+    Ok(fs::rename(staged.path().join(name), dir.join(name))?)
 }
 
 /// Kafka's settings for `__transaction_state` and `__consumer_offsets`.

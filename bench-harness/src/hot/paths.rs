@@ -24,8 +24,6 @@ use crate::scenarios::{checkpoints, committed, compaction, markers, table_logs};
 use crate::suite::{Outcome, Writer, built_in_cli, stdout_of};
 
 const LOG: &str = compaction::LOG;
-/// Logs are opened as after a clean shutdown, so they are not recovered.
-const CLEAN_SHUTDOWN: bool = true;
 
 /// A workload on a warm log, with one thread unless stated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -112,7 +110,8 @@ impl HotPath {
                 // This value of `compression.type` keeps the batches as the producer wrote them.
                 let codec = "producer";
                 let keys = records;
-                table_logs::write(dir.path(), codec, 0..records, keys)?;
+                let write = |store: &Path| table_logs::write(store, codec, 0..records, keys);
+                logs::import_partition(dir.path(), table_logs::PARTITION, write)?;
             }
             // As in Flink, each transaction has a new id. Each id leaves four records in the transaction log.
             Self::Window => History::flink(records / 4).create(dir.path())?,
@@ -149,7 +148,7 @@ impl HotPath {
             Self::CheckpointLoad => load(dir, Checkpoints::Auto, sections)?,
             Self::MarkerAppend => {
                 let dir = tempfile::tempdir_in(dir)?;
-                let log = logs::open(dir.path(), LOG, CLEAN_SHUTDOWN);
+                let log = logs::open_log(dir.path(), LOG);
                 let request =
                     |producer| MarkerRequest { marker: markers::marker(producer), transaction_version: 0 };
                 let requests: Vec<_> = (0..1024).map(request).collect();
@@ -163,7 +162,7 @@ impl HotPath {
                 }
             }
             Self::ReadCommitted => {
-                let log = logs::open(dir, LOG, CLEAN_SHUTDOWN);
+                let log = logs::open_log(dir, LOG);
                 section(sections, || committed::consume(&log, Isolation::ReadCommitted));
                 log.close()?;
             }
@@ -176,7 +175,7 @@ impl HotPath {
             }
             Self::TableLoad => {
                 // The log is opened without a store, because the store's background threads would be counted too.
-                let log = logs::open(dir, table_logs::PARTITION, CLEAN_SHUTDOWN);
+                let log = logs::open_log(dir, table_logs::PARTITION);
                 log.update_high_watermark(log.log_end_offset())?;
                 let mut settings = TableSettings::default();
                 settings.threads = ONE_THREAD;

@@ -13,7 +13,6 @@ use redrive::internals::CoordinatorBatches;
 use redrive::log::ReadUpTo;
 use redrive::types::Offset;
 
-use super::CLEAN_SHUTDOWN;
 use crate::logs::{self, NOW_MS, ONE_THREAD, RECORD};
 use crate::read;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
@@ -21,8 +20,9 @@ use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "append",
     "Appends, reads and segment recovery",
-    "One partition in the page cache, with 16 KiB batches or 200-byte coordinator records. The 16 KiB read runs first \
-     and pays the mapping's page faults. The cases that have a floor are in CPU time per batch.",
+    "One partition in Kafka's mode, `PageCache`, with 16 KiB batches or 200-byte coordinator records. The 16 KiB read runs first \
+     and pays the mapping's page faults. The recovery is a whole `Logs::open`. The cases that have a floor are in CPU time \
+     per batch.",
     |b| {
         let append_bytes = b.size(1, 128, 256) << 20;
         let recovery_bytes = b.size(1, 256, 512) << 20;
@@ -68,7 +68,7 @@ fn follower(b: &mut Bench, bytes: u64) -> Outcome {
     let count = bytes / batch.len() as u64;
     let plain = pwrite(b, &batch, count)?;
 
-    let log = logs::open(dir.path(), "follower-0", CLEAN_SHUTDOWN);
+    let log = logs::open_log(dir.path(), "follower-0");
     let ((), own) = timed(|| (0..count as i64).for_each(|offset| logs::append_at(&log, &mut batch, offset)));
     assert_eq!(log.log_end_offset(), Offset(count as i64));
     b.pair(
@@ -89,7 +89,7 @@ fn coordinator(b: &mut Bench, bytes: u64, count: usize) -> Outcome {
     let appends = bytes / batches.bytes().len() as u64;
     let plain = pwrite(b, batches.bytes(), appends)?;
 
-    let log = logs::open(dir.path(), "coordinator-0", CLEAN_SHUTDOWN);
+    let log = logs::open_log(dir.path(), "coordinator-0");
     let append = |_| log.append_coordinator_records(repeat_n(RECORD, count), 0, NOW_MS).map(drop);
     let (appended, own) = timed(|| (0..appends).try_for_each(append));
     appended?;
@@ -106,7 +106,7 @@ fn reads_and_recovery(b: &mut Bench, bytes: u64) -> Outcome {
     let mut batch = logs::batch(BATCH_BYTES)?;
     // The log gets at most 1 GiB, so that it has one segment.
     let count = (bytes.min(1 << 30) / batch.len() as u64) as i64;
-    let log = logs::open(dir.path(), "recovered-0", CLEAN_SHUTDOWN);
+    let log = logs::open_log(dir.path(), "recovered-0");
     (0..count).for_each(|offset| logs::append_at(&log, &mut batch, offset));
 
     let reads = b.size(100_u64, 20_000, 20_000);
@@ -122,13 +122,12 @@ fn reads_and_recovery(b: &mut Bench, bytes: u64) -> Outcome {
         b.record(format!("zero-copy read of {kib} KiB"), Unit::Seconds, seconds / reads as f64);
     }
 
-    // The log is synced, so that no writeback disturbs the recovery. It is not closed, so that opening it must recover.
-    log.flush(log.log_end_offset())?;
-    drop(log);
+    // The close syncs the log, so that no writeback disturbs the recovery.
+    log.close()?;
+    logs::forget_shutdown(dir.path())?;
 
     let plain = read::first(&logs::files(dir.path(), "log")?, ONE_THREAD)?;
-    let clean_shutdown = false;
-    let (log, own) = timed(|| logs::open(dir.path(), "recovered-0", clean_shutdown));
+    let (log, own) = timed(|| logs::open_log(dir.path(), "recovered-0"));
     assert_eq!(log.log_end_offset(), Offset(count));
     b.pair(
         ["crash recovery, per batch", "first read, per batch"],

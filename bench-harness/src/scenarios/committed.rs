@@ -18,7 +18,6 @@ use redrive::producer_state::Isolation;
 use redrive::segment::Frame;
 use redrive::types::{Offset, ProducerId};
 
-use super::CLEAN_SHUTDOWN;
 use crate::logs::{self, NOW_MS, ONE_THREAD};
 use crate::read;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
@@ -27,7 +26,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "committed",
     "Committed reads",
     "Warm logs of 20 interleaved producers, with 10% of the transactions aborted. Times are per batch of one \
-     record. Opening without producer snapshots rebuilds the open transactions from batch headers. The cases that \
+     record. `Logs::open` without producer snapshots rebuilds the open transactions from batch headers. The cases that \
      have a floor are in CPU time: per fetch, per record of a read, or per GB served. Kafka is not timed on logs with \
      many aborts, because it rereads its transaction index for every fetch.",
     |b| {
@@ -42,6 +41,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 .gib([2, 3], [4, 5])
 .child(super::server::serve);
 
+const LOG: &str = "log-0";
 /// Producers whose transactions are open at once.
 const PRODUCERS: usize = 20;
 /// Batches of a transaction.
@@ -56,13 +56,15 @@ const APPEND_BYTES: usize = 1 << 20;
 fn measure(b: &mut Bench, log_bytes: u64, chase_bytes: usize) -> Outcome {
     let dir = b.temp_dir()?;
     let chain = PointerChain::new(chase_bytes);
-    write(dir.path(), "large-0", 16 << 10, log_bytes);
-    write(dir.path(), "small-0", 200, log_bytes);
+    // Each log has a log directory of its own, so that it can be opened alone.
+    write(&dir.path().join("large"), LOG, 16 << 10, log_bytes);
+    write(&dir.path().join("small"), LOG, 200, log_bytes);
 
-    for (size, name) in b.rounds().flat_map(|_| [("16 KiB", "large-0"), ("200 B", "small-0")]) {
+    for (size, name) in b.rounds().flat_map(|_| [("16 KiB", "large"), ("200 B", "small")]) {
+        let root = dir.path().join(name);
         // Without snapshots, opening must rebuild the open transactions from the batch headers.
-        logs::files(&dir.path().join(name), "snapshot")?.iter().try_for_each(fs::remove_file)?;
-        let (log, open_seconds) = timed(|| logs::open(dir.path(), name, CLEAN_SHUTDOWN));
+        logs::files(&root, "snapshot")?.iter().try_for_each(fs::remove_file)?;
+        let (log, open_seconds) = timed(|| logs::open_log(&root, LOG));
         assert!(log.last_stable_offset() <= log.log_end_offset() && !log.ongoing_transactions().is_empty());
 
         // Take the fastest of three scans.
@@ -70,7 +72,7 @@ fn measure(b: &mut Bench, log_bytes: u64, chase_bytes: usize) -> Outcome {
         let HeaderScan { batches, seconds_per_batch } =
             scans.min_by(|a, b| a.seconds_per_batch.total_cmp(&b.seconds_per_batch)).unwrap_or_default();
         let [first_read_seconds, reread_seconds] =
-            read::first_and_best(&logs::files(&dir.path().join(name), "log")?, ONE_THREAD)?;
+            read::first_and_best(&logs::files(&root, "log")?, ONE_THREAD)?;
 
         let [scan, open, first_read, reread] =
             ["header scan", "open", "first read", "repeated read"].map(|case| format!("{case}, {size}"));
@@ -80,7 +82,7 @@ fn measure(b: &mut Bench, log_bytes: u64, chase_bytes: usize) -> Outcome {
         b.speedup(open, first_read);
 
         // With large batches, each header is a cache miss, so latency limits the scan. With small ones, bandwidth does.
-        if name == "large-0" {
+        if name == "large" {
             b.record("memory latency", Unit::Seconds, chain.chase());
             b.speedup(scan, "memory latency");
         } else {
@@ -97,7 +99,7 @@ fn measure(b: &mut Bench, log_bytes: u64, chase_bytes: usize) -> Outcome {
 /// Writes a log in which the producers take turns. A tenth of their transactions are aborted, and the last ones stay
 /// open.
 pub(crate) fn write(dir: &Path, name: &str, batch_bytes: usize, log_bytes: u64) {
-    let log = logs::open(dir, name, CLEAN_SHUTDOWN);
+    let log = logs::open_log(dir, name);
     let value: Vec<u8> = (0..batch_bytes - BATCH_OVERHEAD).map(|i| (i * 31 % 251) as u8).collect();
     let batch_per_producer = |content: BatchContent<'_>| -> Vec<Vec<u8>> {
         (0..PRODUCERS).map(|producer| batch(producer, content)).collect()

@@ -5,7 +5,7 @@
 //! A pass *by key* reads the log to find the latest record of each key. An *index-driven* pass skips that step, because
 //! a replay of the log has already found the positions of the live records.
 //!
-//! The passes of this file run on the calling thread. [`background`] measures a running `LogCleaner`, [`commits`] a
+//! The passes of this file run on the calling thread. [`background`] measures a pass beside appends, [`commits`] a
 //! store's commits during a pass, and [`passes`] compares passes with Kafka's.
 
 mod background;
@@ -26,8 +26,7 @@ use redrive::log::Log;
 use redrive::transaction_log::{TransactionMetadata, TransactionState, ValueVersion, encode_key};
 use redrive::types::{Offset, ProducerId};
 
-use super::CLEAN_SHUTDOWN;
-use crate::logs::{self, NOW_MS, ONE_THREAD};
+use crate::logs::{self, NOW_MS, ONE_THREAD, OpenLog};
 use crate::statistics::median;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
 
@@ -35,7 +34,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "compaction",
     "Compaction",
     "Log bytes compacted per second, against a plain copy of the same files. An index-driven pass takes the live \
-     positions from a loaded map. It and `LogCleaner` compact `__transaction_state`, \
+     positions from a loaded map. It and the background pass compact `__transaction_state`, \
      whose new segments are checked against the old; the other rates are for an ordinary topic. The cases that have a \
      floor are in CPU time per pass, under --data.",
     run,
@@ -130,7 +129,7 @@ fn against_copy(
 
 /// Writes a log of single records, as a coordinator does, with about `versions` records for each id.
 pub(crate) fn write(dir: &Path, name: &str, bytes: u64, versions: usize) {
-    let log = logs::open(dir, name, CLEAN_SHUTDOWN);
+    let log = logs::open_log(dir, name);
     fill(&log, bytes, versions);
     log.close().expect("closed");
 }
@@ -202,8 +201,8 @@ fn copy(log: &Path, dir: &Path) -> Outcome<[f64; 2]> {
 }
 
 /// Opens a log and its cleaner.
-pub(crate) fn open(dir: &Path, name: &str) -> (Log, Cleaner) {
-    let log = logs::open(dir, name, CLEAN_SHUTDOWN);
+pub(crate) fn open(dir: &Path, name: &str) -> (OpenLog, Cleaner) {
+    let log = logs::open_log(dir, name);
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     let config = CleanerConfig { dedupe_buffer_bytes: 1 << 30, ..CleanerConfig::default() };
     (log, Cleaner::new(&config).expect("a cleaner"))
@@ -246,8 +245,9 @@ fn bytes_before(report: &CleaningReport, versions: usize) -> f64 {
 
 /// Returns the seconds of a replay while other logs are compacted, and alone.
 fn load_during_compaction(dir: &Path, bytes: u64) -> [f64; 2] {
-    write(dir, STATE_LOG, bytes, 1);
-    let replay = redrive::replay(dir).expect("a log directory").threads(ONE_THREAD);
+    let replayed = dir.join("replayed");
+    write(&replayed, STATE_LOG, bytes, 1);
+    let replay = redrive::replay(&replayed).expect("a log directory").threads(ONE_THREAD);
     let load = || {
         let started = Instant::now();
         let loaded = replay.run().expect("a load");
@@ -256,9 +256,9 @@ fn load_during_compaction(dir: &Path, bytes: u64) -> [f64; 2] {
     };
 
     // Compact other logs than the one being replayed, so that the two compete only for the machine.
-    let dirty = [LOG, "log-1", "log-2", "log-3"];
-    for name in dirty {
-        write(dir, name, bytes, VERSIONS);
+    let dirty = [0, 1, 2, 3].map(|number| dir.join(format!("dirty{number}")));
+    for root in &dirty {
+        write(root, LOG, bytes, VERSIONS);
     }
 
     // The first load warms up, and is not counted.
@@ -267,8 +267,8 @@ fn load_during_compaction(dir: &Path, bytes: u64) -> [f64; 2] {
     let is_over = AtomicBool::new(false);
     let during = std::thread::scope(|scope| {
         scope.spawn(|| {
-            for name in dirty {
-                clean(dir, name, VERSIONS);
+            for root in &dirty {
+                clean(root, LOG, VERSIONS);
             }
             is_over.store(true, Ordering::Release);
         });

@@ -12,19 +12,18 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::num::NonZero;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use redrive::durability::{Durability, GroupCommit, Syncer, Ticket};
+use redrive::Logs;
+use redrive::durability::{Durability, GroupCommit, Ticket};
 use redrive::internals::CoordinatorBatches;
-use redrive::log::Log;
+use redrive::log::{Log, LogConfig};
 use redrive::types::Offset;
 
-use super::CLEAN_SHUTDOWN;
 use crate::logs::{self, NOW_MS, RECORD};
 use crate::statistics::median;
 use crate::suite::{Bench, Benchmark, Outcome, Unit};
@@ -45,8 +44,6 @@ const THREADS: usize = 4;
 const IDEAL_ARRIVAL_INTERVAL: Duration = Duration::from_micros(10);
 /// Logs appended to concurrently: the default partition count of `__transaction_state`.
 const LOGS: usize = 50;
-/// The most sync threads that 50 logs benefit from. All logs share one syncer.
-const SYNC_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
 const SYNC_P50: &str = "pwrite and fdatasync, p50";
 const COALESCED: &str = "4 threads, 1,000 outstanding, coalesced";
@@ -84,15 +81,17 @@ fn measure(b: &mut Bench, time: Duration) -> Outcome {
 
 /// Records one sample of every case.
 fn round(b: &mut Bench, dir: &Path, time: Duration) -> Outcome {
-    let syncer = Syncer::start(SYNC_THREADS)?;
-    let open = |name: &str, durability| {
-        let log = logs::open(dir, name, CLEAN_SHUTDOWN);
-        log.set_durability(durability, Some(Arc::clone(&syncer))).expect("a mode");
+    let open_root = |name: &str, durability| {
+        Logs::open(dir.join(name), logs::options(LogConfig::default()).durability(durability))
+    };
+    let group = open_root("group", Durability::Group(GroupCommit::default()))?;
+    let each = open_root("each", Durability::EachAppend)?;
+    let open = |topic: &str, root: &Logs| {
+        let log = root.log(topic, 0).expect("a log");
         // The first append also checkpoints its leader epoch, so it is made before the measurement.
         append(&log).wait().expect("durable");
         log
     };
-    let group = Durability::Group(GroupCommit::default());
 
     // The baseline runs between the other cases, so that it sees the same disk noise.
     let mut syncs = Vec::new();
@@ -103,14 +102,14 @@ fn round(b: &mut Bench, dir: &Path, time: Duration) -> Outcome {
     };
     sample_baseline()?;
 
-    let log = open("coalesced-0", group);
+    let log = open("coalesced", &group);
     log.set_write_coalescing(true);
     b.record(COALESCED, Unit::Seconds, closed_loop(&log, THREADS, OUTSTANDING / THREADS, time));
     let batched = syncs_of(OUTSTANDING, dir, one_file, time)?;
     let records = (batched.len() * OUTSTANDING) as f64;
     b.record(DISK_ONLY, Unit::Seconds, batched.iter().sum::<Duration>().as_secs_f64() / records);
 
-    let log = open("group-0", group);
+    let log = open("group", &group);
     let pipelined = closed_loop(&log, THREADS, OUTSTANDING / THREADS, time);
     sample_baseline()?;
 
@@ -123,11 +122,11 @@ fn round(b: &mut Bench, dir: &Path, time: Duration) -> Outcome {
     // In these two cases, each thread waits for one append before it makes the next.
     let tickets_each = 1;
     let blocking = closed_loop(&log, OUTSTANDING, tickets_each, time);
-    let each_append = closed_loop(&open("each-0", Durability::EachAppend), THREADS, tickets_each, time);
+    let each_append = closed_loop(&open("each", &each), THREADS, tickets_each, time);
 
-    let logs: Vec<Log> = (0..LOGS).map(|number| open(&format!("log{number}-0"), group)).collect();
+    let logs: Vec<Arc<Log>> = (0..LOGS).map(|number| open(&format!("log{number}"), &group)).collect();
     let at_once = repeat_for(time, || {
-        let tickets: Vec<Ticket> = logs.iter().map(append).collect();
+        let tickets: Vec<Ticket> = logs.iter().map(|log| append(log)).collect();
         Ok(tickets.iter().try_for_each(Ticket::wait)?)
     })?;
     sample_baseline()?;

@@ -10,11 +10,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
-use redrive::log::{Log, ReadUpTo};
+use redrive::log::ReadUpTo;
 use redrive::types::Offset;
 
-use super::CLEAN_SHUTDOWN;
-use crate::logs::{self, ONE_THREAD};
+use crate::logs::{self, ONE_THREAD, OpenLog};
 use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, Writer, stdout_of};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
@@ -29,7 +28,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 .gib([2, 2], [2, 2]);
 
 struct RedriveLog {
-    log: Log,
+    log: OpenLog,
     /// The batch that is appended again and again.
     batch: Vec<u8>,
 }
@@ -114,7 +113,8 @@ fn replay(b: &mut Bench, peer: &Path) -> Outcome {
 /// Records one round of appending, scanning and randomly reading `count` copies of a batch.
 fn log(b: &mut Bench, peer: &Path, size: &str, batch: Vec<u8>, count: i64) -> Outcome {
     let dir = b.temp_dir()?;
-    let log_dir = dir.path().join("log-0");
+    let root = dir.path().join("logs");
+    let log_dir = root.join("log-0");
     let batch_file = dir.path().join("batch");
     fs::write(&batch_file, &batch)?;
 
@@ -122,7 +122,8 @@ fn log(b: &mut Bench, peer: &Path, size: &str, batch: Vec<u8>, count: i64) -> Ou
     let take_checksum = || -> Outcome<u32> {
         let mut crc = crc32c::Crc32cWriter::new(io::sink());
         io::copy(&mut fs::File::open(log_dir.join("00000000000000000000.log"))?, &mut crc)?;
-        fs::remove_dir_all(&log_dir)?;
+        fs::remove_dir_all(&root)?;
+        fs::create_dir(&root)?;
         Ok(crc.crc32c())
     };
 
@@ -131,7 +132,7 @@ fn log(b: &mut Bench, peer: &Path, size: &str, batch: Vec<u8>, count: i64) -> Ou
     let mut own_best = [f64::MAX; 3];
     let mut peer_best = [f64::MAX; 3];
     for _ in 0..3 {
-        let log = logs::open(dir.path(), "log-0", CLEAN_SHUTDOWN);
+        let log = logs::open_log(&root, "log-0");
         let (own, digest) =
             workload::run(&mut RedriveLog { log, batch: batch.clone() }, batch.len() as u32, count);
         let expected = (digest, take_checksum()?);

@@ -11,20 +11,19 @@ mod endings;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::hint::black_box;
-use std::num::NonZero;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use redrive::Logs;
 use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord, TransactionMarker};
-use redrive::durability::{Durability, GroupCommit, Syncer};
+use redrive::durability::{Durability, GroupCommit};
 use redrive::internals::MarkerBatches;
-use redrive::log::{Log, MarkerRequest};
+use redrive::log::{Log, LogConfig, MarkerRequest};
 use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
-use super::CLEAN_SHUTDOWN;
 use crate::logs::{self, NOW_MS};
 use crate::statistics::median;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, alternate, alternating, timed};
@@ -48,7 +47,6 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 const LOGS: usize = 10;
 /// Transactions that are outstanding at once.
 const TRANSACTIONS: usize = 1000;
-const SYNC_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
 /// One measurement of a round.
 #[derive(Clone, Copy)]
@@ -191,9 +189,9 @@ pub(crate) fn open_transactions(log: &Log, producers: std::ops::Range<usize>) {
 
 /// Returns the seconds per marker, appending `group` markers per call to several logs in turn.
 fn at_once(dir: &Path, group: usize, count: usize, ends_transactions: bool) -> f64 {
-    // The steps of a round share `dir`, so the names of the logs include the step's settings.
-    let name = |number: usize| format!("group{group}{ends_transactions}{number}-0");
-    let logs: Vec<Log> = (0..LOGS).map(|number| logs::open(dir, &name(number), CLEAN_SHUTDOWN)).collect();
+    // The steps of a round share `dir`, so the name of the log directory includes the step's settings.
+    let root = logs::open_root(&dir.join(format!("group{group}{ends_transactions}")), LogConfig::default());
+    let logs = Vec::from_iter((0..LOGS as i32).map(|number| root.log("markers", number).expect("a log")));
     let markers: Vec<_> = (0..group)
         .map(|producer| MarkerRequest { marker: marker(producer), transaction_version: 0 })
         .collect();
@@ -218,17 +216,17 @@ fn at_once(dir: &Path, group: usize, count: usize, ends_transactions: bool) -> f
 /// Returns the seconds per durable marker. Each transaction spans all logs, and a new one starts whenever one has
 /// ended, so that [`TRANSACTIONS`] are outstanding.
 fn durable(dir: &Path, count: usize) -> f64 {
-    let syncer = Syncer::start(SYNC_THREADS).expect("threads");
+    let options = logs::options(LogConfig::default()).durability(Durability::Group(GroupCommit::default()));
+    let root = Logs::open(dir.join("durable"), options).expect("a log directory");
     let partitions: Vec<_> =
         (0..LOGS).map(|number| TopicPartition::new(format!("durable{number}"), 0)).collect();
     let logs: Vec<Arc<Log>> = partitions
         .iter()
         .map(|partition| {
-            let log = logs::open(dir, &partition.to_string(), CLEAN_SHUTDOWN);
+            let log = root.log(&partition.topic, partition.partition).expect("a log");
             open_transactions(&log, 0..TRANSACTIONS);
-            log.set_durability(Durability::Group(GroupCommit::default()), Some(Arc::clone(&syncer)))
-                .expect("a mode");
-            Arc::new(log)
+            log.sync().expect("durable");
+            log
         })
         .collect();
 

@@ -67,9 +67,6 @@ mod turnover;
 mod updates;
 mod ycsb;
 
-/// Tells `logs::open` that the log was closed cleanly or is new, so that it needs no recovery.
-const CLEAN_SHUTDOWN: bool = true;
-
 /// The scenarios of `bench headlines`, from which the README's table of headlines comes.
 pub const HEADLINES: &[crate::suite::Benchmark] =
     &[replay::BENCHMARK, lived_in::BENCHMARK, failover::BENCHMARK];

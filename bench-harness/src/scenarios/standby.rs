@@ -22,7 +22,6 @@ use redrive::replay::Checkpoints;
 use redrive::transaction_log::encode_key;
 use redrive::types::{ProducerId, TopicPartition};
 
-use super::CLEAN_SHUTDOWN;
 use super::compaction::completed_value;
 use crate::logs::{self, NOW_MS};
 use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, count};
@@ -124,8 +123,8 @@ fn takeover(b: &mut Bench) -> Outcome {
     let data = b.standard_dataset()?;
     let dir = b.temp_dir()?;
     data.copy_to(dir.path())?;
-    let root = logs::root(dir.path());
-    let logs = root.logs();
+    let root = logs::open_root(dir.path(), LogConfig::default());
+    let logs = root.all();
     let last_partition = logs.len() as i32 - 1;
     let unapplied_per_log = UNAPPLIED / logs.len() as u64;
     for round in b.rounds().map(u64::from) {
@@ -191,7 +190,8 @@ fn takeover(b: &mut Bench) -> Outcome {
 fn append_latency(b: &mut Bench) -> Outcome {
     let dir = b.temp_dir()?;
     let ids = b.size(1000, 200_000, 400_000);
-    let logs = [Arc::new(logs::open(dir.path(), STATE_LOG, CLEAN_SHUTDOWN))];
+    let opened = logs::open_log(dir.path(), STATE_LOG);
+    let logs = [Arc::clone(&*opened)];
     let [log] = &logs;
     append(log, 0..ids)?;
 
@@ -252,7 +252,8 @@ fn bytes_written(b: &mut Bench) -> Outcome {
 
     for (name, ids) in [("new ids", records), ("updates", records / 10)] {
         let dir = b.temp_dir()?;
-        let logs = [Arc::new(logs::open(dir.path(), STATE_LOG, CLEAN_SHUTDOWN))];
+        let opened = logs::open_log(dir.path(), STATE_LOG);
+        let logs = [Arc::clone(&*opened)];
         let [log] = &logs;
         let no_observer = Arc::new(());
         let coordinator = follower(&logs, &config, no_observer)?;

@@ -3,10 +3,9 @@
 //! `b.size` picks a value for a smoke, default or full run. `b.rounds_within(0)` gives just enough rounds for a
 //! confidence interval.
 
-use redrive::log::Log;
+use redrive::log::{Log, LogConfig};
 use redrive::types::Offset;
 
-use super::CLEAN_SHUTDOWN;
 use crate::logs::{self, NOW_MS};
 use crate::statistics::median;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, alternating, timed};
@@ -25,7 +24,8 @@ fn run(b: &mut Bench) -> Outcome {
     let dir = b.temp_dir()?;
     let sizes = [b.size(1_u64, 5, 5), b.size(2, 500, 500)];
     let cases = sizes.map(|mib| format!("{mib} MiB segment"));
-    let logs = ["small-0", "large-0"].map(|name| logs::open(dir.path(), name, CLEAN_SHUTDOWN));
+    let root = logs::open_root(dir.path(), LogConfig::default());
+    let logs = [root.log("small", 0)?, root.log("large", 0)?];
     for (log, mib) in logs.iter().zip(sizes) {
         logs::fill(log, mib << 20)?;
     }

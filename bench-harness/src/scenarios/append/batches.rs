@@ -9,7 +9,6 @@ use redrive::producer_state::Isolation;
 
 use crate::floors::{self, PlainFile, PlainReader};
 use crate::logs::{self, LEADER_EPOCH, NOW_MS};
-use crate::scenarios::CLEAN_SHUTDOWN;
 use crate::scenarios::sides::Side::{Floor, Kafka, Redrive};
 use crate::scenarios::sides::{Comparison, Sample, Shape, Sides, digest, digest_of_fetch, digest_of_files};
 use crate::suite::{Bench, Outcome};
@@ -81,7 +80,7 @@ fn appends(segment: &[u8], work: Work) -> Vec<Vec<u8>> {
 }
 
 fn with_redrive(dir: &Path, work: Work, mut appends: Vec<Vec<u8>>) -> Outcome<Sample> {
-    let log = logs::open(dir, "appended-0", CLEAN_SHUTDOWN);
+    let log = logs::open_log(dir, "appended-0");
     log.assign_leader_epoch(LEADER_EPOCH)?;
     let request = LeaderRequest::new(LEADER_EPOCH, NOW_MS);
 

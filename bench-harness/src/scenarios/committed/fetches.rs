@@ -13,7 +13,7 @@ use self::Pass::{First, Second};
 use self::Work::{List, Locate, Read, Seek, Send};
 use crate::floors::{PlainReader, PlainSegment};
 use crate::logs;
-use crate::scenarios::CLEAN_SHUTDOWN;
+use crate::logs::OpenLog;
 use crate::scenarios::sides::Side::{self, Floor, Kafka, Redrive};
 use crate::scenarios::sides::{Comparison, Sample, Shape, Sides, digest, digest_of_fetch, link_copy};
 use crate::scenarios::table_logs::scramble;
@@ -143,7 +143,7 @@ impl FetchedLog {
     fn write(b: &mut Bench, shape: Shape) -> Outcome<Self> {
         let dir = b.temp_dir()?;
         let segment = shape.write(b, dir.path())?;
-        let log = logs::open(dir.path(), Shape::LOG, CLEAN_SHUTDOWN);
+        let log = logs::open_log(dir.path(), Shape::LOG);
         let end_offset = log.log_end_offset().0 as u64;
         let bytes = log.size();
         log.update_high_watermark(log.log_end_offset())?;
@@ -183,7 +183,7 @@ impl FetchedLog {
     ) -> Outcome<OpenSide<'s>> {
         Ok(match side {
             Redrive => {
-                let log = logs::open(self.dir.path(), Shape::LOG, CLEAN_SHUTDOWN);
+                let log = logs::open_log(self.dir.path(), Shape::LOG);
                 log.update_high_watermark(log.log_end_offset())?;
                 OpenSide::Redrive(Box::new(log))
             }
@@ -206,7 +206,7 @@ impl FetchedLog {
 
 /// A side that has opened the log.
 enum OpenSide<'s> {
-    Redrive(Box<Log>),
+    Redrive(Box<OpenLog>),
     Kafka(&'s mut Sides),
     Floor { segment: PlainSegment, producers: usize },
 }
@@ -231,14 +231,6 @@ impl OpenSide<'_> {
             }),
         };
         if work == Send { with_receiver(round, |port| fetch(Some(port))) } else { fetch(None) }
-    }
-}
-
-impl Drop for OpenSide<'_> {
-    fn drop(&mut self) {
-        if let Self::Redrive(log) = self {
-            log.close().expect("closed");
-        }
     }
 }
 

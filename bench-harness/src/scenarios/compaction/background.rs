@@ -1,5 +1,5 @@
-//! Times a [`LogCleaner`] that compacts `__transaction_state` under `--data`, and the appends to that log: alone,
-//! during the pass, and until the space of the old segments is free.
+//! Times a compaction pass over `__transaction_state` under `--data`, and the appends to that log: alone, during the
+//! pass, and until the space of the old segments is free.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,17 +9,15 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use redrive::batch::{BatchBuilder, NewRecord};
-use redrive::compaction::{LogCleaner, LogCleanerConfig};
-use redrive::durability::Durability;
 use redrive::log::{LeaderRequest, Log, LogConfig};
-use redrive::log_dir::LogManager;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
-use redrive::types::{Offset, TopicPartition};
+use redrive::types::Offset;
+use redrive::{Durability, Logs};
 
-use super::{VERSIONS, completed_value, fill, id_at, write_key};
-use crate::logs::{self, LEADER_EPOCH, NO_BROKER_EPOCH, NOW_MS};
+use super::{STATE_LOG, VERSIONS, completed_value, fill, id_at, write_key};
+use crate::logs::{self, LEADER_EPOCH, NOW_MS};
 use crate::scenarios::arrivals::{Latencies, Window};
-use crate::suite::{Bench, Outcome, Unit, alternate, alternating};
+use crate::suite::{Bench, Outcome, Unit, alternate, alternating, timed};
 
 /// A pass that takes longer fails the scenario.
 pub(super) const PASS_LIMIT: Duration = Duration::from_secs(300);
@@ -41,6 +39,13 @@ impl AppendMode {
         }
     }
 
+    fn durability(self) -> Durability {
+        match self {
+            Self::Unsynced => Durability::PageCache,
+            Self::Synced => Durability::EachAppend,
+        }
+    }
+
     /// The time between two appends. It is several times the cost of one, so that they queue only after a stall.
     fn period(self) -> Duration {
         match self {
@@ -53,7 +58,7 @@ impl AppendMode {
 pub(super) fn measure(b: &mut Bench) -> Outcome {
     let mib = b.size(3, 256, 1024);
     b.note(format!(
-        "`LogCleaner` compacts {mib} MiB under --data, with default settings. One thread appends single records to the \
+        "`Logs::compact` compacts {mib} MiB under --data, on one thread. Another thread appends single records to the \
          same log: 10,000 a second without a sync, or 500 with one. A latency includes the wait for earlier appends. \
          The freeing lasts until the space of the old segments is free, and half a second more, in which the disk may \
          still discard it."
@@ -69,20 +74,16 @@ pub(super) fn measure(b: &mut Bench) -> Outcome {
 /// Writes a log of about `bytes`, and appends to it once during a pass and once without a cleaner.
 fn measure_new_log(b: &mut Bench, round: u32, mode: AppendMode, bytes: u64) -> Outcome {
     let dir = b.temp_dir()?;
-    let manager = Arc::new(logs::root(dir.path()));
-    let partition = TopicPartition::new(TRANSACTION_STATE_TOPIC, 0);
     // The log has several segments at every size.
     let config = LogConfig { segment_bytes: b.size(1, 100, 100) << 20, ..logs::coordinator_config() };
-    let log = manager.create(&partition, None, config, NOW_MS)?;
+    let log = logs::open_log_with(dir.path(), STATE_LOG, config.clone());
     let ids = fill(&log, bytes, VERSIONS);
-    let dirty_bytes = log.size() as f64;
-    let dirty_end = log.log_end_offset();
+    log.close()?;
 
-    // Neither side should pay for the writeback of the log, or for the first write to its active segment.
-    log.flush(dirty_end)?;
-    if mode == AppendMode::Synced {
-        log.set_durability(Durability::EachAppend, None)?;
-    }
+    // Neither side should pay for the writeback of the log, or for the first write to its active segment. In the manual
+    // mode, a pass has one thread, like one in the background.
+    let root = Logs::open(dir.path(), logs::options(config).durability(mode.durability()).manual())?;
+    let log = root.log(TRANSACTION_STATE_TOPIC, 0)?;
     let appender = PacedAppender { log: &log, ids, period: mode.period() };
     appender.append()?;
 
@@ -90,7 +91,7 @@ fn measure_new_log(b: &mut Bench, round: u32, mode: AppendMode, bytes: u64) -> O
     let quiet_time = Duration::from_millis(b.size(10, 500, 2000));
     let settle_time = settle_time(b);
     let compact_and_free = || -> Outcome<_> {
-        let pass = run_pass(&manager, &appender)?;
+        let pass = run_pass(&root, &appender)?;
         let free = || {
             log.remove_deleted(i64::MAX)?;
             thread::sleep(settle_time);
@@ -103,14 +104,13 @@ fn measure_new_log(b: &mut Bench, round: u32, mode: AppendMode, bytes: u64) -> O
     let (pass, freeing) = compacted?;
     let alone = alone?;
 
-    b.same_answer("the end of the compacted range", manager.cleaner_offset(&partition), Some(dirty_end))?;
     let log_end = log.log_end_offset();
-    Arc::into_inner(manager).ok_or("the cleaner still holds the log directory")?.close(NO_BROKER_EPOCH)?;
+    root.close()?;
     check_newest_records(dir.path(), ids, log_end)?;
 
     if mode == AppendMode::Unsynced {
-        b.record("LogCleaner", Unit::BytesPerSecond, dirty_bytes / pass.seconds);
-        b.record("LogCleaner, log size", Unit::Bytes, dirty_bytes);
+        b.record("background pass", Unit::BytesPerSecond, pass.dirty_bytes as f64 / pass.seconds);
+        b.record("background pass, log size", Unit::Bytes, pass.dirty_bytes as f64);
     }
     let has_targets = mode == AppendMode::Synced;
     PhaseLatencies { alone, pass: pass.appends, freeing }.record(b, mode.name(), has_targets);
@@ -171,39 +171,42 @@ impl PhaseLatencies {
 }
 
 struct BackgroundPass {
-    /// The time from the start of the cleaner until the new segments and the cleaner checkpoint are durable.
+    dirty_bytes: u64,
+    /// The time from the start of the pass until the new segments and the cleaner checkpoint are durable.
     seconds: f64,
     /// The latencies of the appends that began during the pass.
     appends: Histogram<u64>,
 }
 
-/// Starts a cleaner, and appends for as long as its first pass runs.
-fn run_pass(manager: &Arc<LogManager>, appender: &PacedAppender<'_>) -> Outcome<BackgroundPass> {
-    let started = Instant::now();
-    let cleaner = LogCleaner::start(vec![Arc::clone(manager)], LogCleanerConfig::default(), || NOW_MS)?;
-    let has_ended = || {
-        // The recopy ratio is 0 until a pass has succeeded.
-        let metrics = cleaner.metrics();
-        metrics.recopy_ratio > 0.0 || !metrics.uncleanable.is_empty() || started.elapsed() > PASS_LIMIT
-    };
+/// Compacts the log on another thread, and appends for as long as that takes.
+fn run_pass(root: &Logs, appender: &PacedAppender<'_>) -> Outcome<BackgroundPass> {
+    // `Logs::compact` would seal the active segment itself, which a background pass does not.
+    let log = appender.log;
+    log.roll(NOW_MS)?;
+    log.flush(log.log_end_offset())?;
+    let dirty_end = log.log_end_offset();
+    let dirty_bytes = log.size();
 
-    while cleaner.metrics().in_progress.is_empty() && !has_ended() {
-        thread::sleep(appender.period);
-    }
-    let appends = appender.append_while(PASS_LIMIT, || !has_ended())?;
-    let seconds = started.elapsed().as_secs_f64();
+    let (appends, (clean_end, seconds)) = thread::scope(|scope| {
+        let pass = scope.spawn(|| timed(|| root.compact(log)));
+        let appends = appender.append_while(PASS_LIMIT, || !pass.is_finished())?;
+        Outcome::Ok((appends, pass.join().map_err(|_| "the pass has panicked")?))
+    })?;
 
-    let metrics = cleaner.metrics();
-    cleaner.stop();
-    if metrics.recopy_ratio == 0.0 || metrics.recopy_ratio > 0.1 {
-        return Err(format!("the cleaner has not removed nine tenths of the log: {metrics:?}").into());
+    let view = log.view();
+    let compacted = view.segments().iter().filter(|segment| segment.base_offset() < dirty_end);
+    let bytes_left: u64 = compacted.map(|segment| segment.size()).sum();
+    if clean_end? < dirty_end || bytes_left > dirty_bytes / 10 {
+        return Err(
+            format!("the pass has left {bytes_left} of {dirty_bytes} bytes, and not under a tenth").into()
+        );
     }
-    Ok(BackgroundPass { seconds, appends })
+    Ok(BackgroundPass { dirty_bytes, seconds, appends })
 }
 
 /// Continues the updates of [`fill`], with one record in each `period`.
 struct PacedAppender<'a> {
-    log: &'a Log,
+    log: &'a Arc<Log>,
     ids: u64,
     period: Duration,
 }
@@ -227,7 +230,11 @@ impl PacedAppender<'_> {
         let started = Instant::now();
         let appended = self.log.append_as_leader(&mut batch, &LeaderRequest::new(LEADER_EPOCH, NOW_MS))?;
         appended.ok_or("the log took the batch for incomplete")?.ticket.wait()?;
-        Ok(started.elapsed())
+        let elapsed = started.elapsed();
+
+        // A pass would wait for an unpublished record in a sealed segment.
+        self.log.increment_high_watermark(self.log.log_end_offset())?;
+        Ok(elapsed)
     }
 }
 

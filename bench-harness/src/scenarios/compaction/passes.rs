@@ -16,8 +16,7 @@ use redrive::types::Offset;
 
 use super::STATE_LOG;
 use crate::floors;
-use crate::logs::{self, LEADER_EPOCH, NOW_MS};
-use crate::scenarios::CLEAN_SHUTDOWN;
+use crate::logs::{self, LEADER_EPOCH, NOW_MS, OpenLog};
 use crate::scenarios::sides::Side::{Floor, Kafka, Redrive};
 use crate::scenarios::sides::{Comparison, Sample, Sides, key_and_value, link_copy};
 use crate::scenarios::table_logs::scramble;
@@ -85,7 +84,9 @@ fn compare(
         let sample = match side {
             Redrive => {
                 let range = CleaningRange { first_dirty_offset, first_uncleanable_offset: end };
-                let sample = with_redrive(&open(&dir, name)?, range)?;
+                let log = open(&dir, name)?;
+                let sample = with_redrive(&log, range)?;
+                log.close()?;
                 written_bytes = new_segment_bytes(&dir)?;
                 sample
             }
@@ -96,7 +97,7 @@ fn compare(
     })
 }
 
-/// Runs the method that `LogCleaner::start` takes.
+/// Runs the method that a background pass takes.
 fn with_redrive(log: &Log, range: CleaningRange) -> Outcome<Sample> {
     let mut cleaner = Cleaner::new(&CleanerConfig::default())?;
     Sample::of(|| {
@@ -162,9 +163,8 @@ fn digest_of_log(dir: &Path) -> Outcome<i64> {
     Ok(crc.into())
 }
 
-fn open(dir: &Path, name: &str) -> Outcome<Log> {
-    let log = logs::open(dir, name, CLEAN_SHUTDOWN);
-    log.set_config(logs::coordinator_config())?;
+fn open(dir: &Path, name: &str) -> Outcome<OpenLog> {
+    let log = logs::open_log_with(dir, name, logs::coordinator_config());
     log.update_high_watermark(log.log_end_offset())?;
     Ok(log)
 }

@@ -12,6 +12,7 @@ use crate::logs::{self, NOW_MS};
 use crate::suite::Outcome;
 
 const TOPIC: &str = "events";
+const PARTITION: &str = "events-0";
 const PRODUCERS: u64 = 64;
 /// The records of an interleaved transaction, each in a batch of its own.
 const TRANSACTION_RECORDS: u64 = 5;
@@ -66,7 +67,7 @@ impl CommitShape {
                 Ok(store.close()?)
             }
             Self::Interleaved => {
-                write_interleaved(dir, records)?;
+                logs::import_partition(dir, PARTITION, |staged| write_interleaved(staged, records))?;
                 Ok(Store::open(dir)?.close()?)
             }
         }
@@ -76,8 +77,7 @@ impl CommitShape {
 /// Writes the partition's batches directly, as a broker's clients would. A store's own producers could not create this
 /// log, because they do not write the records of a transaction that they abort.
 fn write_interleaved(dir: &Path, records: u64) -> Outcome {
-    let clean_shutdown = true;
-    let log = logs::open(dir, &format!("{TOPIC}-0"), clean_shutdown);
+    let log = logs::open_log(dir, PARTITION);
     let mut committed = 0;
     let mut round = 0;
 
@@ -120,17 +120,17 @@ fn write_interleaved(dir: &Path, records: u64) -> Outcome {
         }
         round += 1;
     }
-    Ok(log.close()?)
+    log.close()
 }
 
 /// Lists the segments of the events' partition.
 pub(super) fn segments(dir: &Path) -> Outcome<Vec<PathBuf>> {
-    logs::files(&dir.join(format!("{TOPIC}-0")), "log")
+    logs::files(&dir.join(PARTITION), "log")
 }
 
 /// Opens the store without a table checkpoint. Dropping the topic closes it.
 pub(super) fn open(dir: &Path) -> Outcome<Topic> {
-    let checkpoint = dir.join(format!("{TOPIC}-0/redrive-table-checkpoint"));
+    let checkpoint = dir.join(format!("{PARTITION}/redrive-table-checkpoint"));
     if checkpoint.exists() {
         std::fs::remove_file(checkpoint)?;
     }

@@ -12,19 +12,20 @@ use std::sync::Arc;
 use std::thread;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use redrive::Logs;
 use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord, TransactionMarker};
-use redrive::durability::{Durability, GroupCommit, Syncer};
-use redrive::log::{LeaderRequest, Log, MarkerRequest};
+use redrive::durability::{Durability, GroupCommit};
+use redrive::log::{LeaderRequest, Log, LogConfig, MarkerRequest};
 use redrive::log_dir::{EndedTransaction, LedLog, end_transactions};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
-use super::SYNC_THREADS;
 use crate::floors::{PlainFile, push_batch};
 use crate::logs::{self, NOW_MS};
 use crate::scenarios::sides::{Comparison, Sample, Side, Sides, digest_of_files};
-use crate::scenarios::{CLEAN_SHUTDOWN, syncs};
+use crate::scenarios::syncs;
 use crate::suite::{Bench, Outcome, Unit};
 
+const TOPIC: &str = "ended";
 /// The partitions of a transaction, if there are several logs.
 const WIDTH: usize = 10;
 /// The threads on which the floor syncs.
@@ -87,7 +88,7 @@ pub(super) fn measure(b: &mut Bench) -> Outcome {
     let mut sides = Sides::new(b)?;
     for (number, (endings, comparison)) in CASES.into_iter().enumerate() {
         let endings = endings.divided_by(divisor);
-        let logs = endings.open_logs(&sides.clear(Side::Redrive)?)?;
+        let (_root, logs) = endings.open_logs(&sides.clear(Side::Redrive)?)?;
         let mut floor = MarkerFloor::create(endings, &sides.clear(Side::Floor)?)?;
 
         sides.compare(b, &comparison, |sides, side, round| {
@@ -124,7 +125,8 @@ pub(super) fn child(arguments: &[String]) -> Outcome {
     };
     let (endings, _) = CASES.get(number.parse::<usize>()?).ok_or("no such case")?;
     let endings = endings.divided_by(divisor.parse()?);
-    endings.with_redrive(&endings.open_logs(dir.as_ref())?, 0).map(drop)
+    let (_root, logs) = endings.open_logs(dir.as_ref())?;
+    endings.with_redrive(&logs, 0).map(drop)
 }
 
 impl Endings {
@@ -164,20 +166,17 @@ impl Endings {
         (0..self.transactions).map(marker).collect()
     }
 
-    fn open_logs(&self, dir: &Path) -> Outcome<Vec<Arc<Log>>> {
-        let (durability, syncer) = match self.wait {
-            Wait::Nothing | Wait::NewEpoch => (Durability::PageCache, None),
-            Wait::Sync => (Durability::EachAppend, None),
-            Wait::GroupSync => {
-                (Durability::Group(GroupCommit::default()), Some(Syncer::start(SYNC_THREADS)?))
-            }
+    /// Returns the open directory, and its logs by partition number.
+    fn open_logs(&self, dir: &Path) -> Outcome<(Logs, Vec<Arc<Log>>)> {
+        let durability = match self.wait {
+            Wait::Nothing | Wait::NewEpoch => Durability::PageCache,
+            Wait::Sync => Durability::EachAppend,
+            Wait::GroupSync => Durability::Group(GroupCommit::default()),
         };
-        let open = |number| {
-            let log = logs::open(dir, &partition_name(number), CLEAN_SHUTDOWN);
-            log.set_durability(durability, syncer.clone())?;
-            Ok(Arc::new(log))
-        };
-        (0..self.partitions).map(open).collect()
+        let root = Logs::open(dir, logs::options(LogConfig::default()).durability(durability))?;
+        let logs =
+            (0..self.partitions as i32).map(|number| root.log(TOPIC, number)).collect::<Result<_, _>>()?;
+        Ok((root, logs))
     }
 
     fn with_redrive(&self, logs: &[Arc<Log>], round: u32) -> Outcome<Sample> {
@@ -241,7 +240,7 @@ impl Endings {
 }
 
 fn partition_name(number: usize) -> String {
-    format!("ended-{number}")
+    format!("{TOPIC}-{number}")
 }
 
 fn data_batch(producer: usize, round: u32, leader_epoch: i32) -> Outcome<Vec<u8>> {

@@ -7,7 +7,6 @@ use redrive::log::{Fetch, LeaderRequest, Log, MarkerRequest};
 use redrive::types::{Offset, ProducerId};
 
 use crate::logs::{self, LEADER_EPOCH, NOW_MS};
-use crate::scenarios::CLEAN_SHUTDOWN;
 use crate::scenarios::table_logs::scramble;
 use crate::suite::{Bench, Outcome};
 
@@ -52,7 +51,7 @@ impl Shape {
     /// Writes the log into the log directory `dir`, with one append for each batch as on a leader. Returns the path of
     /// its segment.
     pub(crate) fn write(&self, b: &Bench, dir: &Path) -> Outcome<PathBuf> {
-        let log = logs::open(dir, Self::LOG, CLEAN_SHUTDOWN);
+        let log = logs::open_log(dir, Self::LOG);
         let long_producer = self.producers;
         let mut batches_sent = vec![0; self.producers as usize + 1];
         let is_committed = |number: u64| scramble(!number) % 100 >= self.aborted_percent;

@@ -9,9 +9,8 @@ use std::path::Path;
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::log::Log;
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, OffsetKey};
-use redrive::types::TopicPartition;
 
-use crate::logs::{self, LEADER_EPOCH, NO_BROKER_EPOCH, NOW_MS};
+use crate::logs::{self, LEADER_EPOCH, NOW_MS};
 use crate::scenarios::table_logs::scramble;
 use crate::suite::Outcome;
 
@@ -63,9 +62,7 @@ pub(super) fn write(dir: &Path, turns: u64) -> Outcome {
         requests.extend(order.iter().map(|&partitions| CommitRequest { partitions, turn }));
     }
 
-    let manager = logs::root(dir);
-    let partition = TopicPartition::new(CONSUMER_OFFSETS_TOPIC, 0);
-    let log = manager.create(&partition, None, logs::coordinator_config(), NOW_MS)?;
+    let log = logs::open_log_with(dir, &format!("{CONSUMER_OFFSETS_TOPIC}-0"), logs::coordinator_config());
     let mut unwritten = &requests[..];
     while !unwritten.is_empty() {
         let count = BATCH_REQUESTS[random_below(BATCH_REQUESTS.len())];
@@ -74,7 +71,7 @@ pub(super) fn write(dir: &Path, turns: u64) -> Outcome {
         unwritten = rest;
     }
     log.update_high_watermark(log.log_end_offset())?;
-    Ok(manager.close(NO_BROKER_EPOCH)?)
+    log.close()
 }
 
 /// Returns the partitions of one member of a group, in the order of its requests.
