@@ -127,7 +127,7 @@ fn delete_a_transaction_index(image: &mut Image, log: &PartitionReport, rng: &mu
     let path = choose(image.list(&log.path, "txnindex"), rng)?;
 
     // The index is needed only if the log still has the records of one of its aborted transactions.
-    let mut entries = image.files[&path].chunks_exact(ENTRY_BYTES);
+    let mut entries = image.files[&path].as_chunks::<ENTRY_BYTES>().0.iter();
     let has_records = entries.any(|entry| int64(entry, FIRST_OFFSET_IN_ENTRY) >= start);
     if !has_records {
         return None;
