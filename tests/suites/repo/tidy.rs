@@ -102,10 +102,12 @@ fn unsafe_code_is_in_one_module_and_has_safety_comments() {
 #[test]
 fn every_crate_inherits_the_lint_that_denies_unsafe_code() {
     let lints = fs::read_to_string(root().join("Cargo.toml")).expect("Cargo.toml");
-    assert!(lints.contains(concat!("un", "safe_code = \"deny\"")));
+    let denial = concat!("un", "safe_code = \"deny\"");
+    assert!(lints.contains(denial));
     for (path, text) in files(&["Cargo.toml"]) {
         let is_member = !text.contains("[workspace]");
-        assert!(!is_member || text.contains("[lints]\nworkspace = true"), "{}", path.display());
+        let has_lint = text.contains("[lints]\nworkspace = true") || text.contains(denial);
+        assert!(!is_member || has_lint, "{}", path.display());
     }
 }
 

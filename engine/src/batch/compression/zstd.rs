@@ -7,10 +7,10 @@
 use std::fmt;
 use std::io::{self, BufRead, Read};
 
-use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode::ZSTD_error_memory_allocation;
 use zstd::zstd_safe::{
     CCtx, CParameter, DCtx, compress_bound, find_frame_compressed_size, get_frame_content_size,
 };
+use zstd_sys::ZSTD_ErrorCode::ZSTD_error_memory_allocation;
 
 use super::{Compression, CompressionError, Limits, READ_BYTES, Strictness, read_bounded};
 use crate::machine::memory_bound::refuse_if_bounded;
