@@ -54,8 +54,9 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     if has_unit_prefix && !is_printed_form {
         size = format!("{stem}ib");
     }
-    // ByteSize saturates on overflow.
-    let bytes = size.parse().ok().map(|ByteSize(bytes)| bytes).filter(|bytes| *bytes < u64::MAX);
+    // ByteSize saturates on overflow, and would round a fraction that has no unit.
+    let has_unit = size.ends_with(char::is_alphabetic);
+    let bytes = size.parse().ok().map(|ByteSize(bytes)| bytes).filter(|bytes| has_unit && *bytes < u64::MAX);
     bytes.ok_or_else(|| format!("{text:?} is not a size; write it like 4096, 64K, 512M or 1.5G"))
 }
 
