@@ -33,13 +33,17 @@ pub use crate::lock_order::call_user;
 pub use crate::log::append::CoordinatorRecord;
 pub use crate::log::manifest_file::discard_manifest;
 pub use crate::log::owner::LogOwner;
+pub use crate::log::recovery::LogState;
 pub use crate::log::validate::follower::{FollowerAppend, FollowerScan, StoredBatch};
 pub use crate::log::validate::leader::{LeaderAppend, LogValidator, ValidatedBatch};
 pub use crate::log_dir::changed_files::{ChangeTracker, FileChange};
 pub use crate::log_dir::files::guard::GUARD;
 pub use crate::log_dir::files::identity::java_properties;
 pub use crate::log_dir::journal_recovery::mark_compacted_copy;
-pub use crate::log_dir::manager::open_for_recovery;
+pub use crate::log_dir::manager::{
+    LockedDirectory, LogDirRecovery, LogManager, OpenOptions, open_for_recovery, open_like_kafka,
+};
+pub use crate::logs::recover_logs;
 pub use crate::machine::acl::has_acl;
 pub use crate::machine::lease::{FileUsers, is_open_elsewhere};
 pub use crate::machine::mapping::evict_file;
@@ -81,7 +85,18 @@ pub use crate::transaction_log::outline::ValueOutline;
 pub use crate::transaction_log::partitioner::java_string_hash;
 pub use crate::transaction_log::value::status_code;
 
-/// Runs one pass with the method that [`LogCleaner::start`](crate::compaction::LogCleaner::start) takes.
+/// Recovers one partition by Kafka's rules, as a [`LogCopy`](crate::log_dir::LogCopy) does. The tests of those rules use it.
+pub fn recover_partition(
+    storage: std::sync::Arc<dyn crate::io::Storage>,
+    directory: &std::path::Path,
+    topic_partition: crate::TopicPartition,
+    config: crate::log::LogConfig,
+    state: &LogState,
+) -> Result<(crate::log::Log, crate::log::LogRecovery), crate::Error> {
+    crate::log::Log::open(storage, directory, topic_partition, config, state)
+}
+
+/// Runs one pass with the method that background compaction takes.
 pub fn clean_fastest(
     cleaner: &mut crate::compaction::Cleaner,
     log: &crate::log::Log,

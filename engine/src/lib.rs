@@ -84,7 +84,7 @@
 //! | update a value without losing a concurrent update | [`Producer::transact`], [`Transaction::get`] |
 //! | encode and decode Kafka's formats | [`batch`], [`transaction_log`], [`offsets_log`] |
 //! | write a transaction coordinator of your own | [`TransactionStateMachine`], [`Logs::replay`] |
-//! | run logs on your own threads | [`log_dir::LogManager`], [`compaction::LogCleaner`] |
+//! | run logs on your own threads | [`LogsOptions::manual`] |
 //!
 //! Two programs in the repository serve the other uses: `redrive` verifies files, finds hanging transactions and explains the load
 //! windows of Apache Kafka, and `bench` is the benchmark suite.

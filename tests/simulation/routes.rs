@@ -10,11 +10,12 @@ use std::sync::Arc;
 
 use redrive::StoreError;
 use redrive::internals::{
-    ChangeTracker, FileChange, RecoverOptions, SalvageReport, can_salvage, recover_store, refuse_damaged,
+    ChangeTracker, FileChange, OpenOptions, RecoverOptions, SalvageReport, can_salvage, open_like_kafka,
+    recover_store, refuse_damaged,
 };
 use redrive::io::{Overlay, Storage};
 use redrive::log::LogConfig;
-use redrive::log_dir::{LogDir, LogManager, OpenOptions};
+use redrive::log_dir::LogDir;
 
 use crate::observe::{Access, Observer};
 use crate::planted::Bug;
@@ -155,7 +156,7 @@ fn recover_as_broker(storage: Arc<dyn Storage>, directory: &Path) -> Result<(), 
     let config = &|_: &_| LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
     let options =
         OpenOptions { threads: NonZero::<usize>::MIN, config, may_reset: false, now_ms: 0, progress: None };
-    Ok(LogManager::open(storage, directory, &options)?.0.close(-1)?)
+    Ok(open_like_kafka(storage, directory, &options)?.0.close(-1)?)
 }
 
 /// The topics, records and positions after an open, or its error. The open is read-only, so no background job changes them.

@@ -330,10 +330,6 @@ impl Scheduler {
         self.with_state(|state| state.waited)
     }
 
-    pub(crate) fn threads_started(&self) -> usize {
-        self.with_state(|state| state.threads_started)
-    }
-
     /// Sets the wall clock forward.
     pub(crate) fn step_wall_clock(&self, step: Duration) {
         self.with_state(|state| state.wall_clock_offset += step);

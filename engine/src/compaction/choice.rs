@@ -9,13 +9,10 @@
 //! A segment is *clean* if an earlier pass has compacted it. It is *too young* if it has a record younger than
 //! `min.compaction.lag.ms`, and *undecided* if it has offsets from the last stable offset on.
 
-use std::collections::BTreeSet;
-
 use super::CleaningRange;
-use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::log::{LogConfig, LogOffsets, LogView};
-use crate::types::{Offset, TopicPartition};
+use crate::types::Offset;
 
 /// The cleanable range of a log, and its statistics.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -134,33 +131,4 @@ pub(super) fn next_lag_ms(
         }
     }
     Ok(deadlines.into_iter().filter(|due_ms| *due_ms > now_ms).min())
-}
-
-/// Schedules logs dirtiest first, as Kafka does, but gives each log only one turn per round. Without that limit, a few
-/// busy logs could starve the others, even those past `max.compaction.lag.ms`, as they can in Kafka.
-#[derive(Debug, Default)]
-pub(super) struct Turns {
-    /// Logs already compacted in this round.
-    served: BTreeSet<TopicPartition>,
-}
-
-impl Turns {
-    /// Sorts logs into compaction order: those that have had no turn in this round come first, and then the dirtiest.
-    /// `key` returns the partition and dirty ratio.
-    pub(super) fn sort<T>(&self, logs: &mut [T], key: impl Fn(&T) -> (&TopicPartition, f64)) {
-        logs.cold_sort_by(|a, b| {
-            let (a, a_ratio) = key(a);
-            let (b, b_ratio) = key(b);
-            let is_served = |partition| self.served.contains(partition);
-            is_served(a).cmp(&is_served(b)).then(b_ratio.total_cmp(&a_ratio))
-        });
-    }
-
-    /// Records a log's turn. A second turn means that no other log was waiting, and starts a new round.
-    pub(super) fn take(&mut self, partition: &TopicPartition) {
-        let is_first_turn = self.served.insert(partition.clone());
-        if !is_first_turn {
-            self.served = BTreeSet::from([partition.clone()]);
-        }
-    }
 }

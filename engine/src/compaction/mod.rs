@@ -1,7 +1,7 @@
 //! Log compaction: keeps the latest record of each key (Kafka's LogCleaner; KIP-58, KIP-354, KIP-534).
 //!
 //! A log's *dirty range* is the part that no pass has compacted yet. [`Logs`](crate::Logs) and a store compact
-//! in the background, and [`LogCleaner`] does so for a directory that you manage. [`Cleaner`] runs one pass, in three steps:
+//! in the background. [`Cleaner`] runs one pass, in three steps:
 //!
 //! | Step | Work | Kafka |
 //! |---|---|---|
@@ -32,8 +32,8 @@
 
 // Reading order for one pass: `cleaner`, and `parts` for how it reads. Then `dirty` with `scanner`, `key_map` and
 // `record_flags` for the keys. Then `by_keys` with `plan`, or `by_positions`, with `filter`, `sweep` and `output`, and
-// `sum` for the check before the swap. For when a pass runs: `choice`, then `log_cleaner` as in Kafka, or
-// `store_cleaner` with `dead_data` for a store. Both run their passes through `passes`.
+// `sum` for the check before the swap. For when a pass runs: `choice` has Kafka's rules, `dead_data` our
+// own, and `store_cleaner` applies both. It runs its passes through `passes`.
 
 mod by_keys;
 mod by_positions;
@@ -46,7 +46,6 @@ mod filter;
 mod grown_topic;
 mod key_map;
 mod live_sample;
-mod log_cleaner;
 mod output;
 mod parts;
 mod passes;
@@ -59,13 +58,10 @@ mod states;
 mod store_cleaner;
 mod sum;
 mod sweep;
-#[cfg(test)]
-mod tests;
 mod transactions;
 pub(crate) mod types;
 
 pub use cleaner::Cleaner;
-pub use log_cleaner::LogCleaner;
 pub(crate) use passes::BeforePass;
 pub use states::Uncleanable;
 pub(crate) use store_cleaner::{Interest, Step, StoreCleaner};

@@ -1,5 +1,5 @@
-//! The code that both background cleaners, `LogCleaner` and `StoreCleaner`, share. It runs a pass on a claimed log
-//! under the throttle, advances the log's cleaner checkpoint, and records the result for the backoff and the metrics.
+//! Runs a pass on a claimed log under the throttle, advances the log's cleaner checkpoint, and records the result for the
+//! backoff and the metrics.
 //!
 //! A *claim* keeps other threads from working on a log. A `root` is a log directory.
 
@@ -20,6 +20,9 @@ use crate::machine::sync::{Mutex, OnceLock};
 use crate::throttle::Throttle;
 use crate::types::TopicPartition;
 
+#[cfg(test)]
+mod tests;
+
 /// The throttle: receives a byte count, and may block or cancel.
 pub(crate) type Throttling<'p> = &'p dyn Fn(u64) -> ControlFlow<()>;
 /// [`Cleaner::clean`], or a test's substitute.
@@ -33,8 +36,8 @@ pub(crate) type BeforePass = Box<dyn Fn(&Log, i64) + Send + Sync>;
 
 /// Runs the passes of one cleaner, and holds the state that they share.
 pub(super) struct PassRunner {
-    /// The log directories. The list is empty after `stop`.
-    pub(super) roots: Mutex<Vec<Arc<LogManager>>>,
+    /// The log directory, from the cleaner's start to its stop.
+    pub(super) root: Mutex<Option<Arc<LogManager>>>,
     pub(super) config: LogCleanerConfig,
     pub(super) clock: Box<dyn Fn() -> i64 + Send + Sync>,
     pub(super) before_pass: OnceLock<BeforePass>,
@@ -101,7 +104,7 @@ impl Chosen<'_> {
         Ok(())
     }
 
-    /// Whether the cleaner is stopping, the log was paused, closed or truncated, or its high watermark was lowered.
+    /// Whether the cleaner is stopping, the log was closed or truncated, or its high watermark was lowered.
     fn has_cause_to_cancel(&self) -> bool {
         !self.claim.may_go_on()
             || self.log.compaction.is_closed()
@@ -112,13 +115,12 @@ impl Chosen<'_> {
 
 impl PassRunner {
     pub(super) fn new(
-        roots: Vec<Arc<LogManager>>,
         config: LogCleanerConfig,
         clock: Box<dyn Fn() -> i64 + Send + Sync>,
     ) -> Result<Self, Error> {
         config.check()?;
         Ok(Self {
-            roots: Mutex::new(roots),
+            root: Mutex::default(),
             states: States::default(),
             throttle: Throttle::new(config.io_max_bytes_per_second),
             config,
@@ -135,19 +137,14 @@ impl PassRunner {
         Cleaner::new(&self.config.cleaner)
     }
 
-    /// Returns every open log with its log directory.
-    pub(super) fn logs(&self) -> Vec<(Arc<LogManager>, Arc<Log>)> {
-        let roots = self.roots.lock().clone();
-        let logs = |root: Arc<LogManager>| root.logs().into_iter().map(move |log| (Arc::clone(&root), log));
-        roots.into_iter().flat_map(logs).collect()
+    /// The log directory, while the cleaner runs.
+    pub(super) fn root(&self) -> Option<Arc<LogManager>> {
+        self.root.lock().clone()
     }
 
-    /// The log directory in which a log is open.
+    /// The log directory, if this log is still open in it.
     pub(super) fn root_of(&self, log: &Arc<Log>) -> Option<Arc<LogManager>> {
-        let roots = self.roots.lock().clone();
-        roots
-            .into_iter()
-            .find(|root| root.log(log.topic_partition()).is_some_and(|open| Arc::ptr_eq(&open, log)))
+        self.root().filter(|root| root.log(log.topic_partition()).is_some_and(|open| Arc::ptr_eq(&open, log)))
     }
 
     /// Waits as long as the throttle asks after `bytes` of I/O, and returns `Break` if the pass must stop. It waits in
@@ -223,10 +220,10 @@ impl PassRunner {
         self.states.fail(log, error, (self.clock)(), self.config.retry_ms);
     }
 
-    /// Cancels the running passes, waits for them, and releases the log directories so that they can be closed.
+    /// Cancels the running passes, waits for them, and releases the log directory so that it can be closed.
     pub(super) fn stop(&self) {
         self.states.end();
-        self.roots.lock().clear();
+        *self.root.lock() = None;
     }
 
     // ---- metrics ----

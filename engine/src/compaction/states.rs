@@ -1,4 +1,4 @@
-//! Tracks which partitions are paused, busy or backing off after a failure (Kafka's LogCleanerManager). A thread claims
+//! Tracks which partitions are busy or backing off after a failure (Kafka's LogCleanerManager). A thread claims
 //! a partition here before it compacts it or applies retention, so the two never overlap.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,20 +37,12 @@ pub(super) struct States {
 
 #[derive(Debug, Default)]
 struct PartitionStates {
-    /// The number of pauses of each paused partition.
-    pauses: BTreeMap<TopicPartition, u32>,
     /// The partitions that are claimed.
     busy: BTreeSet<TopicPartition>,
     /// Each failure is stored with its log, so that a recreated partition does not inherit the failure.
     failures: BTreeMap<TopicPartition, (Weak<Log>, Uncleanable)>,
     /// Whether the cleaner is stopping or interrupted, so that no partition may be claimed.
     is_ending: bool,
-}
-
-impl PartitionStates {
-    fn may_work(&self, partition: &TopicPartition) -> bool {
-        !self.is_ending && !self.pauses.contains_key(partition)
-    }
 }
 
 /// An exclusive claim on a partition, released on drop.
@@ -68,14 +60,14 @@ impl Drop for PartitionClaim<'_> {
 }
 
 impl PartitionClaim<'_> {
-    /// Returns `false` once the partition is paused or the cleaner stops.
+    /// Returns `false` once the cleaner stops.
     pub(super) fn may_go_on(&self) -> bool {
-        self.states.inner.lock().may_work(&self.partition)
+        !self.states.inner.lock().is_ending
     }
 
-    /// Sleeps for `time`. Returns `Break` as soon as the partition is paused or the cleaner stops.
+    /// Sleeps for `time`. Returns `Break` as soon as the cleaner stops.
     pub(super) fn wait(&self, time: Duration) -> ControlFlow<()> {
-        self.states.wait_while(time, |inner| inner.may_work(&self.partition));
+        self.states.wait_while(time, |inner| !inner.is_ending);
         if self.may_go_on() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     }
 }
@@ -87,39 +79,6 @@ impl States {
         }
     }
 
-    /// Pauses a partition and waits until it is not busy.
-    pub(super) fn pause(&self, partition: &TopicPartition) {
-        *self.inner.lock().pauses.entry(partition.clone()).or_default() += 1;
-        self.changed.notify_all();
-        let is_busy = |inner: &mut PartitionStates| inner.busy.contains(partition);
-        self.changed.wait_while(&mut self.inner.lock(), is_busy);
-    }
-
-    /// Undoes one pause, and returns whether there was one.
-    pub(super) fn resume(&self, partition: &TopicPartition) -> bool {
-        let mut inner = self.inner.lock();
-        let Some(pauses) = inner.pauses.get_mut(partition) else { return false };
-        *pauses -= 1;
-        if *pauses == 0 {
-            inner.pauses.remove(partition);
-        }
-        true
-    }
-
-    pub(super) fn pauses(&self, partition: &TopicPartition) -> u32 {
-        self.inner.lock().pauses.get(partition).copied().unwrap_or(0)
-    }
-
-    /// Whether a log is not busy, paused or backing off.
-    pub(super) fn is_free(&self, log: &Arc<Log>, now_ms: i64) -> bool {
-        let inner = self.inner.lock();
-        let partition = log.topic_partition();
-        let has_to_wait = inner.failures.get(partition).is_some_and(|(failed_log, uncleanable)| {
-            is_same(failed_log, log) && uncleanable.has_to_wait(now_ms)
-        });
-        inner.may_work(partition) && !inner.busy.contains(partition) && !has_to_wait
-    }
-
     /// The Unix time in ms at which a log's backoff ends, if it is backing off.
     pub(super) fn retry_at_ms(&self, log: &Arc<Log>, now_ms: i64) -> Option<i64> {
         let inner = self.inner.lock();
@@ -128,7 +87,7 @@ impl States {
         is_waiting.then(|| uncleanable.failed_ms.saturating_add(uncleanable.retry_ms))
     }
 
-    /// Claims a partition, unless it is paused or busy.
+    /// Claims a partition, unless it is busy.
     pub(super) fn try_claim(&self, partition: &TopicPartition) -> Option<PartitionClaim<'_>> {
         self.claim_if_free(&mut self.inner.lock(), partition)
     }
@@ -145,7 +104,7 @@ impl States {
         inner: &mut PartitionStates,
         partition: &TopicPartition,
     ) -> Option<PartitionClaim<'_>> {
-        if !inner.may_work(partition) {
+        if inner.is_ending {
             return None;
         }
         let was_free = inner.busy.insert(partition.clone());
@@ -181,11 +140,6 @@ impl States {
     /// Clears a failure after a successful or unnecessary pass.
     pub(super) fn succeed(&self, partition: &TopicPartition) {
         self.inner.lock().failures.remove(partition);
-    }
-
-    /// Clears a failure for an immediate retry, and returns whether there was one.
-    pub(super) fn retry(&self, partition: &TopicPartition) -> bool {
-        self.inner.lock().failures.remove(partition).is_some()
     }
 
     /// The logs whose last pass has failed. Logs that no longer exist are forgotten.

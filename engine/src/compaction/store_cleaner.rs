@@ -127,7 +127,7 @@ impl StoreCleaner {
         clock: Box<dyn Fn() -> i64 + Send + Sync>,
         method: CleanMethod,
     ) -> Result<Self, Error> {
-        let passes = PassRunner::new(Vec::new(), config, clock)?;
+        let passes = PassRunner::new(config, clock)?;
         Ok(Self {
             passes,
             method,
@@ -139,7 +139,7 @@ impl StoreCleaner {
 
     pub(crate) fn start(&self, root: Arc<LogManager>, before_pass: BeforePass) {
         assert!(self.passes.before_pass.set(before_pass).is_ok(), "a cleaner starts once");
-        self.passes.roots.lock().push(root);
+        *self.passes.root.lock() = Some(root);
     }
 
     /// Which rules apply to a log whose policy is to compact. It does no I/O.
@@ -171,7 +171,7 @@ impl StoreCleaner {
     }
 
     fn add_share(&self, log: &Arc<Log>) {
-        let all_logs = || self.passes.logs().into_iter().map(|(_, log)| log).collect();
+        let all_logs = || self.passes.root().map(|root| root.logs()).unwrap_or_default();
         let is_new_share = self.dead_data.add_share(log, all_logs);
         if is_new_share {
             self.have_shares_shrunk.store(true, Ordering::Release);
@@ -456,13 +456,14 @@ impl StoreCleaner {
 
     /// The bytes that wait for a pass that is due, or for an estimate of their dead data.
     pub(crate) fn backlog_bytes(&self) -> u64 {
-        let backlog_bytes = |root: &LogManager, log: &Arc<Log>| {
-            let Some(found) = self.passes.log_to_clean(root, log)? else { return Ok(0) };
+        let Some(root) = self.passes.root() else { return 0 };
+        let backlog_bytes = |log: &Arc<Log>| {
+            let Some(found) = self.passes.log_to_clean(&root, log)? else { return Ok(0) };
             let eligible = if found.is_eligible { found.cleanable_bytes } else { 0 };
             Ok::<_, Error>(eligible.max(self.dead_data.backlog_bytes(log, found.range.first_dirty_offset)?))
         };
         // A log that cannot be read is reported as uncleanable.
-        self.passes.logs().iter().filter_map(|(root, log)| backlog_bytes(root, log).ok()).sum()
+        root.logs().iter().filter_map(|log| backlog_bytes(log).ok()).sum()
     }
 
     /// Cancels the running passes for good, and releases the log directory.

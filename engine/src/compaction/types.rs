@@ -39,11 +39,11 @@ impl Default for CleanerConfig {
     }
 }
 
-/// Settings of a [`LogCleaner`](super::LogCleaner). Kafka's settings have Kafka's defaults.
+/// The settings of background compaction. Kafka's settings have Kafka's defaults.
 #[derive(Clone, Debug)]
 pub struct LogCleanerConfig {
-    /// `log.cleaner.threads`: the most passes at once. With 0, the caller runs
-    /// [`LogCleaner::clean_next`](super::LogCleaner::clean_next). Default 1.
+    /// `log.cleaner.threads`: the most passes at once. With 0, only
+    /// [`Logs::compact`](crate::Logs::compact) compacts. Default 1.
     pub threads: usize,
     /// `log.cleaner.backoff.ms`: the sleep when there is nothing to compact. Default 15,000.
     pub backoff_ms: u64,

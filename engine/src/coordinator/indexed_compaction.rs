@@ -6,50 +6,18 @@
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use super::loading::LoadedLog;
-use crate::compaction::{Cleaner, CleaningRange, CleaningReport, LogCleaner, LogCleanerConfig};
+use crate::compaction::{Cleaner, CleaningRange, CleaningReport};
 use crate::error::Error;
 use crate::log::Log;
-use crate::log_dir::LogManager;
 use crate::replay::{Cancel, Replay};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::Offset;
 
-impl LogCleaner {
-    /// Starts the cleaner, whose threads run only while there is work. `clock` returns Unix time in ms.
-    ///
-    /// Each pass takes the faster method. That is [`Cleaner::clean_indexed`] if nearly all of the log is dirty and most
-    /// of it is superseded, or if the key map may be too small. Otherwise it is [`Cleaner::clean`].
-    ///
-    /// The replaced segments stay on disk as `.deleted` files until you call [`LogManager::remove_deleted`].
-    ///
-    /// # Errors
-    /// [`Error::Config`] or [`Error::Threads`]. No thread is left running.
-    pub fn start(
-        roots: Vec<Arc<LogManager>>,
-        config: LogCleanerConfig,
-        clock: impl Fn() -> i64 + Send + Sync + 'static,
-    ) -> Result<Self, Error> {
-        Self::start_method(roots, config, Box::new(clock), Cleaner::clean_fastest)
-    }
-
-    /// Like [`start`](Self::start), but always with [`Cleaner::clean_indexed`].
-    ///
-    /// # Errors
-    /// The same as for `start`.
-    pub fn start_indexed(
-        roots: Vec<Arc<LogManager>>,
-        config: LogCleanerConfig,
-        clock: impl Fn() -> i64 + Send + Sync + 'static,
-    ) -> Result<Self, Error> {
-        Self::start_method(roots, config, Box::new(clock), Cleaner::clean_indexed)
-    }
-}
-
 impl Cleaner {
-    /// Runs a pass of a background cleaner, as [`LogCleaner::start`] describes.
+    /// Runs a pass with the faster method. That is [`Cleaner::clean_indexed`] if nearly all of the log is dirty and most of
+    /// it is superseded, or if the key map may be too small. Otherwise it is [`Cleaner::clean`].
     pub(crate) fn clean_fastest(
         &mut self,
         log: &Log,

@@ -484,7 +484,7 @@ mod tests {
         let is_woken = Arc::new(AtomicBool::new(false));
         let coordinator = owned(&is_woken)?;
         let shard = coordinator.shard("", Some(b"id"))?;
-        shard.log().set_durability(Durability::OnFlush, None)?;
+        shard.log().set_durability(Durability::OnFlush)?;
         let (reply, _answer) = PendingAnswer::new();
         shard.init_producer_id(b"id", &InitProducerIdRequest::new(60_000), 0, reply);
 

@@ -22,7 +22,7 @@ pub enum Durability {
     PageCache,
     /// An append returns once it is durable (`flush.messages=1`). Appends by several threads at once share a sync.
     EachAppend,
-    /// Group commit: a [`Syncer`](super::Syncer) syncs the log, and many appends share one sync.
+    /// Group commit: the handle syncs the log in the background, and many appends share one sync.
     Group(GroupCommit),
     /// The log is synced only when the caller requests it.
     OnFlush,

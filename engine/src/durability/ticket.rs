@@ -80,9 +80,8 @@ impl Ticket {
         self.progress.as_ref().map_or(Some(Ok(())), |progress| progress.status(self.offset))
     }
 
-    /// Blocks until the ticket is complete. With [`OnFlush`](super::Durability::OnFlush), or a
-    /// [`Syncer`](super::Syncer) without threads, another thread must sync the log. In the
-    /// [manual mode](crate::LogsOptions::manual), this call syncs it.
+    /// Blocks until the ticket is complete. With [`OnFlush`](super::Durability::OnFlush), another thread must
+    /// sync the log. In the [manual mode](crate::LogsOptions::manual), this call syncs it.
     ///
     /// # Errors
     /// [`NotDurable`]

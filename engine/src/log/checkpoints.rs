@@ -29,8 +29,8 @@ const LOG_BYTES_PER_BYTE: u64 = 4;
 const ANY_GROWTH: u64 = 0;
 
 impl Log {
-    /// Flushes the log and records its end and producer state, so that
-    /// [`LogManager::open_resuming`](crate::log_dir::LogManager::open_resuming) scans only later batches after a crash.
+    /// Flushes the log and records its end and producer state, so that an open after a crash scans only later batches.
+    /// Earlier ones are trusted, as those in flushed segments always are. The upkeep calls this by itself as the log grows.
     /// Writes no checkpoint, and returns false, unless the active segment has grown by `min_bytes` since the last one.
     ///
     /// Once a log with over 1,024 producers has a checkpoint, its rolls leave their producer snapshot to the next call.

@@ -618,29 +618,21 @@ impl Core {
 
     // ---- tickets ----
 
-    /// Sets the durability mode and the syncer, and returns the previous syncer. The caller must drop that with no
-    /// lock held, because the drop may wait for pending syncs.
-    pub(super) fn set_durability(
-        self: &Arc<Self>,
-        durability: Durability,
-        syncer: Option<Arc<Syncer>>,
-    ) -> Option<Arc<Syncer>> {
-        let before = {
-            let mut schedule = self.schedule.lock();
-            schedule.durability = durability;
-            let before = std::mem::replace(&mut schedule.syncer, syncer);
-            // Any earlier scheduling no longer applies.
-            if schedule.state != SyncState::Running {
-                schedule.state = SyncState::Idle;
-                if schedule.appends > 0 || schedule.has_rolled {
-                    self.schedule_sync(&mut schedule);
-                }
+    pub(super) fn set_durability(self: &Arc<Self>, durability: Durability, syncer: Option<Arc<Syncer>>) {
+        let mut schedule = self.schedule.lock();
+        schedule.durability = durability;
+        schedule.syncer = syncer;
+        // Any earlier scheduling no longer applies.
+        if schedule.state != SyncState::Running {
+            schedule.state = SyncState::Idle;
+            if schedule.appends > 0 || schedule.has_rolled {
+                self.schedule_sync(&mut schedule);
             }
-            before
-        };
+        }
+        drop(schedule);
+
         self.syncs_each_append.store(durability == Durability::EachAppend, Ordering::Release);
         self.is_in_synced_mode.store(durability.is_synced(), Ordering::Release);
-        before
     }
 
     /// Attaches the journal. An append then reaches its segment only when the journal is flushed. A log in `PageCache`
@@ -655,9 +647,7 @@ impl Core {
 
     /// Releases the syncer, to break the reference cycle through its queue.
     pub(super) fn leave_syncer(&self) {
-        let syncer = self.schedule.lock().syncer.take();
-        // Dropping the last handle waits for pending syncs, so the lock is released first.
-        drop(syncer);
+        self.schedule.lock().syncer = None;
     }
 
     pub(super) fn syncer(&self) -> Option<Arc<Syncer>> {

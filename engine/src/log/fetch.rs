@@ -75,9 +75,8 @@ impl Log {
     /// use redrive::{FetchLimits, Isolation, NewRecord, Offset, batch::BatchBuilder, log::LeaderRequest};
     ///
     /// # let dir = tempfile::tempdir()?;
-    /// # let storage = std::sync::Arc::new(redrive::io::FileSystem);
-    /// # let name = redrive::TopicPartition::new("orders", 0);
-    /// # let (log, _) = redrive::log::Log::open(storage, &dir.path().join("orders-0"), name, Default::default(), &Default::default())?;
+    /// # let logs = redrive::Logs::open(&dir, redrive::log::LogConfig::default())?;
+    /// # let log = logs.log("orders", 0)?;
     /// # let leader_epoch = 0;
     /// # let now_ms = 1_700_000_000_000;
     /// let record = NewRecord { timestamp: now_ms, value: Some(b"12 apples"), ..NewRecord::default() };
@@ -100,9 +99,8 @@ impl Log {
     /// # use redrive::log::{LeaderRequest, MarkerRequest};
     /// # use redrive::ProducerId;
     /// # let dir = tempfile::tempdir()?;
-    /// # let storage = std::sync::Arc::new(redrive::io::FileSystem);
-    /// # let name = redrive::TopicPartition::new("orders", 0);
-    /// # let (log, _) = redrive::log::Log::open(storage, &dir.path().join("orders-0"), name, Default::default(), &Default::default())?;
+    /// # let logs = redrive::Logs::open(&dir, redrive::log::LogConfig::default())?;
+    /// # let log = logs.log("orders", 0)?;
     /// # let leader_epoch = 0;
     /// # let now_ms = 1_700_000_000_000;
     /// # let record = NewRecord { timestamp: now_ms, value: Some(b"12 apples"), ..NewRecord::default() };

@@ -67,33 +67,34 @@ pub struct Log {
 }
 
 impl Log {
-    /// Sets the durability of future appends. Switching to a synced mode first syncs the log. With a syncer, rolled
-    /// segments are [flushed](Self::flush) in the background in any mode, which advances the recovery point and
-    /// shortens crash recovery.
-    ///
-    /// A log of [`Logs`](crate::Logs) starts with the [durability of the handle](crate::LogsOptions::durability), and
-    /// any other with [`Durability::PageCache`]. Pass `None` to keep the syncer that the log has, such as that of its handle.
+    /// Sets the durability of this log's future appends, until the close. It starts with the
+    /// [durability of its handle](crate::LogsOptions::durability). Switching to or from a synced mode first syncs the log.
     ///
     /// # Errors
-    /// [`Error::Config`] for [`Durability::Group`] without a syncer; [`Error::Io`]; [`Error::Poisoned`]
-    pub fn set_durability(&self, durability: Durability, syncer: Option<Arc<Syncer>>) -> Result<(), Error> {
+    /// [`Error::Io`]; [`Error::Poisoned`]; [`Error::Config`] for [`Durability::Group`] once the handle is closed.
+    pub fn set_durability(&self, durability: Durability) -> Result<(), Error> {
         self.refuse_in_store("Log::set_durability", "StoreOptions::durability")?;
-        let syncer = syncer.or_else(|| self.core.syncer());
+        self.switch_durability(durability, self.core.syncer())
+    }
+
+    /// Gives the log its owner's syncer, which runs group commit, and flushes rolled segments in any mode.
+    pub(crate) fn join_syncer(&self, durability: Durability, syncer: &Arc<Syncer>) -> Result<(), Error> {
+        self.switch_durability(durability, Some(Arc::clone(syncer)))
+    }
+
+    fn switch_durability(&self, durability: Durability, syncer: Option<Arc<Syncer>>) -> Result<(), Error> {
         if matches!(durability, Durability::Group(_)) && syncer.is_none() {
-            return Err(Error::Config {
-                reason: "Durability::Group needs a Syncer; pass one to set_durability".to_owned(),
-            });
+            let reason = "Durability::Group needs a log of an open Logs".to_owned();
+            return Err(Error::Config { reason });
         }
-        let previous_syncer = self.change(|_| {
+        self.change(|_| {
             // Sync now, because tickets from the previous mode might never complete in the new one.
             if durability.is_synced() || self.core.durability().is_synced() {
                 self.core.sync_to(self.log_end_offset())?;
             }
-            Ok::<_, Error>(self.core.set_durability(durability, syncer))
-        })?;
-        // Dropping a syncer may wait for pending syncs, so it must happen with no lock held.
-        drop(previous_syncer);
-        Ok(())
+            self.core.set_durability(durability, syncer);
+            Ok(())
+        })
     }
 
     /// Sets whether appends of up to 16 KiB share one write, in the `Group` and `OnFlush` modes. Default false.
@@ -589,7 +590,13 @@ impl Log {
     /// [`Error::Io`] or [`Error::Poisoned`]. The caller must then not write the clean shutdown marker.
     pub fn close(&self) -> Result<(), Error> {
         self.refuse_in_store("Log::close", "Store::close")?;
-        self.close_unguarded()
+        self.check_process()?;
+
+        // The handle still lists the log. The closed gate tells its jobs that they have not failed, and need not return.
+        let pause = self.compaction.pause();
+        self.close_unguarded()?;
+        pause.close_gate();
+        Ok(())
     }
 
     /// Like [`close`](Self::close), also on a store's log.
@@ -735,7 +742,7 @@ impl Log {
         self.set_reclaim(from.reclaim_settings());
         self.refuse_appends(from.lock().refuses_appends);
         self.set_write_coalescing(from.lock().coalesces);
-        self.set_durability(from.durability(), from.core.syncer())
+        self.switch_durability(from.durability(), from.core.syncer())
     }
 }
 

@@ -1,6 +1,5 @@
 //! The log of one partition: appends, reads, truncation, retention and recovery. Get one from [`Logs`](crate::Logs), as
-//! [the crate's example](crate#use-all-five-parts) does. A [`LogManager`](crate::log_dir::LogManager) and [`Log::open`]
-//! open logs whose upkeep is yours.
+//! [the crate's example](crate#use-all-five-parts) does.
 //!
 //! # Defaults
 //!
@@ -9,13 +8,9 @@
 //!
 //! | subject | a `Log` | a `Store` |
 //! |---|---|---|
-//! | [durability](Log::set_durability) | group commit in [`Logs`](crate::Logs), and otherwise no sync | group commit |
-//! | [cleanup policy](LogConfig::cleanup_policy) of `__consumer_offsets` | `delete` | `compact` |
 //! | [transaction verification](Log::set_transaction_verification) | off | on |
-//! | lost segments | refused by a [`LogManager`](crate::log_dir::LogManager), but not by [`Log::open`] | refused |
-//! | settings | not stored | stored |
+//! | settings | only the [policy](crate::LogsOptions) is stored | stored |
 //! | the high watermark | [the caller's task](Log::sync_and_publish) | automatic |
-//! | retention and compaction | automatic only in [`Logs`](crate::Logs) | automatic |
 //!
 //! To free a prefix whatever its age, call [`Log::increment_log_start_offset`], [`Log::delete_segments_below_start`]
 //! and [`Log::remove_deleted`].
@@ -86,7 +81,7 @@ pub(crate) mod owner;
 mod producers;
 mod reclaim;
 mod records;
-mod recovery;
+pub(crate) mod recovery;
 mod replace;
 mod retention;
 mod roll;
@@ -111,7 +106,7 @@ pub(crate) use compaction_marker::{compacting_below, marker_path, raise_marker};
 pub(crate) use journaled::{BYPASS_BYTES_MIN, Verified};
 pub(crate) use log::create_owed_markers;
 pub(crate) use recovery::{
-    Action, Damage, Keeps, LogPlan, Opener, RECOVERY_CHECKPOINT, resume_point, without_remedy,
+    Action, Damage, Keeps, LogPlan, LogState, Opener, RECOVERY_CHECKPOINT, resume_point, without_remedy,
 };
 pub(crate) use replace::LastRecords;
 pub(crate) use state_files::{list_snapshots, read_epochs};
@@ -129,6 +124,6 @@ pub use log::Log;
 pub use markers::MarkerRequest;
 pub use offsets::LogOffsets;
 pub use records::LogRecords;
-pub use recovery::{LogRecovery, LogState, ProducerReport, RecoveryReason, SegmentRecovery};
+pub use recovery::{LogRecovery, ProducerReport, RecoveryReason, SegmentRecovery};
 pub use retention::{DeletedSegments, SegmentsSize};
 pub use view::{LogRead, LogView, ReadUpTo};

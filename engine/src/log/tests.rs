@@ -204,7 +204,7 @@ fn a_transaction_that_needs_verification_begins_only_with_its_guard() {
 #[test]
 fn an_append_truncated_before_its_sync_is_not_durable() {
     let log = open(&storage(), &config(), true);
-    log.set_durability(Durability::EachAppend, None).expect("set");
+    log.set_durability(Durability::EachAppend).expect("set");
     let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
     let marker = TransactionMarker { producer_id: ProducerId(7), producer_epoch: 0, end };
     let markers = [MarkerRequest { marker, transaction_version: 0 }];

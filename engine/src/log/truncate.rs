@@ -34,9 +34,8 @@ impl Log {
     /// Removes every batch with a record at or after `offset`, which becomes the log end offset, and returns whether
     /// anything was removed. **A batch that contains `offset` is removed whole, with its records below `offset`.**
     ///
-    /// The truncation is durable on return. If the log has no [`LogManager`](crate::log_dir::LogManager), the caller
-    /// must lower any recovery point that it has stored. With one, a crash during the call leaves a log that
-    /// [`open_checked`](crate::log_dir::LogManager::open_checked) accepts, and that may need the truncation again.
+    /// The truncation is durable on return. A crash during the call leaves a log that the next open accepts, and that may
+    /// need the truncation again.
     ///
     /// Bytes that readers already hold stay valid: the last remaining segment is copied if a snapshot, region, loaded
     /// map or [socket](crate::io::Region::send_to) holds it, and otherwise truncated in place.

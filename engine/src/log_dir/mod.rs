@@ -1,8 +1,7 @@
-//! Log directories, the entries of Kafka's `log.dirs`.
+//! Log directories, the entries of Kafka's `log.dirs`. To write to one, use [`Logs`](crate::Logs).
 //!
 //! | type | use |
 //! |---|---|
-//! | [`LogManager`] | writes to a directory as a broker does: locks it, recovers its logs and maintains its checkpoints; [`Logs`](crate::Logs) adds the checks and the upkeep |
 //! | [`LogDir`] | a read-only view of the directory as a broker would see it after startup |
 //! | [`Cluster`] | chooses among the replicas in several brokers' directories |
 //! | [`LogCopy`], [`Completions`] | read a partition and its transaction markers without changing files |
@@ -25,10 +24,11 @@ pub use journal_recovery::JournalStatus;
 pub(crate) use journal_recovery::{
     AcknowledgedEnds, FileFault, JournalRecovery, expirations, policy_checksum, restore_witness,
 };
-pub use manager::{AddedMarkers, LogDirRecovery, LogManager, OpenOptions, StoppedLog, check_duplicates};
+pub use manager::{AddedMarkers, StoppedLog};
 pub(crate) use manager::{
-    Admission, Claim, OpenPlan, StoreRole, create_directory, discard_partition, refuse_foreign_directory,
-    remove_tree, reserve, shortage, sync_parent, take_over,
+    Admission, Claim, LockedDirectory, LogDirRecovery, LogManager, OpenOptions, OpenPlan, StoreRole,
+    create_directory, discard_partition, open_like_kafka, refuse_foreign_directory, remove_tree, reserve,
+    shortage, sync_parent, take_over,
 };
 pub use txn_markers::{EndedResult, EndedTransaction, LedLog, MarkerError, WrittenMarker, end_transactions};
 pub use view::{

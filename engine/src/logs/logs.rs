@@ -59,6 +59,7 @@ const UNSTABLE_WAIT: Duration = Duration::from_secs(1);
 /// | freeing the files that those two have replaced | at once, or when their last reader or [map](Self::replay) is dropped |
 /// | a flush | after a roll, and of the synced records before each checkpoint |
 /// | the checkpoint files | five seconds after a change, plus the time of those flushes |
+/// | a [recovery checkpoint](Log::checkpoint_recovery), after which a crash does not make the open scan the log again | when a log has grown by 4 MiB, or by 1 MiB at the close |
 /// | expiring producers | at most every five minutes |
 ///
 /// A setting that differs from its default keeps Kafka's meaning. So a log is compacted only by Kafka's rules if it sets
@@ -99,8 +100,8 @@ impl Logs {
     /// - [`Error::Config`] for an invalid setting, or one that would remove more records than a topic's [stored policy](LogsOptions).
     ///   Also for a directory that belongs to a [`Store`](crate::Store), or to Kafka unless the options [adopt](LogsOptions::adopt) it.
     /// - [`Error::Io`] if the open lacks disk space or inodes. The message says which, and how much it needs.
-    /// - [`Error::HeldByBroker`] if the directory is open, and the other errors of
-    ///   [`LogManager::open`](crate::log_dir::LogManager::open).
+    /// - [`Error::HeldByBroker`] if the directory is open, and [`Error::NotALogDirectory`] for the parent of a log directory.
+    /// - [`Error::Checkpoint`] for a malformed checkpoint file, in which case no log has changed.
     pub fn open(path: impl AsRef<Path>, options: impl Into<LogsOptions>) -> Result<Self, Error> {
         Self::open_with(path.as_ref(), options.into())
     }
@@ -112,12 +113,13 @@ impl Logs {
         let storage = options.storage.clone().unwrap_or_else(|| Arc::new(files.clone()));
 
         let mut suspected_losses = Vec::new();
-        let mut opened = options.open_root(&storage, path, &mut suspected_losses);
+        let mut open = || options.open_root(&storage, path, &mut suspected_losses).map(|(root, _)| root);
+        let mut opened = open();
         let has_failed_log = |root: &LogManager| root.failed().values().any(Error::is_disk_full);
         let was_full = opened.as_ref().map_or_else(Error::is_disk_full, has_failed_log);
         if was_full && reserve::release(&*storage, path)? {
             drop(opened);
-            opened = options.open_root(&storage, path, &mut suspected_losses);
+            opened = open();
         }
 
         let mut root = opened.map_err(|error| shortage::explain_if_full(&*storage, path, error))?;
@@ -153,8 +155,9 @@ impl Logs {
     /// because it keeps the space of its segments in use.
     ///
     /// # Errors
-    /// [`Error::NotRead`] for an illegal name or a refused log; [`Error::Io`]; those of
-    /// [`LogManager::reopen`](crate::log_dir::LogManager::reopen).
+    /// [`Error::NotRead`] for an illegal name or a refused log; [`Error::Io`]. A recovery fails as the open would after a
+    /// kill, and can be repeated. If that open would only report a loss of published or flushed records, the log is recovered,
+    /// and this call alone fails with [`Error::MissingRecords`].
     pub fn log(&self, topic: &str, partition: i32) -> Result<Arc<Log>, Error> {
         let upkeep = self.upkeep();
         let name = TopicPartition::new(topic, partition);
@@ -197,7 +200,7 @@ impl Logs {
     }
 
     /// The losses that the open has accepted: unflushed records that are damaged or gone, as after a power loss, and offset gaps that
-    /// [may be lost segments](crate::log_dir::LogManager::suspected_losses). If the options skip refused logs, it also
+    /// may be lost segments, although compaction on a leader or a truncation can leave the same gap. Each is reported once. If the options skip refused logs, it also
     /// lists each partition whose whole directory was gone. Creating that with [`log`](Self::log) accepts the loss.
     ///
     /// The evidence for unflushed records is the checkpoint of the high watermarks, which is some seconds old. An open that fails
@@ -295,7 +298,10 @@ impl Logs {
     }
 
     /// Durably deletes a partition, and returns whether it was open. Its files are removed after its
-    /// `file_delete_delay_ms`, or by the close. On overlayfs, a crash can [leave a part](crate::log_dir::LogManager::delete) of it.
+    /// `file_delete_delay_ms`, or by the close. Bytes that readers hold stay valid.
+    ///
+    /// A directory that cannot be renamed, as in a lower layer of overlayfs, is removed at once. A crash or an error may then
+    /// leave a part of the partition. Call this again, or remove its directory if the next open refuses it.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -305,7 +311,7 @@ impl Logs {
         upkeep.root.check_process()?;
         upkeep.forget(&name);
         let was_full = upkeep.root.log(&name).map(|log| log.is_disk_full());
-        let delete = || upkeep.root.delete_after_recovery_point(&name, upkeep.core.now_ms());
+        let delete = || upkeep.root.delete(&name, upkeep.core.now_ms());
         // A first attempt that meets a full disk may already have renamed the directory.
         let deleted = upkeep
             .despite_full_disk(was_full == Some(true), delete)
@@ -353,8 +359,8 @@ impl Logs {
     /// error. In the callback of a ticket, it may do so on another thread.
     ///
     /// # Errors
-    /// As [`LogManager::close`](crate::log_dir::LogManager::close) and [`check`](Self::check). The directory is closed
-    /// even then. [`Error::Config`] on a thread of the upkeep.
+    /// The first failure to close a log, after which the next open runs recovery; those of [`check`](Self::check). The
+    /// directory is closed even then. [`Error::Config`] on a thread of the upkeep.
     pub fn close(mut self) -> Result<(), Error> {
         self.shut_down()
     }

@@ -11,4 +11,4 @@ mod policies;
 mod upkeep;
 
 pub use logs::Logs;
-pub use options::LogsOptions;
+pub use options::{LogsOptions, recover_logs};

@@ -12,14 +12,16 @@ use crate::compaction::{Cleaner, LogCleanerConfig};
 use crate::coordinator::{Clock, SystemClock};
 use crate::durability::{Durability, GroupCommit};
 use crate::error::{Error, MissingRecords};
-use crate::io::Storage;
+use crate::io::{FileSystem, Storage};
 use crate::log::{CleanupPolicy, Damage, LogConfig, Opener};
 use crate::log_dir::files::layout::{HIGH_WATERMARKS, RECOVERY_POINTS};
 use crate::log_dir::{
-    Admission, Claim, DirectoryName, DirectoryState, LogDir, LogManager, OpenOptions, OpenPlan, take_over,
+    Admission, Claim, DirectoryName, DirectoryState, LockedDirectory, LogDir, LogDirRecovery, LogManager,
+    OpenOptions, OpenPlan, take_over,
 };
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::scheduler::WallClock;
+use crate::threshold::Threshold;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
 
@@ -28,6 +30,8 @@ const DEAD_DATA_INTERVAL_MS: u64 = 100;
 const RETENTION_INTERVAL_MS: i64 = 1000;
 const CHECKPOINT_INTERVAL_MS: i64 = 5000;
 const PRODUCER_EXPIRATION_INTERVAL_MS: i64 = 300_000;
+/// The least growth of a log that is worth a recovery checkpoint. It is the default of a store too.
+const RECOVERY_CHECKPOINT_BYTES_MIN: Threshold<u64> = Threshold::new(1 << 20, &[1, 2000]);
 /// Syncing 50 logs gains nothing from more threads.
 const SYNC_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
@@ -184,8 +188,7 @@ impl LogsOptions {
             retention_interval_ms: RETENTION_INTERVAL_MS,
             producer_expiration_interval_ms: PRODUCER_EXPIRATION_INTERVAL_MS,
             checkpoint_interval_ms: CHECKPOINT_INTERVAL_MS,
-            // The open scans all that is not flushed, and would not use them.
-            recovery_checkpoint_bytes_min: None,
+            recovery_checkpoint_bytes_min: Some(RECOVERY_CHECKPOINT_BYTES_MIN.get()),
             sync_threads: SYNC_THREADS,
         }
     }
@@ -223,7 +226,7 @@ impl LogsOptions {
         storage: &Arc<dyn Storage>,
         path: &Path,
         losses: &mut Vec<MissingRecords>,
-    ) -> Result<LogManager, Error> {
+    ) -> Result<(LogManager, LogDirRecovery), Error> {
         let options = OpenOptions {
             threads: self.threads(),
             config: &|name| self.config_of(&name.topic),
@@ -232,35 +235,28 @@ impl LogsOptions {
             progress: None,
         };
 
-        let mut claim = None;
-        let mut prepare = |dir: &LogDir| {
-            claim = Some(self.claim(dir)?);
-            take_over(dir)
-        };
-        let mut absent = Vec::new();
-        let mut admitted = Vec::new();
-        let mut admit = |dir: &LogDir, plan: &mut OpenPlan| {
-            absent = lost_partitions(dir);
-            plan.needs_all = !self.skips_refused;
-            let admission = Admission::new(dir, Opener::Logs);
-            plan.admit_all(dir.partitions(), options.threads.get(), |partition| admission.admit(partition));
-            admitted = plan.admitted.values().flat_map(|log| log.reports.clone()).collect();
-            match absent.first() {
-                _ if self.skips_refused => Ok(()),
-                Some(loss) => Err(Error::MissingRecords(Box::new(loss.clone()))),
-                None => plan.require_all(),
+        let locked = LockedDirectory::lock(Arc::clone(storage), path, Opener::Logs)?;
+        let before_repair = locked.list()?;
+        let claim = self.claim(&before_repair)?;
+        take_over(&before_repair)?;
+
+        let examined = locked.examine()?;
+        let dir = &examined.found;
+        let absent = lost_partitions(dir);
+        let mut plan = OpenPlan { resumes: true, needs_all: !self.skips_refused, ..OpenPlan::default() };
+        let admission = Admission::new(dir, Opener::Logs);
+        plan.admit_all(dir.partitions(), options.threads.get(), |partition| admission.admit(partition));
+        if plan.needs_all {
+            if let Some(loss) = absent.first() {
+                return Err(Error::MissingRecords(Box::new(loss.clone())));
             }
-        };
-        let (root, _) = LogManager::open_with(
-            Arc::clone(storage),
-            path,
-            &options,
-            Opener::Logs,
-            &mut prepare,
-            &mut admit,
-        )
-        // Recovery may have removed the evidence of these.
-        .inspect_err(|_| losses.append(&mut admitted))?;
+            plan.require_all()?;
+        }
+
+        let admitted = Vec::from_iter(plan.admitted.values().flat_map(|log| log.reports.clone()));
+        // A recovery that fails may have removed the evidence of the admitted losses.
+        let (root, recovery) =
+            LogManager::recover(examined, &options, plan).inspect_err(|_| losses.extend(admitted))?;
         let found = [&absent, root.suspected_losses()].concat();
         losses.retain(|old| {
             !found
@@ -268,7 +264,7 @@ impl LogsOptions {
                 .any(|new| new.directory == old.directory && new.offsets.contains(&old.offsets.start))
         });
         losses.extend(found);
-        claim.expect("an open prepares its directory").record(&**storage, root.path())?;
+        claim.record(&**storage, root.path())?;
 
         // A crash during `LogManager::delete` leaves the partition's checkpoint entries. Once its `-delete` directory is
         // removed, they would look like a lost partition.
@@ -279,8 +275,17 @@ impl LogsOptions {
         if self.durability.is_synced() {
             root.sync_logs()?;
         }
-        Ok(root)
+        Ok((root, recovery))
     }
+}
+
+/// Takes the steps of [`Logs::open`](crate::Logs::open) up to the start of its jobs, so that a test can see what recovery has done.
+///
+/// # Errors
+/// As that call.
+pub fn recover_logs(path: &Path, options: &LogsOptions) -> Result<(LogManager, LogDirRecovery), Error> {
+    let storage = options.storage.clone().unwrap_or_else(|| Arc::new(FileSystem));
+    options.open_root(&storage, path, &mut Vec::new())
 }
 
 /// The partitions that have had flushed or published records, and whose whole directory is gone.

@@ -180,6 +180,7 @@ impl Upkeep {
         let mut logs = self.root.logs();
         logs.retain(|log| !log.is_poisoned());
         core.reclaim_disk_space(&logs, Some(logs.clone()));
+        logs.iter().for_each(|log| core.checkpoint_before_close(log));
         let after_all_delays_ms = i64::MAX;
         let removed = core.remove_partitions(after_all_delays_ms);
         let health = self.check().and(removed.map(drop));

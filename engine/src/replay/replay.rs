@@ -72,7 +72,7 @@ pub struct Replay {
 /// The result is whole, or [`Replay::run`] fails with [`Error::Refused`].
 ///
 /// The directory must have a partition of `__transaction_state`, or [`Replay::run`] fails with [`Error::NoPartitions`]. In
-/// a new directory, [create](crate::log_dir::LogManager::create) one first. It may be empty.
+/// a new directory, [create](crate::Logs::log) one first. It may be empty.
 ///
 /// The directory may be open, in this process too. The load then reads the files without mapping them, and sets
 /// [`Loaded::is_moving`]. It sees at least what was [synced](Log::sync). A map reads its entries from the segments, so

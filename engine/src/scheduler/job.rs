@@ -1,7 +1,7 @@
 //! The types with which the owner of a scheduler describes its background jobs: when they run, and how.
 
 use std::fmt::Debug;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use crate::error::Error;
 
@@ -118,11 +118,6 @@ pub(crate) struct WallClock {
 impl WallClock {
     /// The `sleep_max` for the system's clock, which seldom jumps.
     pub(crate) const SYSTEM_SLEEP_MAX: Duration = Duration::from_secs(60);
-
-    pub(crate) fn system() -> Self {
-        let now_ms = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64;
-        Self { now_ms: Box::new(now_ms), sleep_max: Self::SYSTEM_SLEEP_MAX }
-    }
 }
 
 /// The wait after `failures` consecutive failures. It starts at `first_ms`, and doubles up to a day.

@@ -33,7 +33,7 @@ use crate::log_dir::files::guard;
 use crate::log_dir::files::layout::{CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, PARTITION_METADATA};
 use crate::log_dir::files::recorded_owner::RecordedOwner;
 use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, Uuid};
-use crate::log_dir::{LogManager, OpenOptions};
+use crate::log_dir::{LogManager, OpenOptions, open_like_kafka};
 use crate::producer_state::ProducerStateManager;
 use crate::segment::segment::Segment;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
@@ -261,7 +261,7 @@ impl Store {
             now_ms: context.now_ms(),
             progress: None,
         };
-        let (mut copy, recovery) = LogManager::open(Arc::new(storage), target, &options)?;
+        let (mut copy, recovery) = open_like_kafka(Arc::new(storage), target, &options)?;
         copy.failed.pop_first().map_or(Ok(()), |(_, error)| Err(error))?;
         if let Some((name, _)) = recovery.partitions.iter().find(|(_, log)| log.lost_records()) {
             let cause =

@@ -179,7 +179,7 @@ impl Store {
     }
 
     /// The losses that the open has accepted, such as the end of a replica's log; see
-    /// [`LogManager::suspected_losses`](crate::log_dir::LogManager::suspected_losses).
+    /// [`Logs::suspected_losses`](crate::Logs::suspected_losses).
     ///
     /// # Errors
     /// [`StoreError::Closed`]

@@ -32,7 +32,8 @@ pub(super) fn check_clean_restarts(runner: &mut Runner<'_>) -> Checked {
         if runner.settings.has_cleaner {
             continue;
         }
-        if let Some(removed) = files.difference(&partition_files(runner)).next() {
+        let kept = partition_files(runner);
+        if let Some(removed) = files.difference(&kept).find(|path| !is_superseded_snapshot(path, &kept)) {
             return violated(Invariant::Idempotent, format!("the open has removed {}", removed.display()));
         }
 
@@ -47,6 +48,13 @@ pub(super) fn check_clean_restarts(runner: &mut Runner<'_>) -> Checked {
         before = Some(contents);
     }
     Ok(())
+}
+
+/// Recovery may write a snapshot at the log end. As in Kafka, only the next open removes the one before it.
+fn is_superseded_snapshot(path: &Path, kept: &BTreeSet<PathBuf>) -> bool {
+    let is_snapshot = |path: &Path| path.extension().is_some_and(|extension| extension == "snapshot");
+    let is_newer = |other: &PathBuf| other.parent() == path.parent() && other > path && is_snapshot(other);
+    is_snapshot(path) && kept.iter().any(is_newer)
 }
 
 /// The files of both logs, except those of deleted segments, which an open removes.

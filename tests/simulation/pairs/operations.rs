@@ -18,7 +18,7 @@ use self::Step::{
     Roll, SwitchDurability, Sync, SyncAndPublish, Truncate,
 };
 use super::ledger::Ownership::{self, Kafkas, Unrecorded};
-use super::settings::Owner::{self, Logs, Manager, Replica, Store};
+use super::settings::Owner::{self, Logs, Manual, Replica, Store};
 use super::settings::{Feature, Setting};
 use crate::faults::FaultKind;
 
@@ -131,10 +131,10 @@ pub(super) struct Operation {
     pub(super) steps: &'static [Step],
 }
 
-const ALL: &[Owner] = &[Manager, Logs, Store, Replica];
+const ALL: &[Owner] = &[Manual, Logs, Store, Replica];
 /// The owners whose logs can be truncated.
-const FOLLOWERS: &[Owner] = &[Manager, Logs, Replica];
-const BARE: &[Owner] = &[Manager, Logs];
+const FOLLOWERS: &[Owner] = &[Manual, Logs, Replica];
+const BARE: &[Owner] = &[Manual, Logs];
 
 /// Calls that involve only one log need not run under every owner.
 static OPERATIONS: &[Operation] = &[
@@ -142,25 +142,25 @@ static OPERATIONS: &[Operation] = &[
     // If it fails, the log is reopened with unsynced records.
     Operation::new("append", &[Logs], &[Append(SHORT)]),
     Operation::new("rolling-append", FOLLOWERS, &[Append(ROLLING)]),
-    Operation::new("append-after-gap", &[Manager], &[AppendAfterGap]),
-    Operation::new("new-epoch", &[Manager, Replica], &[NewEpoch]),
-    Operation::new("abort-roll", &[Manager, Store], &[End(OPEN_PRODUCER), Roll]),
+    Operation::new("append-after-gap", &[Manual], &[AppendAfterGap]),
+    Operation::new("new-epoch", &[Manual, Replica], &[NewEpoch]),
+    Operation::new("abort-roll", &[Manual, Store], &[End(OPEN_PRODUCER), Roll]),
     Operation::new("commit", &[Store], &[Commit(SHORT)]),
     Operation::new("rolling-commit", &[Store], &[Commit(ROLLING)]),
-    Operation::new("roll", &[Manager], &[Roll]),
+    Operation::new("roll", &[Manual], &[Roll]),
     Operation::new("flush", BARE, &[Flush]),
-    // A manager first flushes a log whose start is above its recovery point.
-    Operation::new("checkpoint", &[Manager], &[RaiseStart(10), Checkpoint]),
+    // A checkpoint first flushes a log whose start is above its recovery point.
+    Operation::new("checkpoint", &[Manual], &[RaiseStart(10), Checkpoint]),
     Operation::new("sync-store", &[Store, Replica], &[Checkpoint]),
-    Operation::new("checkpoint-recovery", &[Manager], &[CheckpointRecovery]),
+    Operation::new("checkpoint-recovery", &[Manual], &[CheckpointRecovery]),
     Operation::new("background", ALL, &[Background]),
-    Operation::new("switch-durability", &[Manager], &[SwitchDurability]),
+    Operation::new("switch-durability", &[Manual], &[SwitchDurability]),
     Operation::new("read", ALL, &[Read, CheckIndexes]),
-    Operation::new("truncate", &[Manager, Replica], &[Truncate(13), Append(SHORT), Sync]),
-    Operation::new("truncate-in-batch", &[Manager], &[Truncate(17), Publish(ALL_OFFSETS), RaiseStart(17)]),
+    Operation::new("truncate", &[Manual, Replica], &[Truncate(13), Append(SHORT), Sync]),
+    Operation::new("truncate-in-batch", &[Manual], &[Truncate(17), Publish(ALL_OFFSETS), RaiseStart(17)]),
     Operation::new("truncate-sealed", FOLLOWERS, &[Truncate(4)]),
-    Operation::new("reset", &[Manager, Replica], &[Reset(100)]),
-    Operation::new("reset-inside", &[Manager], &[Reset(5)]),
+    Operation::new("reset", &[Manual, Replica], &[Reset(100)]),
+    Operation::new("reset-inside", &[Manual], &[Reset(5)]),
     // The first segment then starts above 0.
     Operation::new("reset-inside-rest", &[Logs], &[RaiseStart(10), DeleteSegments, Reset(12)]),
     Operation::new("delete-prefix", ALL, &[RaiseStart(10), DeleteSegments, RemoveDeleted]),
@@ -170,9 +170,9 @@ static OPERATIONS: &[Operation] = &[
     // The log gets replicas, which do not have its last record.
     Operation::new("get-replicas", &[Logs], &[SyncAndPublish, Publish(PREPARED_END), Append(SHORT), Sync]),
     Operation::new("compact", ALL, &[Compact, RemoveDeleted]),
-    Operation::new("truncate-other", &[Manager], &[On(1), Truncate(1)]),
-    Operation::new("close-log", &[Manager], &[CloseLog]),
-    Operation::new("replace-other", &[Manager], &[On(1), Delete, RemoveDeleted, Create]),
+    Operation::new("truncate-other", &[Manual], &[On(1), Truncate(1)]),
+    Operation::new("close-log", &[Manual], &[CloseLog]),
+    Operation::new("replace-other", &[Manual], &[On(1), Delete, RemoveDeleted, Create]),
     Operation::new("replace", ALL, &[Delete, Create, Append(SHORT), Sync]),
     Operation::new("reopen", BARE, &[FailWrite(FaultKind::Io), Create, Append(SHORT), Sync]),
     Operation::new("use-reserve", &[Logs], &[FailWrite(FaultKind::DiskFull), Create, Append(SHORT), Sync]),

@@ -68,11 +68,7 @@ pub(super) fn check(storage: &CrashStorage, setting: &Setting, ownership: Owners
     }
 
     let head = match setting.owner {
-        // A manager claims nothing.
-        Owner::Manager => {
-            return require(meta.is_none() && settings.is_empty(), "a manager has claimed the directory");
-        }
-        Owner::Logs => "version=2\nowner=logs\n",
+        Owner::Manual | Owner::Logs => "version=2\nowner=logs\n",
         Owner::Replica => "version=2\nowner=replica\n",
         Owner::Store => "version=1\n",
     };
@@ -85,7 +81,7 @@ pub(super) fn check(storage: &CrashStorage, setting: &Setting, ownership: Owners
     }
     require(is_guarded && settings.starts_with(head), "the claim is lost")?;
 
-    if setting.owner == Owner::Logs {
+    if !setting.is_store() {
         let entries = storage.list(Path::new(DIRECTORY)).expect("a directory");
         let is_partition = |(_, number): &(&str, &str)| number.parse::<u32>().is_ok();
         let names = entries.iter().filter_map(|entry| entry.name.to_str()?.rsplit_once('-'));

@@ -21,7 +21,7 @@ use super::settings::{Feature, Owner, Setting};
 use crate::disk::{Disk, Phase};
 use crate::faults::{Call, FaultKind};
 use crate::rules::{Checked, Invariant};
-use crate::scheduler::{Rank, Scheduler, give_way, hold_back_as, lock, simulate};
+use crate::scheduler::{Rank, give_way, hold_back_as, lock, simulate};
 use crate::trace;
 
 /// With this seed, the first sync that fails writes nothing, which is the worst that it can do.
@@ -87,8 +87,6 @@ pub(super) struct Outcome {
     pub(super) points: Vec<Point>,
     /// The moments whose crash states are yet to be checked.
     pub(super) moments: Vec<Moment>,
-    /// The threads that have started during the first operation.
-    pub(super) threads: usize,
     /// In a schedule with a second fault, the calls that it could have struck.
     pub(super) later_calls: Vec<Call>,
 }
@@ -203,11 +201,11 @@ impl Schedule {
     pub(super) fn run(self, base: &Base, moments: Moments) -> Checked<Outcome> {
         let storage = crashed_copy(&base.storage, Crash::Kill);
         let session = Session::new(self.setting, storage, base.ledger.clone());
-        let (result, _) = simulate(0, move |scheduler| {
+        let (result, _) = simulate(0, move |_| {
             vary_thresholds(self.setting.thresholds());
             let second_fault = Arc::new(SecondFaultInjector::new(self.second_fault));
             let outcome = self
-                .run_operations(&session, scheduler, moments, Arc::clone(&second_fault))
+                .run_operations(&session, moments, Arc::clone(&second_fault))
                 .and_then(|outcome| finish(&session, &second_fault).map(|()| outcome));
             second_fault.set_counting(false);
             let moments = session.take_moments();
@@ -220,7 +218,6 @@ impl Schedule {
     fn run_operations(
         self,
         session: &Arc<Session>,
-        scheduler: &Scheduler,
         moments: Moments,
         second_fault: Arc<SecondFaultInjector>,
     ) -> Checked<Outcome> {
@@ -240,9 +237,7 @@ impl Schedule {
             interrupter.start_keeping_moments(session);
         }
         lock(&interrupter.state).stage = Stage::Counting;
-        let threads_before = scheduler.threads_started();
         let first = session.run(self.first.steps);
-        let threads = scheduler.threads_started() - threads_before;
 
         if self.point.is_none() {
             let is_excused = first.is_ok() || session.has_fault.load(Relaxed);
@@ -256,7 +251,7 @@ impl Schedule {
 
         let mut state = lock(&interrupter.state);
         state.stage = Stage::Idle;
-        session.verdict().map(|()| Outcome { threads, ..std::mem::take(&mut state.outcome) })
+        session.verdict().map(|()| std::mem::take(&mut state.outcome))
     }
 }
 
@@ -284,8 +279,6 @@ fn finish(session: &Arc<Session>, second_fault: &SecondFaultInjector) -> Checked
     }
     match recover(session) {
         Ok(()) => {}
-        // After a close that has failed, a manager's logs keep the directory locked until they are dropped.
-        Err(StoreError::Locked(_)) if has_fault && session.setting.owner == Owner::Manager => return Ok(()),
         Err(error) if session.refuses_half_deleted(&error) => return Ok(()),
         Err(error) => {
             return Err(Invariant::Availability.violated(format!("the logs do not recover: {error}")));
@@ -325,7 +318,6 @@ fn finish(session: &Arc<Session>, second_fault: &SecondFaultInjector) -> Checked
 
     second_fault.set_counting(true);
     require(session.run(&[Checkpoint]))?;
-    session.syncer.sync_waiting();
     if session.setting.owner == Owner::Logs {
         // Time passes only once its threads have nothing left to sync.
         thread::sleep(Duration::from_millis(1));

@@ -13,7 +13,7 @@ use super::operations::Operation;
 use super::schedule::{Base, Point, Schedule};
 use super::second_fault::SecondFault;
 use super::session::Moments;
-use super::settings::{Feature, Owner, SETTINGS, Setting};
+use super::settings::{SETTINGS, Setting};
 use crate::disk::Phase;
 use crate::faults::{Call, FaultKind};
 use crate::{IS_TRACING, events};
@@ -25,44 +25,42 @@ const MOMENTS: u64 = 2;
 
 /// Patterns whose schedules have shown a fault. Every run has them, with a crash at each moment.
 const REGRESSIONS: &[(&str, &str)] = &[
-    (
-        "a sync skips the segment that retention is deleting",
-        "manager-page-cache/expire/append-sync/Rename/ok",
-    ),
-    ("an old handle writes its buffer into the reopened log", "manager-group/reset/roll/Create/DiskFull"),
+    ("a sync skips the segment that retention is deleting", "manual-page-cache/expire/append-sync/Rename/ok"),
+    ("an old handle writes its buffer into the reopened log", "manual-group/reset/roll/Create/DiskFull"),
     (
         "a truncation hides the file cache's failed sync",
-        "manager-small-cache/truncate-other/truncate-in-batch/Sync/FailedSync",
+        "manual-small-cache/truncate-other/truncate-in-batch/Sync/FailedSync",
     ),
-    ("the log starts in the gap of a truncation", "manager-on-flush/truncate-in-batch/read/end/ok"),
-    ("a deleted log's flush writes into its successor", "manager-overlay/replace/roll/Rename/ok"),
-    ("a deleted log syncs a directory that is gone", "manager-overlay/replace/append-sync/SyncDirectory/ok"),
+    ("the log starts in the gap of a truncation", "manual-on-flush/truncate-in-batch/read/end/ok"),
+    ("a deleted log's flush writes into its successor", "manual-overlay/replace/roll/Rename/ok"),
+    ("a deleted log syncs a directory that is gone", "manual-overlay/replace/append-sync/SyncDirectory/ok"),
     (
         "a deleted segment stays in the manifest",
-        "manager-preallocate/expire/reset-inside/SyncDirectory/TooManyFiles",
+        "manual-preallocate/expire/reset-inside/SyncDirectory/TooManyFiles",
     ),
     (
         "a segment whose rename has failed stays on disk",
-        "manager-group/expire/reset-inside/Rename/TooManyFiles",
+        "manual-group/expire/reset-inside/Rename/TooManyFiles",
     ),
     (
         "a roll takes its sync for a success after a failed one",
-        "manager-on-flush/append-sync/roll/Sync/FailedSync",
+        "manual-on-flush/append-sync/roll/Sync/FailedSync",
     ),
-    ("a roll inside a flush leaves its seal unsynced", "manager-preallocate/flush/roll/Sync/ok"),
-    ("a roll inside a sync leaves its trim unsynced", "manager-preallocate/append-sync/roll/Sync/ok"),
-    ("a flush inside a roll skips the abort count", "manager-preallocate/roll/flush/Create/ok"),
+    ("a roll inside a flush leaves its seal unsynced", "manual-preallocate/flush/roll/Sync/ok"),
+    ("a roll inside a sync leaves its trim unsynced", "manual-preallocate/append-sync/roll/Sync/ok"),
+    ("a flush inside a roll skips the abort count", "manual-preallocate/roll/flush/Create/ok"),
     (
         "a checkpoint brings a deleted log's offsets back",
-        "manager-page-cache/checkpoint/replace-other/Sync/ok",
+        "manual-page-cache/checkpoint/replace-other/Sync/ok",
     ),
-    ("a callback waits for the lock of a deletion", "manager-group/replace/roll/end/ok"),
-    ("a pass writes to a closed log", "manager-each-append/compact/close-log/Create/ok"),
+    ("a callback waits for the lock of a deletion", "manual-group/replace/roll/end/ok"),
+    ("a pass writes to a closed log", "manual-each-append/compact/close-log/Create/ok"),
+    ("a job counts a closed log as its failure", "manual-each-append/expire/close-log/Rename/ok"),
     ("a roll syncs the directory of a deleted log", "logs-page-cache/compact/replace/Sync/ok"),
     ("a pass over deleted records counts as failed", "logs-page-cache/compact/delete-prefix/Create/ok"),
     (
         "a deleted partition loses files before its rename is durable",
-        "manager-preallocate/replace-other/truncate/SyncDirectory/TooManyFiles",
+        "manual-preallocate/replace-other/truncate/SyncDirectory/TooManyFiles",
     ),
     (
         "a reopen misses the failed sync with which the file cache closes the old log's file",
@@ -76,7 +74,7 @@ const REGRESSIONS: &[(&str, &str)] = &[
     ("a reopen finds no segment after a failed reset", "logs-page-cache/reset-inside-rest/append/Rename/Io"),
     (
         "an abort count is dropped before the deletion of its segment is durable",
-        "manager-page-cache/expire/flush/SyncDirectory/TooManyFiles",
+        "manual-page-cache/expire/flush/SyncDirectory/TooManyFiles",
     ),
     ("a crash hides published records", "logs-page-cache/read/publish/end/ok"),
     ("a crash undoes a published log start offset", "logs-page-cache/read/publish-start/end/ok"),
@@ -138,13 +136,7 @@ impl Search {
                 second_fault: None,
             };
             let outcome = alone.run(&self.base, Moments::new(0, 0));
-            let outcome = outcome.unwrap_or_else(|violation| panic!("{alone}: {violation:?}"));
-
-            // A manager has no other threads.
-            let wants_threads = self.setting.has(Feature::Threads) && self.setting.owner == Owner::Manager;
-            let lacks_threads = wants_threads && first.name == "compact" && outcome.threads < 2;
-            assert!(!lacks_threads, "the pass has one thread; choose another seed for the thresholds");
-            outcome.points
+            outcome.unwrap_or_else(|violation| panic!("{alone}: {violation:?}")).points
         })
     }
 

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::thread;
 
-use redrive::durability::Syncer;
 use redrive::internals::{Crash, crashed_copy};
 use redrive::testing::CrashStorage;
 use redrive::{Error, ProducerIdAndEpoch, StoreError};
@@ -48,8 +47,6 @@ pub(super) struct Session {
     pub(super) setting: &'static Setting,
     pub(super) disk: Arc<Disk>,
     subject: RwLock<Option<Subject>>,
-    /// The syncer of a manager's logs. It has no threads.
-    pub(super) syncer: Arc<Syncer>,
     handles: Mutex<Handles>,
     ledger: Mutex<Ledger>,
     /// In a store without replicas, the identities that its coordinator has given to the ledger's producers.
@@ -134,15 +131,14 @@ fn is_refusal(error: &StoreError) -> bool {
 impl Session {
     /// A session whose directory is not open yet.
     pub(super) fn new(setting: &'static Setting, storage: CrashStorage, mut ledger: Ledger) -> Arc<Self> {
-        // Only a manager has no jobs.
-        ledger.may_be_compacted |= setting.owner != Owner::Manager;
+        // Only the manual mode has no cleaner.
+        ledger.may_be_compacted |= setting.owner != Owner::Manual;
         // This session numbers its handles from 0 again.
         ledger.writes.iter_mut().for_each(|write| write.handle += HANDLES_MAX);
         Arc::new(Self {
             setting,
             disk: Disk::with_content(storage, setting.file_system()),
             subject: RwLock::default(),
-            syncer: Syncer::without_threads(),
             handles: Mutex::default(),
             ledger: Mutex::new(ledger),
             producers: Mutex::default(),
@@ -224,8 +220,6 @@ impl Session {
         self.disk.crash(FaultKind::Kill, 0);
         drop(self.replace_subject(None));
         drop(std::mem::take(&mut *lock(&self.handles)));
-        // A log that is still in the syncer's queue would never be freed.
-        self.syncer.sync_waiting();
     }
 
     // ---- the subject and its handles ----
@@ -267,9 +261,6 @@ impl Session {
                     handle.log.keep_active_producers(0);
                 }
                 handle.log.set_write_coalescing(self.setting.has(Feature::Coalesces));
-            }
-            if self.setting.owner == Owner::Manager {
-                handle.log.set_durability(self.setting.durability, Some(Arc::clone(&self.syncer)))?;
             }
         }
         Ok(())

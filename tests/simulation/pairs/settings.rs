@@ -6,13 +6,15 @@ use redrive::GroupCommit;
 use self::Feature::{
     Callbacks, Coalesces, Compacted, Flushed, ManyProducers, Overlay, Preallocates, SmallCache, Threads,
 };
-use self::Owner::{Logs, Manager, Replica, Store};
+use self::Owner::{Logs, Manual, Replica, Store};
 use crate::history::FileSystem;
 
 /// The handle that has the directory open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
-    Manager,
+    /// `Logs` in the manual mode, whose jobs run only in a step.
+    Manual,
+    /// `Logs` with the threads of its jobs.
     Logs,
     /// A store without replicas, which has a journal.
     Store,
@@ -33,7 +35,7 @@ pub(super) enum Feature {
     Overlay,
     /// Compaction has several threads, and the engine's thresholds are low enough for it to use them.
     Threads,
-    /// The callback of each ticket uses the manager.
+    /// The callback of each ticket uses the handle of the directory.
     Callbacks,
     /// The sealed segments are flushed when the first operation starts.
     Flushed,
@@ -56,19 +58,14 @@ const GROUP: Durability =
 const LOW_THRESHOLDS: u64 = 50;
 
 pub(super) static SETTINGS: [Setting; 16] = [
-    Setting::new("manager-page-cache", Manager, PageCache, &[]),
-    Setting::new("manager-preallocate", Manager, PageCache, &[Preallocates, Flushed]),
-    Setting::new("manager-small-cache", Manager, PageCache, &[SmallCache, ManyProducers, Flushed, Compacted]),
-    Setting::new("manager-overlay", Manager, PageCache, &[Overlay]),
-    Setting::new("manager-on-flush", Manager, OnFlush, &[Flushed, Compacted, Threads]),
-    Setting::new(
-        "manager-coalescing",
-        Manager,
-        OnFlush,
-        &[Coalesces, SmallCache, Preallocates, ManyProducers],
-    ),
-    Setting::new("manager-each-append", Manager, EachAppend, &[]),
-    Setting::new("manager-group", Manager, GROUP, &[Coalesces, Callbacks]),
+    Setting::new("manual-page-cache", Manual, PageCache, &[]),
+    Setting::new("manual-preallocate", Manual, PageCache, &[Preallocates, Flushed]),
+    Setting::new("manual-small-cache", Manual, PageCache, &[SmallCache, ManyProducers, Flushed, Compacted]),
+    Setting::new("manual-overlay", Manual, PageCache, &[Overlay]),
+    Setting::new("manual-on-flush", Manual, OnFlush, &[Flushed, Compacted]),
+    Setting::new("manual-coalescing", Manual, OnFlush, &[Coalesces, SmallCache, Preallocates, ManyProducers]),
+    Setting::new("manual-each-append", Manual, EachAppend, &[]),
+    Setting::new("manual-group", Manual, GROUP, &[Coalesces, Callbacks]),
     Setting::new("logs-page-cache", Logs, PageCache, &[Compacted]),
     Setting::new("logs-on-flush", Logs, OnFlush, &[Compacted, Overlay, SmallCache]),
     Setting::new("logs-group", Logs, GROUP, &[Compacted, Coalesces, Preallocates, ManyProducers, Threads]),

@@ -13,6 +13,7 @@ use redrive::{
     Durability, InitProducerIdRequest, NewRecord, Offset, ProducerId, ProducerIdAndEpoch, StoreError,
     TransactionVersion, block_on,
 };
+use redrive_tests::harness::handle::CHECKPOINT_INTERVAL_MS;
 
 use super::checks::Reading;
 use super::ledger::{
@@ -96,6 +97,7 @@ impl Session {
     pub(super) fn run_step(self: &Arc<Self>, step: Step, partition: usize) -> Result<(), StoreError> {
         let new_record = NewBatch::of(Content::Plain { key: self.ledger().new_key() });
         let is_journaled = self.setting.owner == Owner::Store;
+        let is_manual = self.setting.owner == Owner::Manual;
         match step {
             Step::Append(value_len) => self.append(partition, NewBatch { value_len, ..new_record }),
             Step::Put(key) => self.append(partition, NewBatch::of(Content::Plain { key })),
@@ -120,14 +122,18 @@ impl Session {
                 self.disk.arm(None);
                 failed
             }
+            Step::Background if is_manual => self.with_subject(Subject::run_due_jobs),
             Step::Background => {
-                self.syncer.sync_waiting();
-                if self.setting.owner != Owner::Manager {
-                    thread::sleep(JOBS_TIME);
-                }
+                thread::sleep(JOBS_TIME);
                 Ok(())
             }
-            Step::Checkpoint => self.with_subject(Subject::checkpoint),
+            Step::Checkpoint if is_manual => {
+                thread::sleep(Duration::from_millis(CHECKPOINT_INTERVAL_MS as u64));
+                self.with_subject(Subject::run_due_jobs)
+            }
+            Step::Checkpoint if self.setting.is_store() => self.with_subject(Subject::sync_store),
+            // `Logs` leaves this to its threads.
+            Step::Checkpoint => Ok(()),
             Step::Delete => self.delete(partition),
             Step::Create => {
                 self.with_subject(|subject| subject.create(self.setting, partition))?;
@@ -200,13 +206,13 @@ impl Session {
             Step::RemoveDeleted => self.with_subject(|subject| subject.remove_deleted(&handle)),
             Step::Compact => {
                 self.ledger().may_be_compacted = true;
-                self.with_subject(|subject| subject.compact(self.setting, &handle))
+                self.with_subject(|subject| subject.compact(&handle))
             }
             Step::CheckpointRecovery => Ok(log.checkpoint_recovery(0).map(drop)?),
             Step::SwitchDurability => {
                 let was_skipping = self.may_skip_syncs.swap(true, Relaxed);
                 let other = if was_skipping { Durability::OnFlush } else { Durability::PageCache };
-                Ok(log.set_durability(other, None)?)
+                Ok(log.set_durability(other)?)
             }
             Step::Read => {
                 let reading = Reading::of(&log.view())?;
@@ -318,7 +324,8 @@ impl Session {
                 // A callback may take any lock.
                 session.try_with_subject(|subject| {
                     drop(subject.handle(0).map(|handle| handle.log.leader_epochs()));
-                    drop(subject.checkpoint());
+                    // No such partition exists, but the call takes the lock of all deletions and checkpoints.
+                    drop(subject.delete(PARTITIONS));
                 });
             }
         });
@@ -492,7 +499,7 @@ impl Session {
             // Unlike the other owners, a store can be closed while its other calls run.
             let closed_early = self.with_subject(|subject| match subject {
                 Subject::Store(store) => store.close(),
-                Subject::Manager(..) | Subject::Logs(_) => Ok(()),
+                Subject::Logs(_) => Ok(()),
             });
             let closed = self.replace_subject(None).map_or(Err(StoreError::Closed), Subject::close);
             closed_early.and(closed)

@@ -1,31 +1,25 @@
 //! The open directory under each kind of [`Owner`], and the handles of its logs.
 
 use std::num::NonZero;
-use std::path::Path;
 use std::sync::Arc;
 
-use redrive::compaction::{Cleaner, CleanerConfig, LogCleaner, LogCleanerConfig};
+use redrive::compaction::{CleanerConfig, LogCleanerConfig};
 use redrive::io::{FileCache, Storage};
 use redrive::log::{CleanupPolicy, Log, LogConfig};
-use redrive::log_dir::{LogDir, LogManager, OpenOptions, PartitionDir};
 use redrive::{
-    Error, Logs, LogsOptions, Offset, Partition, Store, StoreError, StoreOptions, Topic, TopicConfig,
-    TopicPartition,
+    Logs, LogsOptions, Offset, Partition, Store, StoreError, StoreOptions, Topic, TopicConfig, TopicPartition,
 };
 
-use super::ledger::{NOW_MS, PARTITIONS};
+use super::ledger::PARTITIONS;
 use super::settings::{Feature, Owner, Setting};
 
 pub(super) const DIRECTORY: &str = "/data";
 pub(super) const TOPIC: &str = "t";
-const NO_BROKER_EPOCH: i64 = -1;
 const SMALL_CACHE_FILES: NonZero<usize> = NonZero::new(4).unwrap();
 /// The time after a change at which the jobs of `Logs` and of a store compact a log.
 pub(super) const CLEANER_BACKOFF_MS: u64 = 200;
 
 pub(super) enum Subject {
-    /// The cleaner has no threads.
-    Manager(Arc<LogManager>, LogCleaner),
     Logs(Box<Logs>),
     Store(Store),
 }
@@ -106,34 +100,6 @@ pub(super) fn store_options(setting: &Setting, storage: Arc<dyn Storage>) -> Sto
     if setting.owner == Owner::Replica { options.replicated() } else { options }
 }
 
-/// Opens a manager with all the checks that its documentation recommends.
-fn open_manager(setting: &Setting, storage: Arc<dyn Storage>) -> Result<Subject, StoreError> {
-    let path = Path::new(DIRECTORY);
-    let found = LogDir::open_or_create(Arc::clone(&storage), path)?;
-    let check = |partition: &PartitionDir| match found.check_complete(partition) {
-        // The ledger knows which of these were synced.
-        Err(Error::MissingRecords(loss)) if loss.may_be_unflushed => Ok(()),
-        checked => checked,
-    };
-    let options = OpenOptions {
-        threads: NonZero::<usize>::MIN,
-        config: &|_| log_config(setting),
-        may_reset: false,
-        now_ms: NOW_MS,
-        progress: None,
-    };
-    let resumes = setting.has(Feature::ManyProducers);
-    let open = if resumes { LogManager::open_resuming } else { LogManager::open_checked };
-
-    let (manager, _) = open(storage, path, &options, &check)?;
-    if let Some(error) = manager.failed().values().next() {
-        return Err(StoreError::Unavailable(error.to_string()));
-    }
-    let manager = Arc::new(manager);
-    let cleaner = LogCleaner::start(vec![Arc::clone(&manager)], cleaner_config(0), || NOW_MS)?;
-    Ok(Subject::Manager(manager, cleaner))
-}
-
 impl Subject {
     pub(super) fn open(
         setting: &Setting,
@@ -144,10 +110,13 @@ impl Subject {
             storage = Arc::new(FileCache::new(storage, SMALL_CACHE_FILES));
         }
         match setting.owner {
-            Owner::Manager => open_manager(setting, storage),
-            Owner::Logs => {
-                let cleaner = cleaner_config(setting.cleaner_threads());
-                let options = LogsOptions::new(log_config(setting)).storage(storage).cleaner(cleaner);
+            Owner::Manual | Owner::Logs => {
+                let options = LogsOptions::new(log_config(setting)).storage(storage);
+                let options = match setting.owner {
+                    // Only a step compacts, so that the ledger knows whether that has happened.
+                    Owner::Manual => options.cleaner(cleaner_config(0)).manual(),
+                    _ => options.cleaner(cleaner_config(setting.cleaner_threads())),
+                };
                 let options = options.durability(setting.durability);
                 let options = if adopts { options.adopt() } else { options };
                 Ok(Self::Logs(Box::new(Logs::open(DIRECTORY, options)?)))
@@ -162,11 +131,6 @@ impl Subject {
 
     pub(super) fn close(self) -> Result<(), StoreError> {
         match self {
-            Self::Manager(manager, cleaner) => {
-                cleaner.stop();
-                let manager = Arc::into_inner(manager).expect("a cleaner that has stopped");
-                Ok(manager.close(NO_BROKER_EPOCH)?)
-            }
             Self::Logs(logs) => Ok(logs.close()?),
             Self::Store(store) => store.close(),
         }
@@ -176,7 +140,6 @@ impl Subject {
     pub(super) fn handle(&self, partition: usize) -> Option<Handle> {
         let name = name_of(partition);
         let log = match self {
-            Self::Manager(manager, _) => manager.log(&name)?,
             Self::Logs(logs) => logs.all().into_iter().find(|log| *log.topic_partition() == name)?,
             Self::Store(store) => {
                 let topic = store.get_topic(TOPIC)?;
@@ -190,7 +153,6 @@ impl Subject {
     pub(super) fn create(&self, setting: &Setting, partition: usize) -> Result<(), StoreError> {
         let name = name_of(partition);
         match self {
-            Self::Manager(manager, _) => drop(manager.create(&name, None, log_config(setting), NOW_MS)?),
             Self::Logs(logs) => drop(logs.log(TOPIC, name.partition)?),
             Self::Store(store) => drop(store.topic(TOPIC, topic_config(setting))?),
         }
@@ -206,19 +168,13 @@ impl Subject {
     pub(super) fn delete(&self, partition: usize) -> Result<bool, StoreError> {
         let name = name_of(partition);
         match self {
-            Self::Manager(manager, _) => Ok(manager.delete(&name, NOW_MS)?),
             Self::Logs(logs) => Ok(logs.delete(TOPIC, name.partition)?),
             Self::Store(store) => store.delete_topic(TOPIC).map(|()| true),
         }
     }
 
-    pub(super) fn compact(&self, setting: &Setting, handle: &Handle) -> Result<(), StoreError> {
+    pub(super) fn compact(&self, handle: &Handle) -> Result<(), StoreError> {
         match self {
-            Self::Manager(_, cleaner) => {
-                let threads = NonZero::new(setting.cleaner_threads()).expect("a thread");
-                let mut pass = Cleaner::new(&cleaner_config(0).cleaner)?.with_threads(threads);
-                Ok(cleaner.clean_next(&mut pass).map_or(Ok(()), |(_, report)| report.map(drop))?)
-            }
             Self::Logs(logs) => Ok(logs.compact(&handle.log).map(drop)?),
             Self::Store(_) => handle.in_store.as_ref().expect("a store's log").0.compact(),
         }
@@ -227,18 +183,19 @@ impl Subject {
     pub(super) fn remove_deleted(&self, handle: &Handle) -> Result<(), StoreError> {
         let after_all_delays_ms = i64::MAX;
         match self {
-            Self::Manager(manager, _) => Ok(manager.remove_deleted(after_all_delays_ms).map(drop)?),
             Self::Logs(_) => Ok(handle.log.remove_deleted(after_all_delays_ms).map(drop)?),
             Self::Store(store) => store.remove_deleted(),
         }
     }
 
-    /// `Logs` leaves this to its jobs.
-    pub(super) fn checkpoint(&self) -> Result<(), StoreError> {
-        match self {
-            Self::Manager(manager, _) => Ok(manager.checkpoint()?),
-            Self::Logs(_) => Ok(()),
-            Self::Store(store) => store.sync(),
-        }
+    /// Runs the jobs that are due, if the subject has no threads for them.
+    pub(super) fn run_due_jobs(&self) -> Result<(), StoreError> {
+        let Self::Logs(logs) = self else { unreachable!("a step of the manual mode") };
+        Ok(logs.run_due_jobs()?)
+    }
+
+    pub(super) fn sync_store(&self) -> Result<(), StoreError> {
+        let Self::Store(store) = self else { unreachable!("a step of a store") };
+        store.sync()
     }
 }

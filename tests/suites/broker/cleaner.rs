@@ -8,7 +8,6 @@ use std::ffi::OsStr;
 use std::fs;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use crate::harness::{Broker, Driver, Run, STATE_PARTITIONS, say};
 use crate::logs::{
@@ -16,12 +15,12 @@ use crate::logs::{
     now_ms, open_with, parse_served,
 };
 use crate::transactions;
-use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport, LogCleaner, LogCleanerConfig};
+use redrive::compaction::LogCleanerConfig;
+use redrive::internals::LogManager;
 use redrive::log::{CleanupPolicy, LogConfig, RecoveryReason};
-use redrive::log_dir::LogManager;
 use redrive::replay::Checkpoints;
 use redrive::segment::NeedsRecovery;
-use redrive::types::TopicPartition;
+use redrive::{Logs, LogsOptions, TopicPartition};
 
 /// The first topic gets plain and idempotent batches, and keeps tombstones for a day. The second also gets
 /// transactions, and its tombstones are deleted by the second pass.
@@ -41,6 +40,7 @@ const TOPICS: [Topic; 2] = [
 ];
 /// Transactional ids that write to [`TOPICS`].
 const IDS_OF_TOPICS: usize = 4;
+const NO_BROKER_EPOCH: i64 = -1;
 
 type Offsets = BTreeMap<TopicPartition, i64>;
 
@@ -88,20 +88,28 @@ fn roll(root: &LogManager, which: impl Fn(&str) -> bool) {
     }
 }
 
-/// Runs the cleaner until there is nothing left to clean.
-fn clean(root: LogManager) -> (LogManager, BTreeMap<TopicPartition, CleaningReport>) {
-    let root = Arc::new(root);
-    let config = LogCleanerConfig { threads: 0, ..LogCleanerConfig::default() };
-    let service = LogCleaner::start(vec![Arc::clone(&root)], config, now_ms).expect("a cleaner");
-    let mut cleaner = Cleaner::new(&CleanerConfig::default()).expect("a cleaner");
-
-    let mut reports = BTreeMap::new();
-    while let Some((partition, report)) = service.clean_next(&mut cleaner) {
-        reports.insert(partition, report.expect("a compaction pass"));
+/// Has `Logs` adopt the directory and run its cleaner, and then gives the directory back to the broker.
+fn clean(root: LogManager) -> LogManager {
+    let log_dir = root.path().to_owned();
+    let cleaner = LogCleanerConfig { backoff_ms: 0, ..LogCleanerConfig::default() };
+    let mut options = LogsOptions::new(LogConfig::default()).adopt().manual().cleaner(cleaner);
+    for log in root.logs() {
+        options = options.topic(&log.topic_partition().topic, log.config());
     }
-    assert!(service.metrics().uncleanable.is_empty());
-    service.stop();
-    (Arc::into_inner(root).expect("the only reference"), reports)
+    root.close(NO_BROKER_EPOCH).expect("a close");
+
+    let logs = Logs::open(&log_dir, options).expect("an adoption");
+    logs.run_due_jobs().expect("the manual mode");
+    logs.close().expect("no failed pass");
+
+    fs::rename(log_dir.join("redrive-adopted-identity"), log_dir.join("meta.properties"))
+        .expect("the identity");
+    fs::remove_file(log_dir.join("redrive-store.conf")).expect("the settings");
+    open(&log_dir)
+}
+
+fn sizes(root: &LogManager) -> BTreeMap<TopicPartition, u64> {
+    root.logs().iter().map(|log| (log.topic_partition().clone(), log.size())).collect()
 }
 
 /// The first dirty offset of each log.
@@ -291,7 +299,9 @@ fn redrive_compacts(log_dir: &Path, written: &Partitions) -> FirstPass {
     let root = open(log_dir);
     // The broker's consumer offsets are all in the active segment, which no cleaner touches.
     roll(&root, |topic| topic == "__consumer_offsets");
-    let (root, reports) = clean(root);
+    let sizes_before = sizes(&root);
+    let root = clean(root);
+    let sizes_after = sizes(&root);
     let cleaned = find(&root);
     let cleaned_to = clean_offsets(&root);
     let log_ends =
@@ -301,10 +311,9 @@ fn redrive_compacts(log_dir: &Path, written: &Partitions) -> FirstPass {
     assert_eq!(losses(written, &cleaned), [""; 0], "redrive's first pass");
     let gone = assert_clean(written, &cleaned, &cleaned_to);
     for (topic, count) in [("__transaction_state", STATE_PARTITIONS), ("__consumer_offsets", 1)] {
-        let shrunk = reports.iter().filter(|(partition, report)| {
-            partition.topic == topic && report.records_after < report.records_before
-        });
-        assert!(shrunk.count() >= count, "{topic}: {reports:?}");
+        let shrunk =
+            sizes_after.iter().filter(|(name, size)| name.topic == topic && **size < sizes_before[name]);
+        assert!(shrunk.count() >= count, "{topic}: {sizes_before:?} became {sizes_after:?}");
     }
     say(&format!("redrive's cleaner took {gone} records"));
     FirstPass { cleaned, cleaned_to, log_ends }
@@ -375,7 +384,7 @@ fn redrive_compacts_again(log_dir: &Path, brokers_pass: BrokersPass) {
     }
 
     roll(&root, |topic| topic_of(&TopicPartition::new(topic, 0)).is_some() || topic.starts_with("__"));
-    let (root, _) = clean(root);
+    let root = clean(root);
     let last = find(&root);
     let last_to = clean_offsets(&root);
     root.close(epoch).expect("a close");

@@ -13,12 +13,12 @@ use redrive::coordinator::{
     TransactionVersion,
 };
 use redrive::internals::{
-    Answer, CoordinatorRecord, Election, PendingAnswer, Reply, Services, Shard, StateManagerSteps,
-    SteppedCoordinator, TransactionCoordinatorConfig,
+    Answer, CoordinatorRecord, Election, LogManager, PendingAnswer, Reply, Services, Shard,
+    StateManagerSteps, SteppedCoordinator, TransactionCoordinatorConfig,
 };
 use redrive::io::FileSystem;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
-use redrive::log_dir::{LedLog, LogManager, MarkerError};
+use redrive::log_dir::{LedLog, MarkerError};
 use redrive::testing::ManualClock;
 use redrive::transaction_log::{
     TransactionMetadata, TransactionState, ValueVersion, encode_key, partition_for,

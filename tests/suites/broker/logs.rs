@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::batch::{BatchFrame, ControlRecord, Decompressor, Limits, Record, TimestampType};
+use redrive::internals::{LogDirRecovery, LogManager, OpenOptions, open_like_kafka};
 use redrive::io::FileSystem;
 use redrive::log::config::CompressionType;
 use redrive::log::{CleanupPolicy, Log, LogConfig, ReadUpTo};
 use redrive::log_dir::files::CleanShutdown;
-use redrive::log_dir::{LogDirRecovery, LogManager, OpenOptions};
 use redrive::producer_state::{ProducerEntry, ProducerSnapshot};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::vectors::to_hex;
@@ -140,7 +140,7 @@ pub(crate) fn open_with(
         now_ms,
         progress: None,
     };
-    let (root, recovery) = LogManager::open(Arc::new(FileSystem), log_dir, &options).expect("a root");
+    let (root, recovery) = open_like_kafka(Arc::new(FileSystem), log_dir, &options).expect("a root");
     assert!(root.failed().is_empty(), "{:?}", root.failed());
     assert!(root.notices().is_empty(), "{:?}", root.notices());
     (root, recovery)

@@ -11,9 +11,9 @@ use crate::logs::{
     Ends, Partitions, assert_opened, broker_epoch, ends_when_loaded, now_ms, open, parse_served, strays,
 };
 use redrive::batch::{BatchFrame, EndTransactionMarker, TransactionMarker};
-use redrive::internals::MARKER_LEN;
+use redrive::internals::{LogManager, MARKER_LEN};
 use redrive::io::FileSystem;
-use redrive::log_dir::{EndedTransaction, LedLog, LogDir, LogManager, end_transactions};
+use redrive::log_dir::{EndedTransaction, LedLog, LogDir, end_transactions};
 use redrive::transaction_log::TransactionState;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::corpus::{self, Case};

@@ -5,13 +5,12 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport};
-use redrive::internals::CoordinatorRecord;
-use redrive::log::{Fetch, FetchLimits, Log, LogConfig, LogRecords, LogState, LogView};
+use redrive::internals::{CoordinatorRecord, LogState};
+use redrive::log::{Fetch, FetchLimits, Log, LogConfig, LogRecords, LogView};
 use redrive::producer_state::Isolation;
 use redrive::replay::Replay;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -307,7 +306,7 @@ fn the_check_before_a_replacement_is_throttled_too() {
 /// A replay opens segments by name, and a pass may remove one after the listing.
 #[test]
 fn a_replay_during_passes_is_complete_or_refused() {
-    let root = TestLogDir::new("/r");
+    let root = TestLogDir::new();
     let partition = TopicPartition::new(TRANSACTION_STATE_TOPIC, 0);
     let config = LogConfig { segment_bytes: 3000, file_delete_delay_ms: 0, ..notation::compacted() };
     let log = root.root.create(&partition, None, config, 0).expect("a log");
@@ -327,7 +326,7 @@ fn a_replay_during_passes_is_complete_or_refused() {
 
     // Returns whether the load was complete.
     let load = || {
-        let replay = Replay::open(Arc::new(root.memory.clone()), ["/r"]).expect("a log directory");
+        let replay = Replay::open(root.files.storage(), ["/r"]).expect("a log directory");
         let loaded = replay.run().expect("a load");
         let outcome = &loaded.partitions[0];
         if outcome.error().is_some() {

@@ -14,7 +14,8 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
-use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
+use redrive::internals::LogState;
+use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::types::Offset;
 use redrive_tests::corpus;
 use redrive_tests::harness::log::{self as harness, Fixture, memory, state};

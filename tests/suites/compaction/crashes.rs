@@ -6,8 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redrive::Error;
+use redrive::internals::{LogState, recover_partition};
 use redrive::io::Storage;
-use redrive::log::{Log, LogConfig, LogState};
+use redrive::log::{Log, LogConfig};
 use redrive::producer_state::Isolation;
 use redrive::testing::CrashStorage;
 use redrive::types::{Offset, TopicPartition};
@@ -29,7 +30,8 @@ fn config() -> LogConfig {
 
 fn open(storage: &CrashStorage, state: &LogState) -> Log {
     let partition = TopicPartition::new("t", 0);
-    let opened = Log::open(Arc::new(storage.clone()), Path::new("/log/t-0"), partition, config(), state);
+    let opened =
+        recover_partition(Arc::new(storage.clone()), Path::new("/log/t-0"), partition, config(), state);
     let log = opened.expect("a log that opens").0;
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     log

@@ -12,8 +12,9 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleaningRange, CleaningReport};
+use redrive::internals::LogState;
 use redrive::io::Storage;
-use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
+use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::producer_state::Isolation;
 use redrive::testing::CrashStorage;
 use redrive::types::Offset;

@@ -1,19 +1,18 @@
-//! A background cleaner that compacts the transaction log from a replayed index.
+//! Passes that compact the transaction log from a replayed index, and the choice of that method.
 
-use std::num::NonZero;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use redrive::batch::{BatchBuilder, NewRecord};
-use redrive::compaction::{Cleaner, CleanerConfig, LogCleaner, LogCleanerConfig};
-use redrive::internals::clean_fastest;
+use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
+use redrive::internals::{LogManager, clean_fastest};
 use redrive::log::{CleanupPolicy, Log, LogConfig};
-use redrive::log_dir::{LogManager, OpenOptions};
 use redrive::testing::CrashStorage;
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, encode_key};
 use redrive::{Isolation, Offset, TopicPartition};
 use redrive_tests::harness::faults::disk_with;
+use redrive_tests::harness::handle::recovered;
 use redrive_tests::harness::log::{NOW, bounds, cleanable_from, request, singles, with_map_for};
 
 const LOG_DIR: &str = "/logs";
@@ -21,16 +20,15 @@ const LOG_DIR: &str = "/logs";
 const EMPTY_STATE: Option<&[u8]> = Some(&[0; 37]);
 const TOMBSTONE: Option<&[u8]> = None;
 
-fn open(disk: &CrashStorage, topic: &str) -> (Arc<LogManager>, Arc<Log>) {
-    let config =
-        &|_: &TopicPartition| LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() };
-    let threads = NonZero::<usize>::MIN;
-    let options = OpenOptions { threads, config, may_reset: false, now_ms: NOW, progress: None };
-    let (manager, _) = LogManager::open(Arc::new(disk.clone()), Path::new(LOG_DIR), &options).unwrap();
+fn compacted() -> LogConfig {
+    LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() }
+}
 
-    let name = TopicPartition::new(topic, 0);
-    let log = manager.create(&name, None, config(&name), NOW).unwrap();
-    (Arc::new(manager), log)
+/// Dropping the directory leaves its files as a kill would.
+fn open(disk: &CrashStorage, topic: &str) -> (LogManager, Arc<Log>) {
+    let (manager, _) = recovered(&(Arc::new(disk.clone()) as _), Path::new(LOG_DIR), &compacted(), NOW);
+    let log = manager.create(&TopicPartition::new(topic, 0), None, compacted(), NOW).unwrap();
+    (manager, log)
 }
 
 fn append(log: &Log, id: &str, value: Option<&[u8]>) {
@@ -47,23 +45,12 @@ fn seal(log: &Log) {
     log.roll(NOW).unwrap();
 }
 
-/// Runs a cleaner until its first pass has ended, and returns the first dirty offset that the pass has left.
-fn compact(manager: &Arc<LogManager>, log: &Log, config: LogCleanerConfig) -> Offset {
-    let cleaner = LogCleaner::start_indexed(vec![Arc::clone(manager)], config, || NOW).unwrap();
-    first_pass(&cleaner, manager, log)
-}
-
-fn first_pass(cleaner: &LogCleaner, manager: &LogManager, log: &Log) -> Offset {
-    let deadline = Instant::now() + Duration::from_secs(120);
-    loop {
-        if let Some(first_dirty) = manager.cleaner_offset(log.topic_partition()) {
-            return first_dirty;
-        }
-        let failures = cleaner.metrics().uncleanable;
-        assert!(failures.is_empty(), "{failures:?}");
-        assert!(Instant::now() < deadline, "the cleaner has run no pass");
-        std::thread::sleep(Duration::from_millis(1));
-    }
+/// Runs a pass from the index, and returns the first dirty offset that it has left.
+fn compact(log: &Log) -> Offset {
+    let range =
+        CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: log.high_watermark() };
+    let mut cleaner = Cleaner::new(&CleanerConfig::default()).unwrap();
+    cleaner.clean_indexed(log, range, NOW, &|_| ControlFlow::Continue(())).unwrap().end_offset
 }
 
 #[test]
@@ -81,7 +68,7 @@ fn the_newest_replicated_record_of_each_id_survives_a_pass_and_a_power_loss() {
         append(&log, "once", EMPTY_STATE);
         log.roll(NOW).unwrap();
 
-        assert_eq!(compact(&manager, &log, LogCleanerConfig::default()), Offset(5));
+        assert_eq!(compact(&log), Offset(5));
         assert_eq!(bounds(&log), [(0, 0), (3, 3), (4, 4), (5, 5)], "{topic}");
 
         drop((manager, log));
@@ -93,16 +80,16 @@ fn the_newest_replicated_record_of_each_id_survives_a_pass_and_a_power_loss() {
 
 #[test]
 fn more_ids_than_the_key_map_holds_are_compacted_in_one_pass() {
-    let (manager, log) = open(&disk_with(LOG_DIR, 0), TRANSACTION_STATE_TOPIC);
+    let (_manager, log) = open(&disk_with(LOG_DIR, 0), TRANSACTION_STATE_TOPIC);
     for number in 0..200 {
         append(&log, &format!("id-{}", number % 100), EMPTY_STATE);
     }
     seal(&log);
-    let config = LogCleanerConfig { cleaner: with_map_for(10), ..LogCleanerConfig::default() };
 
-    // `start` chooses the index by itself.
-    let cleaner = LogCleaner::start(vec![Arc::clone(&manager)], config, || NOW).unwrap();
-    assert_eq!(first_pass(&cleaner, &manager, &log), Offset(200));
+    let mut cleaner = Cleaner::new(&with_map_for(10)).unwrap();
+    let report = clean_fastest(&mut cleaner, &log, cleanable_from(&log, 0), NOW).unwrap();
+
+    assert_eq!(report.end_offset, Offset(200));
     assert_eq!(bounds(&log), singles(100..200));
 }
 
@@ -146,14 +133,14 @@ fn a_live_log_with_more_offsets_than_the_key_map_holds_is_compacted_by_key() {
 
 #[test]
 fn a_newest_record_of_an_unknown_version_survives_although_a_replay_skips_it() {
-    let (manager, log) = open(&disk_with(LOG_DIR, 0), TRANSACTION_STATE_TOPIC);
+    let (_manager, log) = open(&disk_with(LOG_DIR, 0), TRANSACTION_STATE_TOPIC);
     let unknown_version = 99_i16.to_be_bytes();
     append(&log, "future", Some(&unknown_version));
     append(&log, "twice", EMPTY_STATE);
     append(&log, "twice", EMPTY_STATE);
     seal(&log);
 
-    assert_eq!(compact(&manager, &log, LogCleanerConfig::default()), Offset(3));
+    assert_eq!(compact(&log), Offset(3));
 
     assert_eq!(bounds(&log), [(0, 0), (2, 2)]);
     let mut records = log.records(Offset(0), Isolation::ReadCommitted);

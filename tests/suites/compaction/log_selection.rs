@@ -1,26 +1,22 @@
 //! Log selection, cleanable ranges and the cleaner checkpoint.
 
-use std::sync::atomic::Ordering;
 use std::thread;
 
-use redrive::Error;
-use redrive::compaction::{Cleaner, LogCleaner, LogCleanerConfig};
+use redrive::compaction::LogCleanerConfig;
 use redrive::internals::LogToClean;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::types::Offset;
+use redrive::{Error, Logs};
+use redrive_tests::harness::handle::{ManualLogs, options};
 use redrive_tests::harness::log::{
     NOW, bases, fill, follow, lead, lead_marker, log_name, memory, produced, range, timed, transactional,
 };
 use redrive_tests::logs::BatchSpec;
 
-use crate::harness::log_dir::{
-    CHECKPOINT, ManualCleaner, TestLogDir, append_segments, compacted, open, partition, settings,
-};
+use crate::harness::log_dir::{CHECKPOINT, LOG_DIR, TestLogDir, append_segments, compacted, raise_log_start};
 
 /// The position of a batch's length field.
 const LENGTH_AT: u64 = 8;
-/// A position in the first record of a batch, which the CRC covers.
-const RECORD_AT: u64 = 70;
 
 fn cleanable(log: &Log, checkpoint: Option<i64>, now_ms: i64) -> LogToClean {
     LogToClean::new(&log.view(), &log.config(), checkpoint.map(Offset), now_ms).expect("readable times")
@@ -34,29 +30,13 @@ fn end(found: &LogToClean) -> i64 {
     found.range.first_uncleanable_offset.0
 }
 
-/// Returns three logs with 20 clean records each, and 0, 5 and 10 dirty ones.
-fn increasingly_dirty() -> TestLogDir {
-    TestLogDir::with_logs(&[vec![20], vec![20, 5], vec![20, 10]], &[20, 20, 20])
-}
-
 #[test]
-fn the_dirtiest_log_that_is_not_paused_is_chosen() {
-    let log_dir = increasingly_dirty();
-    for (paused, chosen) in [(&[][..], Some(2)), (&[2], Some(1)), (&[1, 2], None)] {
-        let mut cleaner = ManualCleaner::new(&[&log_dir]);
-        paused.iter().for_each(|number| cleaner.service.pause(&partition(*number)));
-        assert_eq!(cleaner.clean_successfully(), chosen);
-    }
-}
-
-#[test]
-fn the_next_dirtiest_log_is_chosen_if_the_dirtiest_is_corrupt() {
-    let log_dir = increasingly_dirty();
-    log_dir.flip(2, 20, RECORD_AT);
-    let mut cleaner = ManualCleaner::new(&[&log_dir]);
-    assert!(matches!(cleaner.clean(), Some((2, Err(_)))));
-    assert_eq!(cleaner.clean_successfully(), Some(1));
-    assert_eq!(cleaner.clean_successfully(), None);
+fn only_the_dirty_logs_get_a_pass() {
+    let log_dir = TestLogDir::with_logs(&[&[20], &[20, 5], &[20, 10]]);
+    let (logs, files) = log_dir.with_cleaner(&compacted(), &[20, 20, 20]);
+    logs.run_after(0);
+    assert_eq!([0, 1, 2].map(|number| files.checkpoint(number)), [Some(20), Some(25), Some(30)]);
+    assert_eq!(files.passes(), 2);
 }
 
 fn log_of(segments: &[i64], config: &LogConfig) -> Log {
@@ -86,40 +66,34 @@ fn a_checkpoint_below_the_log_start_resets_to_the_log_start() {
 
 #[test]
 fn an_invalid_checkpoint_is_corrected_even_if_nothing_is_dirty() {
-    let log_dir = TestLogDir::with_logs(&[vec![20]], &[15]);
-    log_dir.raise_log_start(0, 20);
-    let mut cleaner = ManualCleaner::new(&[&log_dir]);
-    assert_eq!(cleaner.clean_successfully(), None);
-    assert_eq!(log_dir.checkpoint(0), Some(20));
-    assert_eq!(log_dir.checkpoint_text(), "0\n1\nt 0 20\n");
+    let (logs, files) = TestLogDir::with_logs(&[&[10, 10]]).with_cleaner(&compacted(), &[5]);
+    let log = logs.log("t", 0).expect("a log");
+    raise_log_start(&log, 10);
+    // The segment above the log start is not replicated, and so not cleanable.
+    log.update_high_watermark(Offset(10)).expect("an offset");
+    logs.run_after(0);
+    assert_eq!(files.passes(), 0);
+    assert_eq!(files.checkpoint_text(), "0\n1\nt 0 10\n");
 }
 
 #[test]
-fn an_invalid_checkpoint_is_corrected_even_if_another_log_is_chosen() {
-    let log_dir = TestLogDir::with_logs(&[vec![10, 10], vec![40]], &[5, 0]);
-    log_dir.raise_log_start(0, 10);
-    let mut cleaner = ManualCleaner::new(&[&log_dir]);
-    assert_eq!(cleaner.clean_successfully(), Some(1));
-    assert_eq!(log_dir.checkpoint(0), Some(10));
-}
-
-#[test]
-fn a_log_with_only_an_active_segment_is_not_chosen() {
-    let log_dir = TestLogDir::new("/r");
-    let log = log_dir.create(0, &compacted());
+fn a_log_with_only_an_active_segment_gets_no_pass() {
+    let (logs, files) = TestLogDir::new().with_cleaner(&compacted(), &[]);
+    let log = logs.log("t", 0).expect("a log");
     fill(&log, 5);
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    log_dir.raise_log_start(0, 2);
-    assert_eq!(ManualCleaner::new(&[&log_dir]).clean_successfully(), None);
+    raise_log_start(&log, 2);
+    logs.run_after(0);
+    assert_eq!(files.passes(), 0);
 }
 
 #[test]
-fn a_checkpoint_in_the_active_segment_is_kept_and_nothing_is_chosen() {
-    let log_dir = TestLogDir::with_logs(&[vec![10]], &[]);
-    fill(&log_dir.log(0), 5);
-    let log_dir = log_dir.reopened(&compacted(), &[12]);
-    assert_eq!(ManualCleaner::new(&[&log_dir]).clean_successfully(), None);
-    assert_eq!(log_dir.checkpoint(0), Some(12));
+fn a_checkpoint_in_the_active_segment_is_kept_and_causes_no_pass() {
+    let log_dir = TestLogDir::with_logs(&[&[10]]);
+    fill(&log_dir.create(0), 5);
+    let (logs, files) = log_dir.with_cleaner(&compacted(), &[12]);
+    logs.run_after(0);
+    assert_eq!((files.passes(), files.checkpoint(0)), (0, Some(12)));
 }
 
 #[test]
@@ -198,105 +172,34 @@ fn the_dirty_ratio_ignores_uncleanable_bytes_and_must_exceed_the_minimum() {
 }
 
 #[test]
-fn the_cleaner_deletes_segments_below_the_log_start_only_in_compacted_logs() {
-    let log_dir = TestLogDir::new("/r");
-    for (number, policy) in (0..).zip(["compact", "delete", "compact,delete"]) {
-        let cleanup_policy = CleanupPolicy::from_list(policy).expect("a policy");
-        let log = log_dir.create(number, &LogConfig { cleanup_policy, ..compacted() });
-        append_segments(&log, &[10, 10]);
-        log_dir.raise_log_start(number, 10);
-    }
-
-    let mut cleaner = ManualCleaner::new(&[&log_dir]);
-    while cleaner.clean_successfully().is_some() {}
-    let retained: Vec<_> = log_dir.root.logs().iter().map(|log| log.segments_count()).collect();
-    assert_eq!(retained, [2, 3, 2]);
-}
-
-#[test]
-fn a_log_that_becomes_compacted_while_paused_is_chosen_only_after_resuming() {
-    let log_dir = TestLogDir::new("/r");
-    let log = log_dir.create(0, &LogConfig { cleanup_policy: CleanupPolicy::DELETE, ..compacted() });
+fn a_log_that_becomes_compacted_gets_a_pass() {
+    let uncompacted = LogConfig { cleanup_policy: CleanupPolicy::DELETE, ..compacted() };
+    let (logs, files) = TestLogDir::new().with_cleaner(&uncompacted, &[]);
+    let log = logs.log("t", 0).expect("a log");
     append_segments(&log, &[10]);
-    let mut cleaner = ManualCleaner::new(&[&log_dir]);
-    assert_eq!(cleaner.clean_successfully(), None);
+    logs.run_after(0);
+    assert_eq!(files.checkpoint(0), None);
 
-    cleaner.service.pause(&partition(0));
     log.set_config(compacted()).expect("in range");
-    assert_eq!(cleaner.clean_successfully(), None);
-
-    assert!(cleaner.service.resume(&partition(0)));
-    assert_eq!(cleaner.clean_successfully(), Some(0));
-}
-
-#[test]
-fn each_pause_needs_its_own_resume() {
-    let log_dir = TestLogDir::with_logs(&[vec![10]], &[]);
-    let mut cleaner = ManualCleaner::new(&[&log_dir]);
-    let partition = partition(0);
-
-    for pauses in [1, 2] {
-        cleaner.service.pause(&partition);
-        assert_eq!(cleaner.service.pauses(&partition), pauses);
-        assert_eq!(cleaner.clean_successfully(), None);
-    }
-
-    for (pauses, cleaned) in [(1, None), (0, Some(0))] {
-        assert!(cleaner.service.resume(&partition));
-        assert_eq!(cleaner.service.pauses(&partition), pauses);
-        assert_eq!(cleaner.clean_successfully(), cleaned);
-    }
-}
-
-#[test]
-fn resuming_without_a_pause_fails_and_does_not_cancel_the_next_pause() {
-    let log_dir = TestLogDir::with_logs(&[vec![10]], &[]);
-    let mut cleaner = ManualCleaner::new(&[&log_dir]);
-    assert!(!cleaner.service.resume(&partition(0)));
-    cleaner.service.pause(&partition(0));
-    assert_eq!(cleaner.clean_successfully(), None);
-}
-
-#[test]
-fn pausing_cancels_a_running_pass_without_marking_the_log_uncleanable() {
-    let log_dir = TestLogDir::with_logs(&[vec![10]], &[]);
-    let config =
-        LogCleanerConfig { threads: 0, io_max_bytes_per_second: 0.001, ..LogCleanerConfig::default() };
-    let service = LogCleaner::start(vec![log_dir.root.clone()], config, || NOW).expect("a service");
-
-    thread::scope(|scope| {
-        let pass =
-            scope.spawn(|| service.clean_next(&mut Cleaner::new(&settings(1 << 20)).expect("a cleaner")));
-        while service.metrics().in_progress.is_empty() {
-            thread::yield_now();
-        }
-        service.pause(&partition(0));
-        assert!(!service.metrics().in_progress.contains(&partition(0)));
-        let result = pass.join().expect("no panic");
-        assert!(matches!(result, Some((_, Err(Error::Cancelled)))), "{result:?}");
-    });
-
-    assert_eq!(service.pauses(&partition(0)), 1);
-    assert_eq!(log_dir.checkpoint(0), None);
-    assert!(service.metrics().uncleanable.is_empty());
+    logs.run_after(0);
+    assert_eq!(files.checkpoint(0), Some(10));
 }
 
 #[test]
 fn a_truncation_below_the_checkpoint_lowers_it() {
-    let log_dir = TestLogDir::new("/r");
-    let log = log_dir.create(0, &compacted());
+    let log_dir = TestLogDir::new();
+    let log = log_dir.create(0);
     for records in [1, 999, 100] {
         let at = log.log_end_offset().0;
         follow(&log, &[range(at, at + records - 1)]);
         log.roll(NOW).expect("rolled");
     }
     drop(log);
-    let log_dir = log_dir.reopened(&compacted(), &[999]);
+    let (logs, files) = log_dir.with_cleaner(&compacted(), &[999]);
 
     for (offset, checkpoint) in [(1000, 999), (1, 1)] {
-        assert!(log_dir.log(0).truncate_to(Offset(offset), NOW).expect("truncated"));
-        assert_eq!(log_dir.checkpoint(0), Some(checkpoint));
-        assert_eq!(log_dir.checkpoint_text(), format!("0\n1\nt 0 {checkpoint}\n"));
+        assert!(logs.all()[0].truncate_to(Offset(offset), NOW).expect("truncated"));
+        assert_eq!(files.checkpoint_text(), format!("0\n1\nt 0 {checkpoint}\n"));
     }
 }
 
@@ -304,62 +207,47 @@ fn a_truncation_below_the_checkpoint_lowers_it() {
 fn a_truncation_cancels_a_running_pass_and_lowers_the_checkpoint() {
     // Duration of a compaction pass; increased if the pass finishes too early.
     for seconds in [0.1, 1.0, 10.0, 100.0] {
-        let log_dir = TestLogDir::with_logs(&[vec![10, 10]], &[15]);
-        let log = log_dir.log(0);
-        let config = LogCleanerConfig {
-            threads: 0,
-            io_max_bytes_per_second: log.size() as f64 / seconds,
-            ..LogCleanerConfig::default()
-        };
-        let service = LogCleaner::start(vec![log_dir.root.clone()], config, || NOW).expect("a service");
-        let clean = || service.clean_next(&mut Cleaner::new(&settings(1 << 20)).expect("a cleaner"));
+        let log_dir = TestLogDir::with_logs(&[&[10, 10]]);
+        let io_max_bytes_per_second = log_dir.create(0).size() as f64 / seconds;
+        let cleaner = LogCleanerConfig { threads: 0, io_max_bytes_per_second, ..LogCleanerConfig::default() };
+        let files = log_dir.closed(&[15]);
+        let logs = ManualLogs::open(LOG_DIR, options(files.storage(), compacted()).cleaner(cleaner));
+        let logs = logs.expect("a log directory");
+        let log = logs.log("t", 0).expect("a log");
 
         let result = thread::scope(|scope| {
-            let pass = scope.spawn(clean);
-            while service.metrics().in_progress.is_empty() && !pass.is_finished() {
+            let pass = scope.spawn(|| logs.compact(&log));
+            while files.passes() == 0 && !pass.is_finished() {
                 thread::yield_now();
             }
             assert!(log.truncate_to(Offset(5), NOW).expect("truncated"));
             pass.join().expect("no panic")
         });
-
-        assert_eq!(log_dir.checkpoint(0), Some(0));
-        assert!(service.metrics().uncleanable.is_empty());
+        assert_eq!(files.checkpoint(0), Some(0));
+        logs.check().expect("a cancellation is no failure");
 
         append_segments(&log, &[10]);
-        let again = clean().expect("dirty").1.expect("cleaned");
-        assert_eq!(again.end_offset.0, 15);
-        assert_eq!(log_dir.checkpoint(0), Some(15));
+        assert_eq!(logs.compact(&log).expect("a pass"), Offset(15));
+        assert_eq!(files.checkpoint(0), Some(15));
 
         match result {
-            Some((_, Err(Error::Cancelled))) => return,
-            Some((_, Ok(_))) => {}
-            other => panic!("{other:?}"),
+            Err(Error::Cancelled) => return,
+            other => _ = other.expect("a pass"),
         }
     }
     panic!("every pass finished before the truncation");
 }
 
 #[test]
-fn a_corrupt_checkpoint_fails_its_log_directory_and_a_copy_elsewhere_starts_from_zero() {
-    let failed = TestLogDir::with_logs(&[vec![10, 10]], &[10]);
-    let TestLogDir { memory, path, root } = failed;
-    drop(root);
+fn a_malformed_checkpoint_fails_the_open() {
+    let files = TestLogDir::with_logs(&[&[10, 10]]).closed(&[10]);
+    files.0.write(format!("{LOG_DIR}/{CHECKPOINT}"), "0\n2\nt 0 10\n");
 
-    memory.write(format!("{path}/{CHECKPOINT}"), "0\n2\nt 0 10\n");
-    let refused = open(&memory, &path, &compacted());
+    let refused = Logs::open(LOG_DIR, options(files.storage(), compacted()));
     assert!(
         matches!(&refused, Err(Error::Checkpoint { path, .. }) if path.ends_with(CHECKPOINT)),
         "{refused:?}"
     );
-
-    // The partition is replicated to another log directory.
-    let other = TestLogDir::new("/other");
-    let log = other.create(0, &compacted());
-    append_segments(&log, &[10, 10]);
-    assert_eq!(first_dirty(&cleanable(&log, other.checkpoint(0), NOW)), 0);
-    let report = ManualCleaner::new(&[&other]).clean().expect("dirty").1.expect("cleaned");
-    assert_eq!(report.end_offset, Offset(20));
 }
 
 #[test]
@@ -386,29 +274,25 @@ fn a_checkpoint_that_is_not_a_base_offset_causes_no_repeated_passes() {
     for min_cleanable_dirty_ratio in [0.0, 0.5] {
         let config = LogConfig { min_cleanable_dirty_ratio, ..compacted() };
         // Offsets 0 to 9, then the active segment from 20.
-        let log_dir = TestLogDir::new("/r");
+        let log_dir = TestLogDir::new();
         for (number, base) in [(0, 0), (0, 20), (1, 0), (1, 20)] {
             let bytes: Vec<u8> = (base..base + 10).flat_map(|at| range(at, at).encode()).collect();
-            log_dir.memory.write(format!("/r/t-{number}/{}", log_name(base)), bytes);
+            log_dir.files.0.write(format!("{LOG_DIR}/t-{number}/{}", log_name(base)), bytes);
         }
-        let log_dir = log_dir.reopened(&config, &[12, 25]);
-        for log in log_dir.root.logs() {
+        let (logs, files) = log_dir.with_cleaner(&config, &[12, 25]);
+        for log in logs.all() {
             assert_eq!(bases(&log), [0, 20]);
             log.update_high_watermark(log.log_end_offset()).expect("an offset");
         }
 
-        let mut cleaner = ManualCleaner::new(&[&log_dir]);
         // Partition 0 has its checkpoint in the gap, and may get one pass. That of partition 1 is in its active segment.
-        let cleaned: Vec<_> = (0..101).filter_map(|_| cleaner.clean_successfully()).collect();
-        assert!(cleaned.len() <= 1, "{cleaned:?}");
-        assert!(!cleaned.contains(&1), "{cleaned:?}");
-        if !cleaned.is_empty() {
-            assert_eq!(log_dir.checkpoint(0), Some(20));
-        }
-        assert_eq!(log_dir.checkpoint(1), Some(25));
+        (0..10).for_each(|_| logs.run_after(0));
+        assert!(matches!((files.passes(), files.checkpoint(0)), (0, Some(12)) | (1, Some(20))));
+        assert_eq!(files.checkpoint(1), Some(25));
 
-        log_dir.log(1).roll(NOW).expect("rolled");
-        let found = cleanable(&log_dir.log(1), log_dir.checkpoint(1), NOW);
+        let log = logs.log("t", 1).expect("a log");
+        log.roll(NOW).expect("rolled");
+        let found = cleanable(&log, files.checkpoint(1), NOW);
         assert_eq!(first_dirty(&found), 25);
         assert_eq!(end(&found), 30);
         assert!(found.cleanable_bytes > 0);
@@ -441,95 +325,68 @@ fn the_cleanable_range_has_only_whole_segments_below_the_last_stable_offset() {
 #[test]
 fn a_checkpoint_outside_the_log_compacts_from_the_log_start() {
     // One checkpoint is above the log end, the other below the log start.
-    let log_dir = TestLogDir::with_logs(&[vec![20, 20], vec![10, 10, 20]], &[100, 5]);
-    log_dir.raise_log_start(1, 20);
-    assert_eq!(log_dir.checkpoint(0), None, "corrected at startup");
-    assert_eq!(log_dir.checkpoint_text(), "0\n1\nt 1 5\n", "corrected at startup");
+    let log_dir = TestLogDir::with_logs(&[&[20, 20], &[10, 10, 20]]);
+    let (logs, files) = log_dir.with_cleaner(&compacted(), &[100, 5]);
+    raise_log_start(&logs.all()[1], 20);
+    assert_eq!(files.checkpoint_text(), "0\n1\nt 1 5\n", "corrected at startup");
 
-    let mut cleaner = ManualCleaner::new(&[&log_dir]);
-    let mut cleaned = [cleaner.clean_successfully(), cleaner.clean_successfully()];
-    cleaned.sort();
-    assert_eq!(cleaned, [Some(0), Some(1)]);
-    assert_eq!(cleaner.clean_successfully(), None);
-    assert_eq!(log_dir.checkpoint_text(), "0\n2\nt 0 40\nt 1 40\n");
-
-    // Segments entirely below the log start are deleted.
-    assert_eq!(log_dir.log(1).segment_base_offsets()[0], Offset(20));
+    logs.run_after(0);
+    assert_eq!(files.passes(), 2);
+    assert_eq!(files.checkpoint_text(), "0\n2\nt 0 40\nt 1 40\n");
+    assert_eq!(logs.all()[1].log_start_offset(), Offset(20));
 }
 
 #[test]
-fn a_log_that_starts_inside_its_active_segment_only_gets_its_checkpoint_corrected() {
-    let log_dir = TestLogDir::with_logs(&[vec![20]], &[5]);
-    fill(&log_dir.log(0), 10);
-    log_dir.log(0).update_high_watermark(Offset(30)).expect("an offset");
-    log_dir.raise_log_start(0, 25);
-    let found = cleanable(&log_dir.log(0), Some(5), NOW);
+fn a_log_that_starts_inside_its_active_segment_has_nothing_to_clean() {
+    let log = log_of(&[20], &compacted());
+    fill(&log, 10);
+    log.update_high_watermark(Offset(30)).expect("an offset");
+    raise_log_start(&log, 25);
+    let found = cleanable(&log, Some(5), NOW);
     assert_eq!(first_dirty(&found), 25);
     assert_eq!(end(&found), 25);
     assert_eq!(found.cleanable_bytes, 0);
-    assert_eq!(ManualCleaner::new(&[&log_dir]).clean_successfully(), None);
-    assert_eq!(log_dir.checkpoint(0), Some(25));
 }
 
 #[test]
 fn corrupt_logs_are_retried_with_backoff_and_do_not_block_the_others() {
-    let log_dir = TestLogDir::with_logs(&vec![vec![10]; 5], &[]);
-    let mut cleaner = ManualCleaner::new(&[&log_dir]);
-    let size = log_dir.memory.content("/r/t-0/00000000000000000000.log").expect("a segment").len() as u64;
+    const MINUTE_MS: i64 = 60_000;
+    let (logs, files) = TestLogDir::with_logs(&[&[10][..]; 5]).with_cleaner(&compacted(), &[]);
+    let size = logs.all()[0].size();
+    let checkpoints = || [0, 1, 2, 3, 4].map(|number| files.checkpoint(number));
 
     // A wrong checksum, an impossible batch size, and a first batch so corrupt that the range cannot be computed.
-    log_dir.log(2).set_config(LogConfig { max_compaction_lag_ms: 1, ..compacted() }).expect("in range");
+    logs.all()[2].set_config(LogConfig { max_compaction_lag_ms: 1, ..compacted() }).expect("in range");
     let sixth_batch = size / 10 * 5;
     let damage = [(0, size - 1), (1, sixth_batch + LENGTH_AT), (2, LENGTH_AT)];
-    damage.iter().for_each(|(number, position)| log_dir.flip(*number, 0, *position));
+    damage.iter().for_each(|(number, position)| files.flip(*number, 0, *position));
 
-    let mut good = Vec::new();
-    let mut bad = Vec::new();
-    while let Some((number, result)) = cleaner.clean() {
-        if result.is_ok() { good.push(number) } else { bad.push(number) }
-    }
-    assert_eq!(good, [3, 4]);
-    // Partition 2 fails during the selection, so it gets no pass.
-    assert_eq!(bad, [0, 1]);
+    logs.run_after(0);
+    assert_eq!(checkpoints(), [None, None, None, Some(10), Some(10)]);
+    let failure = logs.check().expect_err("a failed job");
+    assert!(matches!(failure, Error::Background { task: "compaction", .. }), "{failure}");
 
-    let metrics = cleaner.service.metrics();
-    let reasons: Vec<_> =
-        metrics.uncleanable.iter().map(|(p, failure)| (p.partition, failure.failures)).collect();
-    assert_eq!(reasons, [(0, 1), (1, 1), (2, 1)], "{metrics:?}");
-    assert!(metrics.uncleanable.values().all(|failure| !failure.reason.is_empty()));
-    assert_eq!(metrics.uncleanable_bytes, 3 * size);
+    // The delay between retries doubles, so they are due after 1, 3 and 7 minutes. The first two fail too.
+    logs.run_after(MINUTE_MS);
+    logs.run_after(2 * MINUTE_MS);
+    damage.iter().for_each(|(number, position)| files.flip(*number, 0, *position));
+    logs.run_after(4 * MINUTE_MS - 1);
+    assert_eq!(checkpoints(), [None, None, None, Some(10), Some(10)]);
 
-    // The delay between retries doubles, so they are due after 1, 3 and 7 minutes.
-    (0..100).for_each(|_| assert!(cleaner.clean().is_none()));
-    for (minutes, tried) in [(1, true), (2, false), (3, true), (6, false)] {
-        cleaner.clock.store(NOW + minutes * 60_000, Ordering::Relaxed);
-        assert_eq!(cleaner.clean().is_some(), tried, "after {minutes} minutes");
-        while cleaner.clean().is_some() {}
-    }
-
-    // Repair the logs, then request a retry.
-    damage.iter().for_each(|(number, position)| log_dir.flip(*number, 0, *position));
-    assert_eq!(cleaner.clean_successfully(), None);
-    for number in 0..3 {
-        assert!(cleaner.service.retry(&partition(number)));
-        assert!(!cleaner.service.retry(&partition(number)));
-        assert_eq!(cleaner.clean_successfully(), Some(number));
-        assert_eq!(cleaner.clean_successfully(), None);
-    }
-    assert!(cleaner.service.metrics().uncleanable.is_empty());
+    logs.run_after(1);
+    assert_eq!(checkpoints(), [Some(10); 5]);
+    logs.check().expect("all logs are compacted");
 }
 
 #[test]
-fn deleting_the_corrupt_segment_clears_the_uncleanable_mark() {
-    let log_dir = TestLogDir::with_logs(&[vec![10]], &[]);
-    let mut cleaner = ManualCleaner::new(&[&log_dir]);
-    log_dir.flip(0, 0, LENGTH_AT);
-    assert!(cleaner.clean().expect("a dirty log").1.is_err());
-    assert_eq!(cleaner.service.metrics().uncleanable.len(), 1);
+fn deleting_the_corrupt_segment_clears_the_failure() {
+    let (logs, files) = TestLogDir::with_logs(&[&[10]]).with_cleaner(&compacted(), &[]);
+    files.flip(0, 0, LENGTH_AT);
+    logs.run_after(0);
+    logs.check().expect_err("a failed job");
 
-    log_dir.raise_log_start(0, 10);
-    cleaner.clock.store(NOW + 60_000, Ordering::Relaxed);
-    (0..2).for_each(|_| drop(cleaner.clean()));
-    assert_eq!(log_dir.log(0).segments_count(), 1);
-    assert!(cleaner.service.metrics().uncleanable.is_empty());
+    raise_log_start(&logs.all()[0], 10);
+    logs.run_after(60_000);
+    assert_eq!(logs.all()[0].segments_count(), 1);
+    logs.check().expect("no corrupt segment is left");
 }

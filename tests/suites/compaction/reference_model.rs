@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redrive::internals::vary_thresholds;
-use redrive::log::{Log, LogState};
+use redrive::internals::{LogState, vary_thresholds};
+use redrive::log::Log;
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{Fixture, NOW, epochs, memory, state, with_map_for};

@@ -10,10 +10,11 @@
 
 use std::sync::Arc;
 
-use redrive::log::{Log, LogConfig, LogState};
-use redrive::log_dir::{LogManager, OpenOptions};
+use redrive::internals::{LogManager, LogState, OpenOptions, open_like_kafka};
+use redrive::log::{Log, LogConfig};
 use redrive::producer_state::ProducerSnapshot;
 use redrive::types::Offset;
+use redrive_tests::harness::handle::recovered;
 use redrive_tests::harness::log::{Fixture, NOW, lead, log_name, memory, produced, producers, state};
 
 use crate::harness::log_dir::partition;
@@ -60,12 +61,12 @@ fn open(dir: &Fixture, recovery: Recovery) -> (LogManager, Arc<Log>) {
     let threads = 1.try_into().expect("one");
     let options =
         OpenOptions { threads, config: &|_| config(), may_reset: false, now_ms: NOW, progress: None };
-    let open = match recovery {
-        Recovery::Ordinary => LogManager::open_checked,
-        Recovery::Resumed => LogManager::open_resuming,
+    let (manager, _) = match recovery {
+        Recovery::Ordinary => {
+            open_like_kafka(Arc::clone(&dir.storage), dir.log_dir(), &options).expect("opened")
+        }
+        Recovery::Resumed => recovered(&dir.storage, dir.log_dir(), &config(), NOW),
     };
-    let root = dir.directory.parent().expect("a log directory");
-    let (manager, _) = open(Arc::clone(&dir.storage), root, &options, &|_| Ok(())).expect("opened");
     let log = manager.create(&partition(0), None, config(), NOW).expect("a log");
     (manager, log)
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use redrive::compaction::Cleaner;
 use redrive::durability::Durability;
+use redrive::internals::recover_partition;
 use redrive::io::Storage;
 use redrive::log::{Log, LogConfig};
 use redrive::testing::{CrashFault, CrashStorage, Operation};
@@ -112,7 +113,7 @@ fn a_synced_append_completes_while_a_swap_syncs_the_directory() {
     let log = Arc::new(Fixture::on(storage, DIRECTORY).open(&compacted()));
     NotationWriter::default().append(&log, LOG);
     log.flush(log.log_end_offset()).expect("flushed");
-    log.set_durability(Durability::EachAppend, None).expect("a mode");
+    log.set_durability(Durability::EachAppend).expect("a mode");
 
     compacting.set(Arc::downgrade(&log)).expect("the first log");
     assert_eq!(pass(&log).expect("a pass"), 1);
@@ -157,7 +158,7 @@ fn an_io_error_in_a_swap_of_the_transaction_log_loses_no_id() {
     let open = |storage: &CrashStorage| {
         let partition = TopicPartition::new("__transaction_state", 0);
         let directory = Path::new("/log").join(partition.to_string());
-        let opened = Log::open(
+        let opened = recover_partition(
             Arc::new(storage.clone()),
             &directory,
             partition,

@@ -12,11 +12,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use redrive::coordinator::{ProducerIdFile, TransactionFilter, TransactionVersion};
 use redrive::internals::{
-    Election, PendingAnswer, Services, StateManagerSteps, SteppedCoordinator, TransactionCoordinatorConfig,
+    Election, LogManager, OpenOptions, PendingAnswer, Services, StateManagerSteps, SteppedCoordinator,
+    TransactionCoordinatorConfig, open_like_kafka,
 };
 use redrive::io::FileSystem;
 use redrive::log::{Log, LogConfig};
-use redrive::log_dir::{LedLog, LogManager, MarkerError, OpenOptions};
+use redrive::log_dir::{LedLog, MarkerError};
 use redrive::producer_state::Isolation;
 use redrive::testing::ManualClock;
 use redrive::types::{Offset, ProducerId, TopicPartition};
@@ -60,7 +61,7 @@ impl Cluster {
         };
 
         let copies = case.copy_to(directory.path()).expect("copies");
-        let open = |path| LogManager::open(Arc::new(FileSystem), path, &options).expect("a log directory").0;
+        let open = |path| open_like_kafka(Arc::new(FileSystem), path, &options).expect("a log directory").0;
         let roots: Vec<_> = copies.iter().map(|path| open(path)).collect();
         assert!(roots.iter().all(|root| root.failed().is_empty()));
 

@@ -14,9 +14,9 @@ use redrive::coordinator::{
     CoordinatorConfig, CoordinatorError, InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch,
     ProducerIds, TransactionStateMachine,
 };
-use redrive::internals::{Leadership, Reply, Shard, Truncated};
+use redrive::internals::{Leadership, LogState, Reply, Shard, Truncated, recover_partition};
 use redrive::io::Storage;
-use redrive::log::{Log, LogConfig, LogState};
+use redrive::log::{Log, LogConfig};
 use redrive::replay::{Replay, ReplayedPartition};
 use redrive::testing::MemoryStorage;
 use redrive::transaction_log::{TransactionMetadata, TransactionState, Value, ValueVersion};
@@ -69,7 +69,7 @@ fn open_log(storage: &Arc<dyn Storage>, config: LogConfig) -> Arc<Log> {
     let directory = Path::new("/logs/__transaction_state-0");
     let partition = TopicPartition::new("__transaction_state", 0);
     let state = LogState { now_ms: NOW, ..LogState::default() };
-    Arc::new(Log::open(Arc::clone(storage), directory, partition, config, &state).expect("a log").0)
+    Arc::new(recover_partition(Arc::clone(storage), directory, partition, config, &state).expect("a log").0)
 }
 
 impl ShardFixture {

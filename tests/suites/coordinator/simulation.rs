@@ -21,10 +21,11 @@ use redrive::coordinator::{
 };
 use redrive::error::error_code;
 use redrive::internals::{
-    Answer, Election, PendingAnswer, Services, SteppedCoordinator, TransactionCoordinatorConfig,
+    Answer, Election, LogState, PendingAnswer, Services, SteppedCoordinator, TransactionCoordinatorConfig,
+    recover_partition,
 };
 use redrive::io::Storage;
-use redrive::log::{LeaderRequest, Log, LogConfig, LogState};
+use redrive::log::{LeaderRequest, Log, LogConfig};
 use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
 use redrive::producer_state::Isolation;
 use redrive::testing::{ManualClock, MemoryStorage};
@@ -194,7 +195,9 @@ fn open(storage: &MemoryStorage, partition: TopicPartition) -> Arc<Log> {
     let path = Path::new("/logs").join(partition.to_string());
     let storage: Arc<dyn Storage> = Arc::new(storage.clone());
     Arc::new(
-        Log::open(storage, &path, partition, LogConfig::default(), &LogState::default()).expect("a log").0,
+        recover_partition(storage, &path, partition, LogConfig::default(), &LogState::default())
+            .expect("a log")
+            .0,
     )
 }
 

@@ -1,11 +1,9 @@
 //! Group commit: many appends share one sync.
 
-use std::num::NonZero;
-use std::sync::Arc;
 use std::time::Duration;
 
 use redrive::Error;
-use redrive::durability::{Durability, GroupCommit, Syncer};
+use redrive::durability::{Durability, GroupCommit};
 use redrive::log::LogConfig;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{bounds, memory, range};
@@ -16,11 +14,9 @@ use crate::support::{BY_COUNT, append, config, syncs, ticket_state};
 #[test]
 fn a_group_is_synced_at_its_append_byte_or_time_limit() {
     let (dir, storage) = memory();
-    let log = dir.open(&config());
 
     // The append limit.
-    let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
-    log.set_durability(Durability::Group(BY_COUNT), Some(syncer)).expect("set");
+    let (_logs, log) = dir.open_in_logs(&config(), Durability::Group(BY_COUNT));
     let before = syncs(&storage, ".log");
     let first = [append(&log), append(&log)];
     assert_eq!(first.each_ref().map(ticket_state), [Waiting, Waiting], "no limit is reached yet");
@@ -33,8 +29,7 @@ fn a_group_is_synced_at_its_append_byte_or_time_limit() {
     // The byte limit.
     let bytes = range(0, 0).encode().len() as u64;
     let by_bytes = GroupCommit { appends: 100, bytes: 2 * bytes, ..BY_COUNT };
-    let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
-    log.set_durability(Durability::Group(by_bytes), Some(syncer)).expect("set");
+    log.set_durability(Durability::Group(by_bytes)).expect("set");
     let first = append(&log);
     assert_eq!(ticket_state(&first), Waiting);
     append(&log).ticket.wait().expect("durable");
@@ -42,26 +37,24 @@ fn a_group_is_synced_at_its_append_byte_or_time_limit() {
 
     // The time limit.
     let by_time = GroupCommit { appends: 100, interval: Duration::from_millis(1), ..BY_COUNT };
-    let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
-    log.set_durability(Durability::Group(by_time), Some(syncer)).expect("set");
+    log.set_durability(Durability::Group(by_time)).expect("set");
     append(&log).ticket.wait().expect("durable after the interval");
 }
 
 #[test]
-fn group_commit_without_a_syncer_is_refused() {
-    let (dir, _) = memory();
-    let log = dir.open(&config());
-    let refused = log.set_durability(Durability::Group(GroupCommit::default()), None);
+fn group_commit_is_refused_once_the_handle_is_closed() {
+    let (logs, log) = memory().0.open_in_logs(&config(), Durability::PageCache);
+    logs.close().expect("closed");
+    let refused = log.set_durability(Durability::Group(GroupCommit::default()));
     assert!(matches!(refused, Err(Error::Config { .. })), "{refused:?}");
     assert_eq!(log.durability(), Durability::PageCache);
 }
 
 #[test]
-fn the_appends_that_wait_for_the_syncer_share_one_sync() {
+fn the_appends_that_wait_together_share_one_sync() {
     let (dir, storage) = memory();
-    let log = dir.open(&LogConfig { segment_bytes: 1 << 20, ..config() });
-    let syncer = Syncer::without_threads();
-    log.set_durability(Durability::Group(GroupCommit::default()), Some(Arc::clone(&syncer))).expect("set");
+    let config = LogConfig { segment_bytes: 1 << 20, ..config() };
+    let (logs, log) = dir.open_manually(&config, Durability::Group(GroupCommit::default()));
     let before = syncs(&storage, ".log");
 
     std::thread::scope(|scope| {
@@ -71,7 +64,7 @@ fn the_appends_that_wait_for_the_syncer_share_one_sync() {
     });
     assert_eq!(log.durable_offset(), Offset(0));
 
-    syncer.sync_waiting();
+    logs.run_after(0);
     assert_eq!(log.durable_offset(), Offset(1000));
     assert_eq!(syncs(&storage, ".log") - before, 1);
 }
@@ -79,9 +72,8 @@ fn the_appends_that_wait_for_the_syncer_share_one_sync() {
 #[test]
 fn concurrent_appends_are_durable_when_their_tickets_complete() {
     let (dir, _) = memory();
-    let log = dir.open(&LogConfig { segment_bytes: 1 << 20, ..config() });
-    let syncer = Syncer::start(NonZero::new(2).expect("two")).expect("threads");
-    log.set_durability(Durability::Group(GroupCommit::default()), Some(syncer)).expect("set");
+    let config = LogConfig { segment_bytes: 1 << 20, ..config() };
+    let (_logs, log) = dir.open_in_logs(&config, Durability::Group(GroupCommit::default()));
 
     std::thread::scope(|scope| {
         for _ in 0..4 {
@@ -102,19 +94,12 @@ fn concurrent_appends_are_durable_when_their_tickets_complete() {
 }
 
 #[test]
-fn changing_the_syncer_or_the_limits_completes_waiting_tickets() {
-    let (dir, _) = memory();
-    let log = dir.open(&config());
-    let idle = Syncer::without_threads();
-    log.set_durability(Durability::Group(GroupCommit::default()), Some(idle)).expect("set");
-    drop(append(&log));
-
-    let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
-    log.set_durability(Durability::Group(BY_COUNT), Some(Arc::clone(&syncer))).expect("set");
+fn changing_the_limits_completes_waiting_tickets() {
+    let (_logs, log) = memory().0.open_in_logs(&config(), Durability::Group(BY_COUNT));
     let first = append(&log).ticket;
 
     let soon = GroupCommit { interval: Duration::from_millis(1), ..BY_COUNT };
-    log.set_durability(Durability::Group(soon), Some(syncer)).expect("set");
+    log.set_durability(Durability::Group(soon)).expect("set");
     append(&log).ticket.wait().expect("durable");
     first.wait().expect("durable");
 }

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use redrive::Error;
-use redrive::durability::{Durability, NotDurable, Syncer, WhyNotDurable};
-use redrive::internals::Sabotage;
-use redrive::log::{AppendError, Log};
+use redrive::durability::{Durability, NotDurable, WhyNotDurable};
+use redrive::internals::{Sabotage, recover_partition};
+use redrive::log::AppendError;
 use redrive::testing::CrashFault;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::log::{NOW, bounds, lead, lead_at, memory, producers, range, request, state};
@@ -24,9 +24,7 @@ use crate::support::{
 fn a_failed_sync_fails_pending_tickets_and_poisons_the_log() {
     for mode in MODES {
         let (dir, storage) = memory();
-        let log = dir.open(&config());
-        let syncer = Syncer::without_threads();
-        log.set_durability(mode, Some(Arc::clone(&syncer))).expect("set");
+        let (_logs, log) = dir.open_manually(&config(), mode);
         append(&log);
         log.sync().expect("synced");
 
@@ -68,7 +66,7 @@ fn reopening_after_a_failed_sync_rewrites_the_cached_data() {
     let write = || {
         let storage = crash_storage();
         let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
-        log.set_durability(Durability::OnFlush, None).expect("set");
+        log.set_durability(Durability::OnFlush).expect("set");
         append(&log);
         log.sync().expect("synced");
         append(&log);
@@ -99,7 +97,7 @@ fn without_the_failure_marker_a_record_can_be_lost_after_a_failed_sync() {
             let storage = seeded_crash_storage(seed);
             storage.sabotage(Sabotage::Forget("redrive-sync-failed"));
             let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
-            log.set_durability(Durability::OnFlush, None).expect("set");
+            log.set_durability(Durability::OnFlush).expect("set");
             append(&log);
             storage.set_fault(storage.operations(), CrashFault::Io);
             log.sync().expect_err("the sync fails");
@@ -107,7 +105,7 @@ fn without_the_failure_marker_a_record_can_be_lost_after_a_failed_sync() {
             storage.kill();
 
             let (log, recovery) = open(&storage, &state(UNCLEAN_SHUTDOWN));
-            log.set_durability(Durability::OnFlush, None).expect("set");
+            log.set_durability(Durability::OnFlush).expect("set");
             assert!(!recovery.sync_had_failed);
             assert_eq!(log.durable_offset(), Offset(1));
             drop(log);
@@ -158,7 +156,7 @@ fn a_full_disk_leaves_the_log_readable_and_the_append_absent() {
         for seed in 0..32 {
             let storage = seeded_crash_storage(seed);
             let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
-            log.set_durability(mode, None).expect("set");
+            log.set_durability(mode).expect("set");
             append(&log);
             log.sync().expect("synced");
 
@@ -203,7 +201,7 @@ fn io_errors_keep_the_kind_that_the_system_reported() {
 fn a_directory_that_vanishes_poisons_its_log_and_leaves_it_readable() {
     let dir = redrive_tests::harness::log::on_disk();
     let log = dir.open(&config());
-    log.set_durability(Durability::EachAppend, None).expect("set");
+    log.set_durability(Durability::EachAppend).expect("set");
     lead(&log, &range(0, 0));
 
     std::fs::remove_dir_all(&dir.directory).expect("removed");
@@ -243,7 +241,8 @@ fn running_out_of_descriptors_refuses_the_append_and_loses_nothing() {
 fn append_until_refused(directory: &Path) {
     let storage = Arc::new(redrive::io::FileSystem);
     let partition = TopicPartition::new("t", 0);
-    let (log, _) = Log::open(storage, directory, partition, config(), &state(CLEAN_SHUTDOWN)).expect("a log");
+    let (log, _) =
+        recover_partition(storage, directory, partition, config(), &state(CLEAN_SHUTDOWN)).expect("a log");
 
     // Each segment keeps its files open.
     for _ in 0..200 {

@@ -4,9 +4,10 @@ use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
 
+use redrive::internals::{OpenOptions, open_like_kafka};
 use redrive::io::Storage;
 use redrive::log::LogConfig;
-use redrive::log_dir::{LogDir, LogManager, OpenOptions};
+use redrive::log_dir::LogDir;
 use redrive::testing::{CrashFault, CrashStorage, ManualClock, Operation};
 use redrive::{Store, StoreOptions, TopicConfig};
 use redrive_tests::harness::log::NOW;
@@ -69,7 +70,7 @@ fn crashed(seed: u64, crash: Crash) -> Outcome<CrashStorage> {
 #[derive(Clone, Copy, Debug)]
 enum Recovery {
     Store,
-    LogManager,
+    LikeKafka,
     DiscardJournal,
 }
 
@@ -80,11 +81,11 @@ impl Recovery {
         let mut store = None;
         match self {
             Self::Store => store = Some(options(storage).open(DIR)?),
-            Self::LogManager => {
+            Self::LikeKafka => {
                 let config = &|_: &_| LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
                 let threads = NonZero::<usize>::MIN;
                 let options = OpenOptions { threads, config, may_reset: false, now_ms: NOW, progress: None };
-                LogManager::open(shared, Path::new(DIR), &options)?;
+                open_like_kafka(shared, Path::new(DIR), &options)?;
             }
             Self::DiscardJournal => LogDir::open(shared, Path::new(DIR))?.discard_journal()?,
         }
@@ -155,8 +156,8 @@ fn a_store_that_is_opened_again_after_an_outage_keeps_its_commits_through_a_powe
 }
 
 #[test]
-fn a_log_manager_that_is_opened_again_after_a_failed_sync_keeps_the_journals_commits() -> Outcome {
-    check_retries(Recovery::LogManager, CrashFault::Io)
+fn a_command_that_opens_again_after_a_failed_sync_keeps_the_journals_commits() -> Outcome {
+    check_retries(Recovery::LikeKafka, CrashFault::Io)
 }
 
 #[test]

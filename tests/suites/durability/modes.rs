@@ -1,9 +1,8 @@
 //! The guarantees of each durability mode.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use redrive::durability::{Durability, GroupCommit, Syncer};
+use redrive::durability::{Durability, GroupCommit};
 use redrive::log::{Appended, ReadUpTo};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{NOW, bounds, memory, produced, request};
@@ -14,7 +13,7 @@ use crate::support::{MODES, append, config, syncs, ticket_state};
 #[test]
 fn page_cache_mode_completes_appends_at_once_without_a_sync() {
     let (dir, storage) = memory();
-    let log = dir.open(&config());
+    let (_logs, log) = dir.open_manually(&config(), Durability::PageCache);
 
     for end in 1..9 {
         let appended = append(&log);
@@ -34,10 +33,10 @@ fn page_cache_mode_completes_appends_at_once_without_a_sync() {
 #[test]
 fn each_append_mode_syncs_before_the_append_returns() {
     let (dir, storage) = memory();
-    let log = dir.open(&config());
+    let (_logs, log) = dir.open_manually(&config(), Durability::PageCache);
     append(&log);
 
-    log.set_durability(Durability::EachAppend, None).expect("set");
+    log.set_durability(Durability::EachAppend).expect("set");
     assert_eq!(syncs(&storage, ".log"), 1, "earlier appends are synced too");
     assert_eq!(log.durable_offset(), Offset(1), "earlier appends are synced too");
 
@@ -56,8 +55,7 @@ fn each_append_mode_syncs_before_the_append_returns() {
 #[test]
 fn on_flush_mode_completes_tickets_up_to_the_flushed_offset() {
     let (dir, storage) = memory();
-    let log = dir.open(&config());
-    log.set_durability(Durability::OnFlush, None).expect("set");
+    let (_logs, log) = dir.open_in_logs(&config(), Durability::OnFlush);
 
     let appended: Vec<Appended> = (0..3).map(|_| append(&log)).collect();
     assert_eq!(syncs(&storage, ".log"), 0);
@@ -79,9 +77,7 @@ fn on_flush_mode_completes_tickets_up_to_the_flushed_offset() {
 fn synced_modes_hide_unsynced_records_from_readers_and_the_high_watermark() {
     for mode in MODES {
         let (dir, _) = memory();
-        let log = dir.open(&config());
-        let syncer = Syncer::without_threads();
-        log.set_durability(mode, Some(Arc::clone(&syncer))).expect("set");
+        let (_logs, log) = dir.open_manually(&config(), mode);
 
         for _ in 0..2 {
             append(&log);
@@ -109,8 +105,7 @@ fn synced_modes_hide_unsynced_records_from_readers_and_the_high_watermark() {
 #[test]
 fn a_duplicate_append_completes_when_the_original_is_durable() {
     let (dir, _) = memory();
-    let log = dir.open(&config());
-    log.set_durability(Durability::OnFlush, None).expect("set");
+    let (_logs, log) = dir.open_manually(&config(), Durability::OnFlush);
     let send = || {
         let result = log.append_as_leader(&mut produced(0, 1, 7, 0, 0).encode(), &request(0, NOW));
         result.expect("an append").expect("a batch")
@@ -131,16 +126,14 @@ fn a_duplicate_append_completes_when_the_original_is_durable() {
 fn rolled_segments_are_flushed_in_the_background() {
     for durability in [Durability::PageCache, Durability::Group(GroupCommit::default())] {
         let (dir, _) = memory();
-        let log = dir.open(&config());
-        let syncer = Syncer::without_threads();
-        log.set_durability(durability, Some(Arc::clone(&syncer))).expect("set");
+        let (logs, log) = dir.open_manually(&config(), durability);
 
         for _ in 0..8 {
             append(&log);
         }
         assert_eq!(log.recovery_point(), Offset(0));
 
-        syncer.sync_waiting();
+        logs.run_after(0);
         let bases = log.segment_base_offsets();
         assert!(bases.len() > 1);
         assert_eq!(Some(&log.recovery_point()), bases.last(), "{durability:?}");

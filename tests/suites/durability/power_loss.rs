@@ -1,18 +1,16 @@
 //! Segments, snapshots and the clean-shutdown marker after a crash.
 
-use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use redrive::Error;
 use redrive::durability::Durability;
-use redrive::internals::Sabotage;
-use redrive::log::LogState;
-use redrive::log_dir::{LogManager, OpenOptions};
+use redrive::internals::{LogManager, LogState, Sabotage, recover_logs};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::faults::{KILL, POWER_LOSS, Sweep};
+use redrive_tests::harness::handle::options;
 use redrive_tests::harness::log::{NOW, bounds, lead, producers, state};
 
 use crate::support::{
@@ -25,7 +23,7 @@ fn a_synced_segment_survives_power_loss_only_with_a_directory_sync() {
     let write = || {
         let storage = crash_storage();
         let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
-        log.set_durability(Durability::OnFlush, None).expect("set");
+        log.set_durability(Durability::OnFlush).expect("set");
         append(&log);
         log.roll(NOW).expect("rolled");
         append(&log);
@@ -44,7 +42,7 @@ fn a_synced_segment_survives_power_loss_only_with_a_directory_sync() {
         let storage = crash_storage();
         let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
         storage.sabotage(Sabotage::NoDirectorySync);
-        log.set_durability(Durability::OnFlush, None).expect("set");
+        log.set_durability(Durability::OnFlush).expect("set");
         append(&log);
         log.sync().expect("synced");
         drop(log);
@@ -59,14 +57,8 @@ fn a_synced_segment_survives_power_loss_only_with_a_directory_sync() {
 }
 
 fn open_root(storage: &CrashStorage) -> Result<LogManager, Error> {
-    let options = OpenOptions {
-        threads: NonZero::<usize>::MIN,
-        config: &|_| config(),
-        may_reset: false,
-        now_ms: NOW,
-        progress: None,
-    };
-    Ok(LogManager::open(Arc::new(storage.clone()), Path::new("/log"), &options)?.0)
+    let options = options(Arc::new(storage.clone()), config()).manual();
+    Ok(recover_logs(Path::new("/log"), &options)?.0)
 }
 
 fn partition() -> TopicPartition {

@@ -1,15 +1,15 @@
 //! Calls that are repeated after a failed sync, or that run while another thread handles one.
 
-use std::num::NonZero;
 use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
 
 use redrive::durability::Durability;
 use redrive::io::Storage;
-use redrive::log_dir::{LogDir, LogManager, OpenOptions};
+use redrive::log_dir::LogDir;
 use redrive::testing::{CrashFault, CrashStorage, Operation};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::faults::{IO_ERROR, Sweep};
+use redrive_tests::harness::handle::recovered;
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{Fixture, NOW, bases, epochs, lead, range, state};
 use redrive_tests::thread_probe::ThreadProbe;
@@ -27,7 +27,7 @@ fn a_partition_that_is_created_again_after_a_failed_sync_survives_a_power_loss()
         assert_eq!(storage.trace()[1], Operation::SyncDirectory("/log".into()));
 
         let log = dir.open(&config());
-        log.set_durability(Durability::EachAppend, None).expect("a mode");
+        log.set_durability(Durability::EachAppend).expect("a mode");
         append(&log);
         drop(log);
         storage.power_loss(seed);
@@ -63,11 +63,7 @@ fn a_full_truncation_that_fails_leaves_no_leader_epoch_below_the_first_segment()
 #[test]
 fn a_log_opens_after_an_io_error_in_a_truncation_of_the_batch_that_holds_its_start() {
     let open_root = |storage: &CrashStorage| {
-        let threads = NonZero::<usize>::MIN;
-        let options =
-            OpenOptions { threads, config: &|_| config(), may_reset: false, now_ms: NOW, progress: None };
-        let (root, _) =
-            LogManager::open(Arc::new(storage.clone()), Path::new("/log"), &options).expect("opened");
+        let (root, _) = recovered(&(Arc::new(storage.clone()) as _), Path::new("/log"), &config(), NOW);
         assert!(root.failed().is_empty(), "{:?}", root.failed());
         root
     };
@@ -91,7 +87,7 @@ fn a_log_opens_after_an_io_error_in_a_truncation_of_the_batch_that_holds_its_sta
                 return false;
             }
             if reopens {
-                root.reopen(&partition, NOW).expect("reopened");
+                root.create(&partition, None, config(), NOW).expect("reopened");
                 root.checkpoint().expect("written");
             }
 
@@ -114,7 +110,7 @@ fn a_sync_that_races_with_the_failed_sync_of_a_roll_completes_no_ticket() {
     };
     let start = |storage: Arc<dyn Storage>| {
         let log = Fixture::on(storage, "/log/t-0").open(&config());
-        log.set_durability(Durability::OnFlush, None).expect("a mode");
+        log.set_durability(Durability::OnFlush).expect("a mode");
         let appended = append(&log);
         (log, appended)
     };

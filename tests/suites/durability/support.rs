@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use redrive::Error;
 use redrive::durability::{Durability, GroupCommit};
-use redrive::log::{Appended, Log, LogConfig, LogRecovery, LogState};
+use redrive::internals::{LogState, recover_partition};
+use redrive::log::{Appended, Log, LogConfig, LogRecovery};
 use redrive::testing::{CrashStorage, MemoryStorage, Operation};
 use redrive::types::TopicPartition;
 use redrive_tests::harness::faults::disk_with;
@@ -96,7 +97,7 @@ pub(crate) fn seeded_crash_storage(seed: u64) -> CrashStorage {
 
 fn try_open(storage: &CrashStorage, state: &LogState) -> Result<(Log, LogRecovery), Error> {
     let partition = TopicPartition::new("t", 0);
-    Log::open(Arc::new(storage.clone()), Path::new("/log/t-0"), partition, config(), state)
+    recover_partition(Arc::new(storage.clone()), Path::new("/log/t-0"), partition, config(), state)
 }
 
 pub(crate) fn open(storage: &CrashStorage, state: &LogState) -> (Log, LogRecovery) {

@@ -1,13 +1,12 @@
 //! Tickets, which report when an append is durable.
 
 use std::future::Future;
-use std::num::NonZero;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 
-use redrive::durability::{Durability, GroupCommit, NotDurable, Syncer, WhyNotDurable};
+use redrive::durability::{Durability, GroupCommit, NotDurable, WhyNotDurable};
 use redrive::log::Appended;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{NOW, memory};
@@ -26,8 +25,7 @@ impl Wake for WakeCount {
 #[test]
 fn a_polled_ticket_wakes_its_task_once_unless_it_was_dropped() {
     let (dir, _) = memory();
-    let log = dir.open(&config());
-    log.set_durability(Durability::OnFlush, None).expect("set");
+    let (_logs, log) = dir.open_in_logs(&config(), Durability::OnFlush);
     let first = append(&log).ticket;
     let second = append(&log).ticket;
     let count = Arc::new(WakeCount(AtomicUsize::new(0)));
@@ -52,8 +50,7 @@ fn a_polled_ticket_wakes_its_task_once_unless_it_was_dropped() {
 #[test]
 fn callbacks_run_once_and_in_order_even_if_one_panics() {
     let (dir, _) = memory();
-    let log = dir.open(&config());
-    log.set_durability(Durability::OnFlush, None).expect("set");
+    let (_logs, log) = dir.open_in_logs(&config(), Durability::OnFlush);
     let (sender, results) = mpsc::channel();
     for number in 0..4 {
         let sender = sender.clone();
@@ -79,8 +76,7 @@ fn callbacks_run_once_and_in_order_even_if_one_panics() {
 #[test]
 fn a_callback_may_raise_the_high_watermark_without_deadlock() {
     let (dir, _) = memory();
-    let log = Arc::new(dir.open(&config()));
-    log.set_durability(Durability::OnFlush, None).expect("set");
+    let (_logs, log) = dir.open_in_logs(&config(), Durability::OnFlush);
     let raise = |appended: Appended| {
         let own = Arc::clone(&log);
         let end = appended.ticket.offset();
@@ -98,8 +94,8 @@ fn a_callback_may_raise_the_high_watermark_without_deadlock() {
     assert_eq!(log.high_watermark(), Offset(2));
 
     raise(append(&log));
-    log.set_durability(Durability::PageCache, None).expect("set");
-    log.set_durability(Durability::OnFlush, None).expect("set");
+    log.set_durability(Durability::PageCache).expect("set");
+    log.set_durability(Durability::OnFlush).expect("set");
 
     raise(append(&log));
     log.close().expect("closed");
@@ -109,8 +105,7 @@ fn a_callback_may_raise_the_high_watermark_without_deadlock() {
 #[test]
 fn truncation_fails_the_tickets_above_it() {
     let (dir, _) = memory();
-    let log = dir.open(&config());
-    log.set_durability(Durability::OnFlush, None).expect("set");
+    let (_logs, log) = dir.open_in_logs(&config(), Durability::OnFlush);
     let appended: Vec<Appended> = (0..4).map(|_| append(&log)).collect();
 
     log.truncate_to(Offset(2), NOW).expect("truncated");
@@ -139,7 +134,7 @@ fn truncation_fails_the_tickets_above_it() {
 fn dropping_or_closing_a_log_resolves_its_tickets() {
     let (dir, storage) = memory();
     let log = dir.open(&config());
-    log.set_durability(Durability::OnFlush, None).expect("set");
+    log.set_durability(Durability::OnFlush).expect("set");
     let last = append(&log);
     drop(log);
     let Some(Err(NotDurable { reason: WhyNotDurable::Closed, .. })) = last.ticket.status() else {
@@ -147,16 +142,14 @@ fn dropping_or_closing_a_log_resolves_its_tickets() {
     };
 
     let (log, _) = dir.open_unclean(&config());
-    log.set_durability(Durability::OnFlush, None).expect("set");
+    log.set_durability(Durability::OnFlush).expect("set");
     let last = append(&log);
     log.close().expect("closed");
     assert_eq!(ticket_state(&last), Durable);
     assert_eq!(log.durable_offset(), Offset(2));
 
-    // A ticket that waits for the syncer still completes.
-    let log = dir.open(&config());
-    let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
-    log.set_durability(Durability::Group(GroupCommit::default()), Some(syncer)).expect("set");
+    // A ticket that waits for group commit still completes.
+    let (_logs, log) = dir.open_in_logs(&config(), Durability::Group(GroupCommit::default()));
     let before = syncs(&storage, ".log");
     let last = append(&log);
     drop(log);

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redrive::coordinator::{ProducerIdFile, ProducerIds as _};
+use redrive::internals::{LogDirRecovery, OpenOptions, open_like_kafka};
 use redrive::io::FileSystem;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
-use redrive::log_dir::{LogDirRecovery, LogManager, OpenOptions};
 use redrive::producer_state::Isolation;
 use redrive::replay::Checkpoints;
 use redrive::store::{Store, StoreError, block_on};
@@ -55,7 +55,7 @@ fn assert_contents_and_recover(path: &Path) -> LogDirRecovery {
         now_ms: 0,
         progress: None,
     };
-    let (root, recovery) = LogManager::open(Arc::new(FileSystem), path, &options).expect("opened");
+    let (root, recovery) = open_like_kafka(Arc::new(FileSystem), path, &options).expect("opened");
     assert!(root.failed().is_empty(), "{:?}", root.failed());
     let state = root.log(&TopicPartition::new("__transaction_state", 0)).expect("a log");
     let log = root.log(&orders).expect("a log");

@@ -139,7 +139,7 @@ fn changes_succeed_when_the_process_runs_out_of_descriptors() {
     });
 
     let log = Fixture::on(CACHE.get_or_init(|| cache(limited, 1000)).clone(), "/t-0").open(&segments_of(2));
-    log.set_durability(Durability::EachAppend, None).expect("a mode");
+    log.set_durability(Durability::EachAppend).expect("a mode");
     fill(&log, 12);
     log.truncate_to(Offset(5), NOW).expect("a truncation");
     log.remove_deleted(i64::MAX).expect("removed");

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fs, io};
 
-use redrive::internals::read_full_at;
+use redrive::internals::{LogState, read_full_at, recover_partition};
 use redrive::io::{EntryKind, FileSystem, Overlay, Region, Storage, WritableFile};
-use redrive::log::{Log, LogConfig, LogState, ReadUpTo};
+use redrive::log::{LogConfig, ReadUpTo};
 use redrive::testing::MemoryStorage;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::files::paths_below;
@@ -568,7 +568,8 @@ fn recovery_and_truncation_do_not_copy_the_log_into_memory() {
     let open = |storage: Arc<dyn Storage>| {
         let state = LogState { now_ms: 1, ..LogState::default() };
         let partition = TopicPartition::new("t", 0);
-        Log::open(storage, directory, partition, LogConfig::default(), &state).expect("a log that opens")
+        recover_partition(storage, directory, partition, LogConfig::default(), &state)
+            .expect("a log that opens")
     };
 
     let batches: Vec<Vec<u8>> =

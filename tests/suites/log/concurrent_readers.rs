@@ -6,8 +6,9 @@ use std::sync::{Arc, Barrier};
 use std::thread;
 
 use redrive::batch::{BatchFrame, Limits};
+use redrive::internals::LogState;
 use redrive::io::Region;
-use redrive::log::{Log, LogConfig, LogRecovery, LogState, LogView, ReadUpTo};
+use redrive::log::{Log, LogConfig, LogRecovery, LogView, ReadUpTo};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
     Fixture, NOW, bounds, follow, lead, log_name, on_disk, places, range, state, timed,

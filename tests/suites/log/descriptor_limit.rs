@@ -8,8 +8,9 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord, TransactionMarker};
 use redrive::durability::Durability;
+use redrive::internals::{LogState, recover_partition};
 use redrive::io::Storage;
-use redrive::log::{AppendError, LeaderRequest, Log, LogConfig, LogState, MarkerRequest};
+use redrive::log::{AppendError, LeaderRequest, Log, LogConfig, MarkerRequest};
 use redrive::producer_state::Isolation;
 use redrive::testing::CrashStorage;
 use redrive::types::{Offset, ProducerId, TopicPartition};
@@ -24,7 +25,9 @@ fn open(storage: Arc<dyn Storage>, state: &LogState) -> Log {
         index_interval_bytes: 0,
         ..LogConfig::default()
     };
-    Log::open(storage, Path::new("/t-0"), TopicPartition::new("t", 0), config, state).expect("a log").0
+    recover_partition(storage, Path::new("/t-0"), TopicPartition::new("t", 0), config, state)
+        .expect("a log")
+        .0
 }
 
 /// A log, and the number of opens that succeed before all others fail with EMFILE.
@@ -111,7 +114,7 @@ fn appends_rolls_and_flushes_can_be_retried_wherever_descriptors_run_out() {
 #[test]
 fn changes_that_cannot_stop_halfway_fail_before_they_start() {
     let (log, left) = limited(&CrashStorage::new(1));
-    log.set_durability(Durability::EachAppend, None).expect("a mode");
+    log.set_durability(Durability::EachAppend).expect("a mode");
     for offset in 0..8 {
         append(&log, offset).expect("an append");
     }

@@ -10,10 +10,11 @@ use std::sync::{Arc, mpsc};
 
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::compaction::Cleaner;
+use redrive::internals::LogManager;
 use redrive::log::{Log, LogConfig, LogRecovery, MarkerRequest};
-use redrive::log_dir::LogManager;
 use redrive::producer_state::ProducerSnapshot;
 use redrive::types::{Offset, ProducerId};
+use redrive_tests::harness::handle::recovered;
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{
     Fixture, NOW, cleanable_from, follow, lead, lead_at, memory, producers, snapshots, transactional,
@@ -21,9 +22,7 @@ use redrive_tests::harness::log::{
 };
 use redrive_tests::logs::BatchSpec;
 
-use crate::support::{
-    ANY_GROWTH, BROKER_EPOCH, RECOVERY_CHECKPOINT, from_producer, open_options, test_partition,
-};
+use crate::support::{ANY_GROWTH, BROKER_EPOCH, RECOVERY_CHECKPOINT, from_producer, test_partition};
 
 /// The default of `producer.id.expiration.ms`.
 const DAY_MS: i64 = 86_400_000;
@@ -34,10 +33,7 @@ const HEADER_LENGTH_AT: usize = 68;
 const LINK_BYTES: usize = 16;
 
 fn open_at(dir: &Fixture, now_ms: i64) -> (LogManager, Arc<Log>, LogRecovery) {
-    let options = open_options(1, now_ms, &|_| LogConfig::default());
-    let root = dir.directory.parent().expect("a log directory");
-    let (manager, mut recovery) =
-        LogManager::open_resuming(Arc::clone(&dir.storage), root, &options, &|_| Ok(())).expect("opened");
+    let (manager, mut recovery) = recovered(&dir.storage, dir.log_dir(), &LogConfig::default(), now_ms);
     let log = manager.create(&test_partition(), None, LogConfig::default(), now_ms).expect("a log");
     (manager, log, recovery.partitions.remove(&test_partition()).unwrap_or_default())
 }

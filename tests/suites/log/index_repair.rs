@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::{BatchBuilder, Limits, NewRecord};
-use redrive::log::{Log, LogConfig, LogRecovery, LogState, ReadUpTo};
+use redrive::internals::{LogState, recover_partition};
+use redrive::log::{Log, LogConfig, LogRecovery, ReadUpTo};
 use redrive::producer_state::Isolation;
 use redrive::testing::{MemoryStorage, Operation};
 use redrive::types::{Offset, ProducerId, TopicPartition};
@@ -41,9 +42,14 @@ fn batches(offsets: Range<i64>) -> Vec<u8> {
 fn open(storage: &MemoryStorage, clean_shutdown: bool) -> (Log, LogRecovery) {
     let config = LogConfig { index_interval_bytes: 100, segment_index_bytes: 1200, ..LogConfig::default() };
     let state = LogState { clean_shutdown, ..LogState::default() };
-    let opened =
-        Log::open(Arc::new(storage.clone()), Path::new("/t-0"), TopicPartition::new("t", 0), config, &state)
-            .expect("a log");
+    let opened = recover_partition(
+        Arc::new(storage.clone()),
+        Path::new("/t-0"),
+        TopicPartition::new("t", 0),
+        config,
+        &state,
+    )
+    .expect("a log");
     opened.0.close().expect("a clean shutdown");
     opened
 }

@@ -4,9 +4,9 @@
 use std::io::ErrorKind;
 
 use redrive::Error;
-use redrive::internals::CoordinatorRecord;
+use redrive::internals::{CoordinatorRecord, LogState};
 use redrive::log::validate::AppendOrigin;
-use redrive::log::{AppendError, LeaderRequest, Log, LogConfig, LogState};
+use redrive::log::{AppendError, LeaderRequest, Log, LogConfig};
 use redrive::testing::{Fault, MemoryStorage, Operation};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::BatchFrame;
+use redrive::internals::{LogManager, open_like_kafka};
 use redrive::io::FileSystem;
 use redrive::log::{Log, LogConfig};
-use redrive::log_dir::LogManager;
 use redrive::producer_state::ProducerSnapshot;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{Fixture, NOW, batches_from, every_batch, memory, producers, state};
@@ -174,8 +174,8 @@ fn startup_cleanup_leaves_the_same_files_as_in_kafka() {
     }
 }
 
-fn open_manager(path: &Path, config: &LogConfig) -> (LogManager, redrive::log_dir::LogDirRecovery) {
-    LogManager::open(Arc::new(FileSystem), path, &open_options(2, NOW, &|_| config.clone()))
+fn open_manager(path: &Path, config: &LogConfig) -> (LogManager, redrive::internals::LogDirRecovery) {
+    open_like_kafka(Arc::new(FileSystem), path, &open_options(2, NOW, &|_| config.clone()))
         .expect("a log directory")
 }
 

@@ -3,7 +3,8 @@
 use std::io::ErrorKind;
 
 use redrive::Error;
-use redrive::log::{LogConfig, LogState};
+use redrive::internals::LogState;
+use redrive::log::LogConfig;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
     Fixture, bases, bounds, every_batch, first, follow, index_name, log_name, places, range, state,

@@ -1,6 +1,7 @@
 //! Producer snapshot files, and the producer state that a log rebuilds from them.
 
-use redrive::log::{Log, LogConfig, LogState};
+use redrive::internals::LogState;
+use redrive::log::{Log, LogConfig};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::log::{
     Fixture, NOW, every_batch, fill, follow, lead, lead_at, lead_marker, memory, places, producers,

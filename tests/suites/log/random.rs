@@ -1,8 +1,9 @@
 //! Compares a log with its reference model on random operations under different segment and index settings. Batches,
 //! offsets, epochs and producers must match after each step.
 
+use redrive::internals::LogState;
 use redrive::io::Region;
-use redrive::log::{Log, LogConfig, LogState};
+use redrive::log::{Log, LogConfig};
 use redrive_tests::harness::log::{
     Fixture, batches_from, epochs, every_batch, memory, on_disk, producers, state,
 };

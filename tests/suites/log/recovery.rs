@@ -2,7 +2,8 @@
 
 use redrive::Error;
 use redrive::batch::{BatchFrame, Limits};
-use redrive::log::{LogConfig, LogState, ReadUpTo};
+use redrive::internals::LogState;
+use redrive::log::{LogConfig, ReadUpTo};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
     NOW, bases, bounds, every_batch, fill, follow_at, index_name, lead, log_name, memory, places, range,

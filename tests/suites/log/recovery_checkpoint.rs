@@ -4,10 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use redrive::Durability;
 use redrive::inspect::verify::{Severity, Verify};
+use redrive::internals::{LogManager, open_like_kafka};
 use redrive::log::{Log, LogConfig};
-use redrive::log_dir::{LogDir, LogManager};
+use redrive::log_dir::LogDir;
 use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::handle::recovered;
 use redrive_tests::harness::log::{
     Fixture, NOW, bounds, every_batch, follow, index_name, log_name, memory, places, singles,
 };
@@ -17,10 +20,6 @@ use crate::truncation::{batch, derived_state};
 
 fn config() -> LogConfig {
     LogConfig { index_interval_bytes: 200, ..every_batch() }
-}
-
-fn log_dir_of(dir: &Fixture) -> &Path {
-    dir.directory.parent().expect("a log directory")
 }
 
 #[derive(Clone, Copy)]
@@ -36,13 +35,13 @@ struct Opened {
 }
 
 fn open(dir: &Fixture, how: Recovery) -> Opened {
-    let options = open_options(1, NOW, &|_| config());
-    let open = match how {
-        Recovery::FromCheckpoint => LogManager::open_resuming,
-        Recovery::WholeSegments => LogManager::open_checked,
+    let (manager, recovery) = match how {
+        Recovery::FromCheckpoint => recovered(&dir.storage, dir.log_dir(), &config(), NOW),
+        Recovery::WholeSegments => {
+            let options = open_options(1, NOW, &|_| config());
+            open_like_kafka(Arc::clone(&dir.storage), dir.log_dir(), &options).expect("opened")
+        }
     };
-    let (manager, recovery) =
-        open(Arc::clone(&dir.storage), log_dir_of(dir), &options, &|_| Ok(())).expect("opened");
 
     let log = manager.create(&TopicPartition::new("t", 0), None, config(), NOW).expect("a log");
     let segments = recovery.partitions.values().flat_map(|log| &log.segments);
@@ -182,14 +181,16 @@ fn checkpoint_files_do_not_disturb_opening_verifying_copying_or_deleting() {
     open(&dir, Recovery::FromCheckpoint).manager.close(BROKER_EPOCH).expect("a clean shutdown");
     assert_eq!(dir.file(names[0]), b"anything");
 
-    let verify = Verify::open(Arc::clone(&dir.storage), [log_dir_of(&dir)]).expect("opened");
+    let verify = Verify::open(Arc::clone(&dir.storage), [dir.log_dir()]).expect("opened");
     let report = verify.run(&AtomicBool::new(false), &mut |_| {}).expect("a report");
     assert!(report.all_findings().all(|finding| finding.severity == Severity::Note), "{report:?}");
 
-    let log_dir = LogDir::open(Arc::clone(&dir.storage), log_dir_of(&dir)).expect("opened");
+    let log_dir = LogDir::open(Arc::clone(&dir.storage), dir.log_dir()).expect("opened");
     assert_eq!(bounds(&log_dir.open_log(&log_dir.partitions()[0]).expect("a copy").log), singles(0..40));
 
-    let Opened { manager, log, .. } = open(&dir, Recovery::WholeSegments);
-    manager.delete(log.topic_partition(), NOW).expect("deleted");
-    assert_eq!(manager.remove_deleted(i64::MAX).expect("removed"), 1);
+    let (logs, _) = dir.open_in_logs(&config(), Durability::PageCache);
+    assert!(logs.delete("t", 0).expect("deleted"));
+    logs.close().expect("closed");
+    let entries = dir.storage.list(dir.log_dir()).expect("a directory");
+    assert!(entries.iter().all(|entry| !entry.name.to_string_lossy().starts_with("t-0")), "{entries:?}");
 }

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use redrive::internals::Sabotage;
+use redrive::internals::{LogState, Sabotage};
 use redrive::io::Storage;
-use redrive::log::{CleanupPolicy, DeletedSegments, Log, LogConfig, LogState, ReadUpTo, SegmentsSize};
+use redrive::log::{CleanupPolicy, DeletedSegments, Log, LogConfig, ReadUpTo, SegmentsSize};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{

@@ -12,9 +12,9 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::internals::{LogManager, LogState, OpenOptions, open_like_kafka, recover_partition};
 use redrive::io::Storage;
-use redrive::log::{Log, LogConfig, LogState, ReadUpTo};
-use redrive::log_dir::{LogManager, OpenOptions};
+use redrive::log::{Log, LogConfig, ReadUpTo};
 use redrive::segment::index::AbortedTransaction;
 use redrive::testing::{Fault, MemoryStorage};
 use redrive::types::{Offset, TopicPartition};
@@ -184,7 +184,7 @@ pub(crate) fn empty_storage() -> MemoryStorage {
 
 pub(crate) fn open_log(storage: &MemoryStorage, config: LogConfig, state: &LogState) -> Result<Log, Error> {
     let storage = Arc::new(storage.clone());
-    Ok(Log::open(storage, Path::new("/r/t-0"), test_partition(), config, state)?.0)
+    Ok(recover_partition(storage, Path::new("/r/t-0"), test_partition(), config, state)?.0)
 }
 
 pub(crate) fn clean_shutdown() -> LogState {
@@ -192,7 +192,7 @@ pub(crate) fn clean_shutdown() -> LogState {
 }
 
 pub(crate) fn open_manager(storage: Arc<dyn Storage>, path: &Path) -> LogManager {
-    LogManager::open(storage, path, &open_options(1, 1, &config_for)).expect("a log directory").0
+    open_like_kafka(storage, path, &open_options(1, 1, &config_for)).expect("a log directory").0
 }
 
 pub(crate) fn create_log(manager: &LogManager) -> Arc<Log> {

@@ -3,7 +3,8 @@
 use std::os::unix::fs::FileExt;
 
 use redrive::Error;
-use redrive::log::{Log, LogConfig, LogState, ReadUpTo};
+use redrive::internals::LogState;
+use redrive::log::{Log, LogConfig, ReadUpTo};
 use redrive::segment::SegmentFileKind;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{

@@ -7,10 +7,11 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
+use redrive::internals::LogManager;
 use redrive::log::{Log, LogConfig};
-use redrive::log_dir::LogManager;
 use redrive::producer_state::ProducerSnapshot;
 use redrive::types::{Offset, ProducerId};
+use redrive_tests::harness::handle::recovered;
 use redrive_tests::harness::hooked::{Hooks, with_hooks};
 use redrive_tests::harness::log::{
     Fixture, NOW, follow, lead, lead_at, lead_marker, log_name, memory, producers, range, transactional,
@@ -20,7 +21,7 @@ use redrive_tests::scale::scaled;
 
 use crate::support::{
     ANY_GROWTH, BROKER_EPOCH, CLEAN_SHUTDOWN, COMMIT, CRASH, RECOVERY_CHECKPOINT, from_producer,
-    open_options, test_partition,
+    test_partition,
 };
 
 /// The default of `producer.id.expiration.ms`.
@@ -79,9 +80,7 @@ struct Opened {
 fn open_at(dir: &Fixture, now_ms: i64) -> Opened {
     let reads = Arc::new(Reads::default());
     let storage = with_hooks(Arc::clone(&dir.storage), Counting(Arc::clone(&reads)));
-    let options = open_options(1, now_ms, &|_| LogConfig::default());
-    let root = dir.directory.parent().expect("a log directory");
-    let (manager, _) = LogManager::open_resuming(storage, root, &options, &|_| Ok(())).expect("opened");
+    let (manager, _) = recovered(&storage, dir.log_dir(), &LogConfig::default(), now_ms);
     let log = manager.create(&test_partition(), None, LogConfig::default(), now_ms).expect("a log");
     Opened { manager, log, reads }
 }

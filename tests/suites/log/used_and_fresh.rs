@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use redrive::batch::Limits;
-use redrive::internals::{LeaderAppend, LogValidator, vary_thresholds};
+use redrive::internals::{LeaderAppend, LogState, LogValidator, vary_thresholds};
 use redrive::log::validate::AppendOrigin;
-use redrive::log::{Log, LogConfig, LogState, ReadUpTo};
+use redrive::log::{Log, LogConfig, ReadUpTo};
 use redrive::{Error, FetchLimits, Isolation, Offset};
 use redrive_tests::harness::log::{
     NOW, every_batch, follow, log_name, memory, produced, range, state, transactional,

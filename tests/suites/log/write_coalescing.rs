@@ -1,9 +1,8 @@
 //! Appends that share a write.
 
-use std::num::NonZero;
 use std::sync::Arc;
 
-use redrive::durability::{Durability, GroupCommit, Syncer, Ticket};
+use redrive::durability::{Durability, GroupCommit, Ticket};
 use redrive::log::{Log, LogConfig};
 use redrive::testing::{CrashFault, CrashStorage, Operation};
 use redrive_tests::harness::log::{
@@ -12,7 +11,7 @@ use redrive_tests::harness::log::{
 
 fn open(dir: &Fixture, config: &LogConfig, durability: Durability) -> Log {
     let log = dir.open(config);
-    log.set_durability(durability, None).expect("a mode");
+    log.set_durability(durability).expect("a mode");
     log.set_write_coalescing(true);
     log
 }
@@ -72,9 +71,8 @@ fn a_full_disk_fails_the_pending_tickets_even_if_a_reader_triggered_the_write() 
 #[test]
 fn completed_appends_are_readable_while_other_threads_append() {
     let dir = on_disk();
-    let log = open(&dir, &segments_of(300), Durability::OnFlush);
-    let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
-    log.set_durability(Durability::Group(GroupCommit::default()), Some(syncer)).expect("a mode");
+    let (logs, log) = dir.open_in_logs(&segments_of(300), Durability::Group(GroupCommit::default()));
+    log.set_write_coalescing(true);
 
     std::thread::scope(|scope| {
         for _ in 0..4 {
@@ -89,6 +87,6 @@ fn completed_appends_are_readable_while_other_threads_append() {
     });
 
     assert!(log.view().segments().iter().all(|segment| !segment.is_index_wrong()));
-    drop(log);
+    drop((log, logs));
     assert_eq!(bounds(&dir.open_unclean(&every_batch()).0), singles(0..800));
 }

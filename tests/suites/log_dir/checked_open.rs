@@ -5,18 +5,19 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use redrive::internals::{RecoverOptions, discard_manifest, recover_store};
+use redrive::internals::{LogManager, RecoverOptions, discard_manifest, recover_store};
 use redrive::io::{FileSystem, Storage};
-use redrive::log::Log;
-use redrive::log_dir::{LogDir, LogManager, MissingRecords, PartitionDir};
+use redrive::log::{CleanupPolicy, Log, LogConfig};
+use redrive::log_dir::{LogDir, MissingRecords};
 use redrive::{Durability, Error, Offset, Store};
 use redrive_tests::harness::faults::{IO_ERROR, KILL, POWER_LOSS, Sweep, disk_with};
+use redrive_tests::harness::handle::recovered;
 use redrive_tests::harness::log::{NOW, bounds, lead_at, log_name, range, timed};
 use redrive_tests::scale::scaled;
 use tempfile::TempDir;
 
 use super::support::{CLEAN, LOG_DIR, config, create, open, partition};
-use crate::support::{TIME_ENTRY_BYTES, open_options};
+use crate::support::TIME_ENTRY_BYTES;
 
 const NO_BROKER_EPOCH: i64 = -1;
 const RECORDS_PER_BATCH: i64 = 10;
@@ -59,18 +60,9 @@ fn without_middle_segment() -> TempDir {
     dir
 }
 
-fn open_with_check(
-    storage: &Arc<dyn Storage>,
-    path: &Path,
-    check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
-) -> LogManager {
-    LogManager::open_checked(Arc::clone(storage), path, &open_options(1, NOW, &config), check).unwrap().0
-}
-
-/// Opens a directory as the documentation of `LogManager` shows.
+/// Opens a directory with the checks of `Logs`.
 pub(super) fn open_checked(storage: &Arc<dyn Storage>, path: &Path) -> LogManager {
-    let found = LogDir::open_or_create(Arc::clone(storage), path).unwrap();
-    open_with_check(storage, path, &|log| found.check_complete(log))
+    recovered(storage, path, &config(&partition(0)), NOW).0
 }
 
 #[track_caller]
@@ -126,29 +118,6 @@ fn files_that_retention_has_left_hide_no_lost_middle_segment() {
     remove_segment(&FileSystem, dir.path(), 40);
 
     assert_refused(&open_checked(&file_system(), dir.path()), 40..60);
-}
-
-#[test]
-fn a_check_that_lists_the_directory_under_the_managers_lock_finds_a_lost_middle_segment() {
-    let dir = without_middle_segment();
-
-    let check = |log: &PartitionDir| LogDir::open(file_system(), dir.path())?.check_complete(log);
-
-    assert_refused(&open_with_check(&file_system(), dir.path(), &check), 20..40);
-}
-
-#[test]
-fn a_listing_from_before_the_previous_owner_closed_finds_a_lost_middle_segment() {
-    let dir = tempfile::tempdir().unwrap();
-    write_log(&file_system(), dir.path());
-    let previous = open_checked(&file_system(), dir.path());
-    let found = LogDir::open(file_system(), dir.path()).unwrap();
-    previous.close(NO_BROKER_EPOCH).unwrap();
-    remove_segment(&FileSystem, dir.path(), 20);
-
-    let manager = open_with_check(&file_system(), dir.path(), &|log| found.check_complete(log));
-
-    assert_refused(&manager, 20..40);
 }
 
 #[test]
@@ -380,7 +349,8 @@ fn assert_opens_with_end(path: &Path, end: i64) {
 fn changed_log(change: impl FnOnce(&Log)) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     write_log(&file_system(), dir.path());
-    let manager = open_checked(&file_system(), dir.path());
+    // This open leaves the directory without an owner, so that any may take it.
+    let (manager, _) = open(&file_system(), dir.path()).unwrap();
     change(&manager.log(&partition(0)).unwrap());
     manager.close(NO_BROKER_EPOCH).unwrap();
     dir
@@ -405,20 +375,13 @@ fn without_replaced_log_file(base_offset: i64) -> TempDir {
 
 #[test]
 fn a_lost_compacted_segment_is_refused_again_after_an_exit_without_a_close() {
-    let compact_only = |name: &_| {
-        let mut config = config(name);
-        config.cleanup_policy.compact = true;
-        config.cleanup_policy.delete = false;
-        config
-    };
-    let options = open_options(1, NOW, &compact_only);
+    let compact_only = LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..config(&partition(0)) };
 
     for base_offset in [0, 20] {
         let dir = without_replaced_log_file(base_offset);
-        let check = |log: &PartitionDir| LogDir::open(file_system(), dir.path())?.check_complete(log);
 
         for _ in 0..2 {
-            let (manager, _) = LogManager::open_checked(file_system(), dir.path(), &options, &check).unwrap();
+            let (manager, _) = recovered(&file_system(), dir.path(), &compact_only, NOW);
             assert_refused(&manager, base_offset..base_offset + 20);
         }
     }

@@ -6,19 +6,20 @@ use std::sync::{Arc, Condvar, Mutex, mpsc};
 use std::time::Duration;
 
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
-use redrive::durability::{Durability, GroupCommit, Syncer};
+use redrive::durability::{Durability, GroupCommit};
 use redrive::log::{Log, LogConfig};
-use redrive::log_dir::{EndedResult, EndedTransaction, LedLog, LogManager, MarkerError, end_transactions};
+use redrive::log_dir::{EndedResult, EndedTransaction, LedLog, MarkerError, end_transactions};
 use redrive::producer_state::Isolation;
 use redrive::testing::CrashStorage;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::harness::faults::{POWER_LOSS, Sweep, disk_with};
+use redrive_tests::harness::handle::{ManualLogs, options};
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{Fixture, NOW, every_batch, request, transactional};
 use redrive_tests::logs::Rng;
 
 use super::support::partition;
-use crate::support::{ABORT, COMMIT, from_producer, open_options};
+use crate::support::{ABORT, COMMIT, from_producer};
 
 const PARTITIONS: i32 = 4;
 
@@ -27,8 +28,7 @@ fn config() -> LogConfig {
 }
 
 struct Broker {
-    manager: LogManager,
-    syncer: Arc<Syncer>,
+    logs: ManualLogs,
 }
 
 impl Broker {
@@ -37,21 +37,21 @@ impl Broker {
     }
 
     fn try_open(storage: &CrashStorage, durability: Durability) -> Result<Self, redrive::Error> {
-        let (manager, _) = LogManager::open(
-            Arc::new(storage.clone()),
-            Path::new("/d"),
-            &open_options(1, NOW, &|_| config()),
-        )?;
-        let syncer = Syncer::without_threads();
-        for number in 0..PARTITIONS {
-            let log = manager.create(&partition(number), None, config(), NOW)?;
-            log.set_durability(durability, Some(Arc::clone(&syncer)))?;
+        let logs =
+            ManualLogs::open("/d", options(Arc::new(storage.clone()), config()).durability(durability))?;
+        for name in (0..PARTITIONS).map(partition) {
+            logs.log(&name.topic, name.partition)?;
         }
-        Ok(Self { manager, syncer })
+        Ok(Self { logs })
+    }
+
+    /// Unlike `Logs::log`, this neither creates a log nor reopens one.
+    fn find(&self, name: &TopicPartition) -> Option<Arc<Log>> {
+        self.logs.all().into_iter().find(|log| log.topic_partition() == name)
     }
 
     fn log(&self, number: i32) -> Arc<Log> {
-        self.manager.log(&partition(number)).expect("a log")
+        self.find(&partition(number)).expect("a log")
     }
 
     /// Appends a transactional batch to each partition. Returns false if an append fails.
@@ -63,7 +63,7 @@ impl Broker {
     }
 
     fn lead(&self, partition: &TopicPartition) -> Result<LedLog, MarkerError> {
-        match self.manager.log(partition) {
+        match self.find(partition) {
             Some(log) => Ok(LedLog { log, leader_epoch: 0 }),
             None if partition.topic == "__consumer_offsets" => Err(MarkerError::GroupCoordinatorNotReady),
             None => Err(MarkerError::UnknownTopicOrPartition),
@@ -217,7 +217,7 @@ fn run_transactions(broker: &Broker, durability: Durability, seed: u64) -> Histo
                 drop(broker.log(number).sync());
             }
         }
-        broker.syncer.sync_waiting();
+        broker.logs.run_after(0);
 
         for (transaction, result) in transactions.iter().zip(&results) {
             let is_accepted = result.partitions.iter().all(Result::is_ok);
@@ -233,7 +233,7 @@ fn run_transactions(broker: &Broker, durability: Durability, seed: u64) -> Histo
 fn assert_markers_survived(broker: &Broker, history: &History, why: &str) {
     for EndedTransaction { marker, partitions, .. } in &history.acknowledged {
         for partition in partitions {
-            let log = broker.manager.log(partition).expect("a log");
+            let log = broker.find(partition).expect("a log");
             let open = log.ongoing_transactions();
             assert!(open.iter().all(|one| one.producer_id != marker.producer_id), "{why}: {open:?}");
             assert!(log.producer_state().unwrap().entry(marker.producer_id).is_some(), "{why}");
@@ -327,7 +327,7 @@ fn the_syncs_of_all_partitions_overlap_for_a_new_leader_epoch_and_for_the_marker
         let open =
             |number| Arc::new(Fixture::on(Arc::clone(&disk), format!("/d/t-{number}")).open(&config()));
         let logs = Vec::from_iter((0..PARTITIONS).map(open));
-        logs.iter().for_each(|log| log.set_durability(Durability::EachAppend, None).expect("a mode"));
+        logs.iter().for_each(|log| log.set_durability(Durability::EachAppend).expect("a mode"));
 
         *started.0.lock().expect("a lock") = Some(0);
         let lead = |partition: &TopicPartition| {

@@ -333,7 +333,7 @@ fn a_log_is_compacted_although_each_lifetime_crashes_before_a_pass_ends() -> Out
 fn the_callback_of_a_ticket_that_a_deletion_fails_may_use_the_handle() -> Outcome {
     let logs = Arc::new(open_on(&disk_with("/logs", 0))?);
     let log = logs.log("stock", 0)?;
-    log.set_durability(Durability::OnFlush, None)?;
+    log.set_durability(Durability::OnFlush)?;
     let record = NewRecord { key: Some(b"apples"), ..NewRecord::default() };
     let appended = log.append_batch(BatchBuilder::new(Offset(0)).push(&record)?, 0, 0)?;
     let (sender, receiver) = mpsc::channel();

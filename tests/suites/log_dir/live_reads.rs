@@ -11,9 +11,9 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
-use redrive::internals::CoordinatorRecord;
+use redrive::internals::{CoordinatorRecord, LogState, recover_partition};
 use redrive::io::{FileSystem, Overlay, Storage};
-use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
+use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::log_dir::LogDir;
 use redrive::producer_state::Isolation;
 use redrive::replay::{IoChoice, Loaded, Replay};
@@ -57,9 +57,15 @@ fn open(storage: &Arc<dyn Storage>, log_dir: &Path, preallocate: bool) -> Log {
         ..LogConfig::default()
     };
     let partition = TopicPartition::new("__transaction_state", 0);
-    Log::open(storage.clone(), &log_dir.join(partition.to_string()), partition, config, &LogState::default())
-        .expect("a log")
-        .0
+    recover_partition(
+        storage.clone(),
+        &log_dir.join(partition.to_string()),
+        partition,
+        config,
+        &LogState::default(),
+    )
+    .expect("a log")
+    .0
 }
 
 fn put(log: &Log, id: &str, is_live: bool) {

@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::compaction::Cleaner;
+use redrive::internals::{LogState, recover_partition};
 use redrive::io::Storage;
-use redrive::log::{Log, LogState};
+use redrive::log::Log;
 use redrive::testing::CrashStorage;
 use redrive::{Durability, Error, Offset};
 use redrive_tests::harness::faults::{IO_ERROR, KILL, POWER_LOSS, Sweep, disk_with};
@@ -147,7 +148,8 @@ fn a_log_that_another_program_has_changed_opens_and_is_recorded_again() {
     // Like a broker, this removes the `.deleted` files and knows no manifest.
     let state = LogState { high_watermark: Some(Offset(80)), ..LogState::default() };
     let (log, _) =
-        Log::open(Arc::clone(&storage), &path(""), partition(0), config(&partition(0)), &state).unwrap();
+        recover_partition(Arc::clone(&storage), &path(""), partition(0), config(&partition(0)), &state)
+            .unwrap();
     delete_below(&log, 20).unwrap();
     log.close().unwrap();
     drop(log);
@@ -186,7 +188,7 @@ fn a_segment_that_is_shortened_after_a_crash_is_refused_if_it_was_synced_and_oth
         let (disk, storage) = written(0);
         let (manager, _) = opened(&storage);
         let log = manager.log(&partition(0)).unwrap();
-        log.set_durability(durability, None).unwrap();
+        log.set_durability(durability).unwrap();
         for _ in 0..2 {
             log.roll(NOW).unwrap();
             append_batch(&log);

@@ -8,10 +8,12 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
-use redrive::internals::{Sabotage, read_small, remove_if_there};
+use redrive::internals::{
+    LogDirRecovery, LogManager, Sabotage, open_like_kafka, read_small, remove_if_there,
+};
 use redrive::io::{EntryKind, Storage};
 use redrive::log::{AppendError, Log, LogConfig, LogOffsets, MarkerRequest};
-use redrive::log_dir::{AddedMarkers, LogDir, LogDirRecovery, LogManager};
+use redrive::log_dir::{AddedMarkers, LogDir};
 use redrive::producer_state::{AbortedTransaction, ProducerEntry};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, ProducerId, TopicPartition};
@@ -50,11 +52,7 @@ fn config() -> LogConfig {
 
 fn open_manager(storage: &CrashStorage) -> Result<(LogManager, LogDirRecovery), Error> {
     let config = LogConfig { producer_id_expiration_ms: i64::from(i32::MAX), ..config() };
-    LogManager::open(
-        Arc::new(storage.clone()),
-        Path::new(LOG_DIR),
-        &open_options(1, NOW, &|_| config.clone()),
-    )
+    open_like_kafka(Arc::new(storage.clone()), Path::new(LOG_DIR), &open_options(1, NOW, &|_| config.clone()))
 }
 
 /// A directory that was cleanly shut down. Its log ends at offset 6 and has two open transactions: that of producer 7

@@ -2,20 +2,18 @@
 
 use std::sync::Arc;
 
-use redrive::Error;
 use redrive::io::Storage;
 use redrive::log::{CleanupPolicy, LogConfig};
-use redrive::log_dir::LogManager;
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::log::{NOW, lead, range};
 
-use super::support::{LOG_DIR, config, filled, memory_storage, opened, partition};
+use super::support::{LOG_DIR, config, filled, filled_logs, memory_storage, opened, partition};
 
 #[test]
-fn retention_skips_compacted_logs_and_continues_after_a_failed_one() {
+fn retention_follows_each_logs_policy_and_continues_after_a_failed_one() {
     let (_, storage) = memory_storage();
-    let manager = filled(&storage, &[0, 0, 0, 0]);
+    let logs = filled_logs(&storage, &[0, 0, 0, 0]);
     let policies = [
         CleanupPolicy::DELETE,
         CleanupPolicy::COMPACT_AND_DELETE,
@@ -24,7 +22,7 @@ fn retention_skips_compacted_logs_and_continues_after_a_failed_one() {
     ];
 
     // Each log gets four segments of one record. The first is below the log start, and the size limit allows one.
-    for (log, cleanup_policy) in manager.logs().iter().zip(policies) {
+    for (log, cleanup_policy) in logs.all().iter().zip(policies) {
         let segment_bytes = range(0, 0).encode().len() as u32;
         let retention_bytes = i64::from(segment_bytes);
         let config = LogConfig { cleanup_policy, segment_bytes, retention_bytes, ..config(&partition(0)) };
@@ -37,32 +35,14 @@ fn retention_skips_compacted_logs_and_continues_after_a_failed_one() {
     }
 
     // Retention fails on a closed log.
-    manager.logs()[0].close().expect("closed");
-    let mut results = manager.delete_old_segments(NOW);
-    assert!(matches!(results.remove(&partition(0)), Some(Err(Error::Closed { .. }))));
+    logs.all()[0].close().expect("closed");
+    logs.run_after(0);
 
-    // The compacted partition 1 is skipped. The size limit applies only under the delete policy.
-    assert_eq!(Vec::from_iter(results.keys().cloned()), [partition(2), partition(3)]);
-    let without_policy = results[&partition(2)].as_ref().expect("a run");
-    assert_eq!(without_policy.log_start.count, 1);
-    assert_eq!(without_policy.size.count, 0);
-    let with_delete_policy = results[&partition(3)].as_ref().expect("a run");
-    assert_eq!(with_delete_policy.log_start.count, 1);
-    assert_eq!(with_delete_policy.size.count, 2);
-
-    // The log start offsets of partitions 1 to 3.
-    let starts = |manager: &LogManager| -> Vec<i64> {
-        manager.logs().iter().skip(1).map(|log| log.log_start_offset().0).collect()
-    };
-    assert_eq!(starts(&manager), [1, 1, 3]);
-
-    // Retention does apply to the compacted log when it is asked directly.
-    manager.logs()[1].delete_old_segments(NOW).expect("retention of a compacted log");
-    assert_eq!(starts(&manager), [3, 1, 3]);
-
-    // The log start offsets survive a crash, although no checkpoint was written since.
-    drop(manager);
-    assert_eq!(starts(&opened(&storage).0), [3, 1, 3]);
+    // The size limit applies only under the delete policy, and the log start offset under each.
+    let segments = Vec::from_iter(logs.all().iter().map(|log| log.segments_count()));
+    assert_eq!(segments, [4, 1, 3, 1]);
+    let starts = Vec::from_iter(logs.all().iter().map(|log| log.log_start_offset().0));
+    assert_eq!(starts, [1, 3, 1, 3]);
 }
 
 #[test]
@@ -74,7 +54,7 @@ fn retention_spares_the_transaction_log_under_the_default_policy() {
         lead(&log, &range(0, 0));
         log.update_high_watermark(Offset(1)).unwrap();
 
-        assert!(manager.delete_old_segments(i64::MAX / 2).values().all(Result::is_ok));
+        log.delete_old_segments(i64::MAX / 2).unwrap();
         assert_eq!(log.log_start_offset(), Offset(start), "{topic}");
     }
 }

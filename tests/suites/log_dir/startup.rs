@@ -8,12 +8,13 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::sync::Arc;
 
-use redrive::Error;
-use redrive::io::{FileSystem, Storage};
+use redrive::internals::open_like_kafka;
+use redrive::io::FileSystem;
+use redrive::log::LogConfig;
 use redrive::log_dir::files::Uuid;
-use redrive::log_dir::{LogManager, check_duplicates};
 use redrive::testing::Fault;
 use redrive::types::{Offset, TopicPartition};
+use redrive::{Error, Logs, LogsOptions};
 use redrive_tests::harness::log::{NOW, lead, range};
 
 use super::support::{CLEAN, LOG_DIR, config, create, ends, filled, memory_storage, open, opened, partition};
@@ -70,23 +71,6 @@ fn a_log_that_fails_to_close_prevents_the_clean_shutdown_marker() {
     let (manager, recovery) = opened(&storage);
     assert!(!recovery.was_clean);
     assert_eq!(ends(&manager), [3, 1]);
-}
-
-#[test]
-fn a_partition_in_two_log_directories_is_an_error() {
-    let directories = [tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory")];
-    let storage: Arc<dyn Storage> = Arc::new(FileSystem);
-    let managers =
-        directories.each_ref().map(|directory| open(&storage, directory.path()).expect("a log directory").0);
-    drop((create(&managers[0], 0), create(&managers[1], 1)));
-    check_duplicates(&managers).expect("no partition twice");
-
-    drop(create(&managers[1], 0));
-    let refused = check_duplicates(&managers);
-    let Err(Error::DuplicatePartition { partition, first, second }) = refused else { panic!("{refused:?}") };
-    assert_eq!(partition, self::partition(0));
-    assert!(first.starts_with(managers[0].path()));
-    assert!(second.starts_with(managers[1].path()));
 }
 
 #[test]
@@ -240,9 +224,10 @@ fn symlinks_out_of_the_log_directory_are_neither_opened_nor_deleted() {
     symlink(&precious, path.join(deleted)).expect("a link");
     symlink(&precious, path.join("u-0")).expect("a link");
 
-    let manager = open_manager(Arc::new(FileSystem), &path);
-    assert_eq!(manager.remove_deleted(i64::MAX).expect("nothing to remove"), 0);
-    assert!(matches!(manager.failed()[&TopicPartition::new("u", 0)], Error::NotRead { .. }));
+    let logs = Logs::open(&path, LogsOptions::new(LogConfig::default()).skip_refused()).expect("opened");
+    assert!(matches!(logs.refused()[&TopicPartition::new("u", 0)], Error::NotRead { .. }));
+    // The close removes every deleted partition.
+    logs.close().expect("closed");
     assert_eq!(fs::read_dir(&precious).expect("a directory").count(), 1);
 }
 
@@ -271,7 +256,7 @@ fn the_directory_stays_locked_while_any_log_is_open() {
     drop(first);
 
     let options = open_options(1, 1, &config_for);
-    let error = LogManager::open(Arc::new(FileSystem), &path, &options).expect_err("locked");
+    let error = open_like_kafka(Arc::new(FileSystem), &path, &options).expect_err("locked");
     assert!(matches!(error, Error::HeldByBroker { .. }), "{error}");
 
     append_timestamps(&log, 0..1);

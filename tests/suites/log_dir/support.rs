@@ -4,11 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redrive::Error;
+use redrive::internals::{LogDirRecovery, LogManager, open_like_kafka};
 use redrive::io::Storage;
 use redrive::log::{Log, LogConfig};
-use redrive::log_dir::{LogDirRecovery, LogManager};
 use redrive::testing::MemoryStorage;
 use redrive::types::TopicPartition;
+use redrive_tests::harness::handle::{ManualLogs, options};
 use redrive_tests::harness::log::{NOW, lead, range};
 
 use crate::support::open_options;
@@ -22,7 +23,7 @@ pub(crate) fn config(_: &TopicPartition) -> LogConfig {
 }
 
 pub(crate) fn open(storage: &Arc<dyn Storage>, path: &Path) -> Result<(LogManager, LogDirRecovery), Error> {
-    LogManager::open(Arc::clone(storage), path, &open_options(2, NOW, &config))
+    open_like_kafka(Arc::clone(storage), path, &open_options(2, NOW, &config))
 }
 
 pub(crate) fn partition(number: i32) -> TopicPartition {
@@ -50,6 +51,19 @@ pub(crate) fn filled(storage: &Arc<dyn Storage>, records: &[i64]) -> LogManager 
         }
     }
     manager
+}
+
+/// Like [`filled`], for a handle without threads.
+pub(crate) fn filled_logs(storage: &Arc<dyn Storage>, records: &[i64]) -> ManualLogs {
+    let options = options(Arc::clone(storage), config(&partition(0)));
+    let logs = ManualLogs::open(LOG_DIR, options).expect("a log directory");
+    for (number, records) in (0..).zip(records) {
+        let log = logs.log("t", number).expect("a log");
+        for _ in 0..*records {
+            lead(&log, &range(0, 0));
+        }
+    }
+    logs
 }
 
 pub(crate) fn create(manager: &LogManager, number: i32) -> Arc<Log> {

@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use redrive::coordinator::{ProducerIds, TransactionStateManager};
 use redrive::internals::{
-    CoordinatorRecord, Election, Leadership, Shard, StateManagerConfig, StateManagerSteps,
+    CoordinatorRecord, Election, Leadership, LogState, Shard, StateManagerConfig, StateManagerSteps,
+    recover_partition,
 };
 use redrive::io::{FileSystem, Storage};
-use redrive::log::{Log, LogConfig, LogState};
+use redrive::log::{Log, LogConfig};
 use redrive::replay::{IoChoice, Replay};
 use redrive::transaction_log::{TransactionMetadata, TransactionState, ValueVersion, encode_key};
 use redrive::types::{ProducerId, TopicPartition};
@@ -76,7 +77,7 @@ fn log_with_ids(root: &Path, ids: usize) -> Arc<Log> {
     let storage = Arc::new(FileSystem) as Arc<dyn Storage>;
     let directory = root.join("__transaction_state-0");
     let state = LogState::default();
-    let log = Log::open(storage, &directory, partition, LogConfig::default(), &state);
+    let log = recover_partition(storage, &directory, partition, LogConfig::default(), &state);
     let log = Arc::new(log.expect("a log").0);
     write(&log, ids);
     log

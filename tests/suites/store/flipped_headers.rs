@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::batch::NewRecord;
-use redrive::log::{FetchLimits, Log, LogConfig, LogState, ReadUpTo};
+use redrive::internals::{LogState, recover_partition};
+use redrive::log::{FetchLimits, LogConfig, ReadUpTo};
 use redrive::replay::{TableSettings, TableSnapshot};
 use redrive::store::{Record, Store, StoreError, Topic, TopicConfig};
 use redrive::testing::CrashStorage;
@@ -94,7 +95,8 @@ fn read_log(image: &Image, state: &LogState) -> Answers {
     let directory = Path::new(DIR).join(PARTITION);
     let partition = TopicPartition::new("events", 0);
     let config = LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
-    let Ok((log, recovery)) = Log::open(Arc::new(storage), &directory, partition, config, state) else {
+    let Ok((log, recovery)) = recover_partition(Arc::new(storage), &directory, partition, config, state)
+    else {
         return answers;
     };
     // A log without a store follows Kafka's rules of recovery, and reports what they have truncated.

@@ -16,9 +16,9 @@ use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{Pid, alarm};
 use redrive::io::{FileCache, FileSystem, Storage};
 use redrive::log::LogConfig;
-use redrive::log_dir::{LogManager, OpenOptions};
 use redrive::store::{Store, StoreError, TopicConfig};
-use redrive::{TopicPartition, TransactionFilter, block_on};
+use redrive::{Logs, LogsOptions};
+use redrive::{TransactionFilter, block_on};
 use redrive_tests::files::files_below;
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::isolation::ran_in_child;
@@ -217,26 +217,22 @@ fn a_child_reads_an_inherited_read_only_store_and_a_later_one_opens_its_own() ->
 }
 
 #[test]
-fn a_child_cannot_change_or_unlock_an_inherited_log_manager() -> Outcome {
+fn a_child_cannot_change_or_unlock_inherited_logs() -> Outcome {
     if ran_in_child() {
         return Ok(());
     }
 
     let directory = tempfile::tempdir()?;
-    let config = &|_: &_| LogConfig::default();
-    let options =
-        OpenOptions { threads: NonZero::<usize>::MIN, config, may_reset: false, now_ms: 0, progress: None };
-    let open = || LogManager::open(Arc::new(FileSystem), directory.path(), &options);
+    // Without threads, no job changes the files meanwhile.
+    let open = || Logs::open(&directory, LogsOptions::new(LogConfig::default()).manual());
 
-    let (logs, _) = open()?;
-    let partition = TopicPartition::new("orders", 0);
-    logs.create(&partition, None, LogConfig::default(), 0)?;
+    let logs = open()?;
+    let log = logs.log("orders", 0)?;
     let before = lengths(directory.path())?;
 
     let _logs = in_forked_child(logs, |logs| {
-        let log = logs.log(&partition).ok_or("no log")?;
         let refusals =
-            [log.roll(0).err(), log.close().err(), logs.delete(&partition, 0).err(), logs.close(1).err()];
+            [log.roll(0).err(), log.close().err(), logs.delete("orders", 0).err(), logs.close().err()];
         for refusal in refusals {
             assert!(refusal.ok_or("a change was accepted")?.to_string().contains("through fork"));
         }

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 
-use redrive::log::{Log, LogConfig, LogState};
+use redrive::internals::{LogState, recover_partition};
+use redrive::log::LogConfig;
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::TopicPartition;
 use redrive::{Store, StoreOptions, Topic, TopicConfig, block_on};
@@ -294,7 +295,9 @@ fn another_program_may_compact_a_log_after_an_interrupted_open() -> Outcome {
     for partition in [STATE, "orders"].map(|topic| TopicPartition::new(topic, 0)) {
         let path = Path::new(DIR).join(partition.to_string());
         let config = LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
-        Log::open(Arc::new(storage.clone()), &path, partition, config, &LogState::default())?.0.close()?;
+        recover_partition(Arc::new(storage.clone()), &path, partition, config, &LogState::default())?
+            .0
+            .close()?;
     }
 
     let store = without_cleaner(&storage).open(DIR)?;

@@ -12,8 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use redrive::inspect::verify::Verify;
+use redrive::internals::{LogManager, OpenOptions, open_like_kafka};
 use redrive::log::LogConfig;
-use redrive::log_dir::{JournalStatus, LogDir, LogManager, OpenOptions};
+use redrive::log_dir::{JournalStatus, LogDir};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::{Durability, Offset, Store, StoreError, Topic, TopicConfig, TopicPartition, block_on};
 use redrive_tests::harness::hooked::hooked;
@@ -132,7 +133,7 @@ pub(super) fn open_manager(storage: &CrashStorage) -> Result<LogManager, redrive
     let config = &|_: &_| LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
     let options =
         OpenOptions { threads: NonZero::<usize>::MIN, config, may_reset: false, now_ms: 0, progress: None };
-    Ok(LogManager::open(Arc::new(storage.clone()), Path::new(DIR), &options)?.0)
+    Ok(open_like_kafka(Arc::new(storage.clone()), Path::new(DIR), &options)?.0)
 }
 
 #[test]

@@ -86,7 +86,7 @@ fn a_write_that_would_bypass_the_store_changes_nothing_and_names_the_right_call(
         ("Partition::set_high_watermark", |log| Ok(log.update_high_watermark(Offset(0)).map(drop)?)),
         ("Partition::set_high_watermark", |log| Ok(log.increment_high_watermark(Offset(4)).map(drop)?)),
         ("Store::topic", |log| Ok(log.set_config(LogConfig::default())?)),
-        ("StoreOptions::durability", |log| Ok(log.set_durability(Durability::PageCache, None)?)),
+        ("StoreOptions::durability", |log| Ok(log.set_durability(Durability::PageCache)?)),
         ("Store::delete_topic", |log| Ok(log.rename_directory(Path::new("/data/elsewhere"))?)),
         ("Store::close", |log| Ok(log.close()?)),
     ];

@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Barrier, Mutex};
 
 use redrive::TopicPartition;
+use redrive::internals::{OpenOptions, open_like_kafka};
 use redrive::io::Storage;
 use redrive::log::LogConfig;
-use redrive::log_dir::{LogManager, OpenOptions};
 use redrive::store::{StoreOptions, TopicConfig};
 use redrive::testing::{CrashStorage, Operation};
 
@@ -222,12 +222,12 @@ fn crash_after_deletion() -> Outcome<CrashStorage> {
     let config = &|_: &_| LogConfig::default();
     let options =
         OpenOptions { threads: NonZero::<usize>::MIN, config, may_reset: false, now_ms: 0, progress: None };
-    let (logs, _) = LogManager::open(Arc::new(disk.clone()), Path::new(DIR), &options)?;
+    let (logs, _) = open_like_kafka(Arc::new(disk.clone()), Path::new(DIR), &options)?;
 
     for number in 0..20 {
-        let partition = TopicPartition::new("gone", number);
-        logs.create(&partition, None, LogConfig::default(), 0)?;
-        logs.delete(&partition, 0)?;
+        let log = logs.create(&TopicPartition::new("gone", number), None, LogConfig::default(), 0)?;
+        let deleted = format!("{DIR}/gone-{number}.{}-delete", "0123456789abcdef".repeat(2));
+        disk.rename(&log.directory(), Path::new(&deleted))?;
     }
     drop(logs);
     disk.kill();

@@ -9,7 +9,8 @@ use std::task::{Context, Poll, Waker};
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::{InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, TransactionVersion};
 use redrive::inspect::verify::Verify;
-use redrive::log::{LeaderRequest, Log, LogConfig, LogState};
+use redrive::internals::{LogState, recover_partition};
+use redrive::log::{LeaderRequest, LogConfig};
 use redrive::store::{
     Broker, Partition, Producer, Store, StoreError, StoreOptions, Topic, TopicConfig, block_on,
 };
@@ -135,7 +136,7 @@ pub(super) fn open_elsewhere(storage: &CrashStorage, topic: &str, value: Option<
     let name = TopicPartition::new(topic, 0);
     let config = LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
     let path = Path::new(DIR).join(name.to_string());
-    let (log, _) = Log::open(Arc::new(storage.clone()), &path, name, config, &LogState::default())?;
+    let (log, _) = recover_partition(Arc::new(storage.clone()), &path, name, config, &LogState::default())?;
 
     if let Some(value) = value {
         let mut batch = BatchBuilder::new(Offset(0));

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use redrive::Error;
 use redrive::batch::BatchFrame;
 use redrive::compaction::{CleanerConfig, CleaningRange};
-use redrive::internals::{read_small, remove_if_there};
+use redrive::internals::{LogState, read_small, recover_partition, remove_if_there};
 use redrive::io::{FileSystem, Storage};
 use redrive::log::validate::AppendOrigin;
 use redrive::log::{
-    AppendError, AppendInfo, LeaderRequest, Log, LogConfig, LogRecovery, LogState, MarkersAppended, ReadUpTo,
+    AppendError, AppendInfo, LeaderRequest, Log, LogConfig, LogRecovery, MarkersAppended, ReadUpTo,
 };
 use redrive::testing::MemoryStorage;
 use redrive::types::{Offset, TopicPartition};
@@ -94,7 +94,7 @@ impl Fixture {
 
     pub fn try_open(&self, config: &LogConfig, state: &LogState) -> Result<(Log, LogRecovery), Error> {
         let storage = Arc::clone(&self.storage);
-        Log::open(storage, &self.directory, TopicPartition::new("t", 0), config.clone(), state)
+        recover_partition(storage, &self.directory, TopicPartition::new("t", 0), config.clone(), state)
     }
 
     pub fn open_as(&self, config: &LogConfig, state: &LogState) -> (Log, LogRecovery) {

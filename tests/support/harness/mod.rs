@@ -9,6 +9,7 @@
 pub mod answers;
 pub mod client;
 pub mod faults;
+pub mod handle;
 pub mod hooked;
 pub mod local_markers;
 pub mod log;

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redrive::batch::BatchFrame;
-use redrive::log::{Log, LogRecords, LogState, ReadUpTo};
+use redrive::internals::{LogState, recover_partition};
+use redrive::log::{Log, LogRecords, ReadUpTo};
 use redrive::producer_state::{AbortedTransaction, ProducerEntry};
 use redrive::testing::MemoryStorage;
 use redrive::types::Offset;
@@ -177,7 +178,8 @@ fn rebuild(log: &Log) -> Result<Log, Violation> {
         high_watermark: Some(log.high_watermark()),
         ..state(false)
     };
-    let opened = Log::open(Arc::new(memory), &directory, log.topic_partition().clone(), log.config(), &state);
+    let opened =
+        recover_partition(Arc::new(memory), &directory, log.topic_partition().clone(), log.config(), &state);
     Ok(opened.map_err(|error| unreadable(format!("a copy of the segments: {error}")))?.0)
 }
 

@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::inspect::Origin;
-use redrive::internals::{FileUsers, discard_manifest};
+use redrive::internals::{FileUsers, LockedDirectory, LogManager, OpenOptions, discard_manifest};
 use redrive::io::FileSystem;
 use redrive::log::LogConfig;
+use redrive::log_dir::LogDir;
 use redrive::log_dir::files::layout::PARTITION_METADATA;
-use redrive::log_dir::{LogDir, LogManager, OpenOptions, PartitionDir};
 use redrive::types::TopicPartition;
 
 use super::replica::PartitionCopy;
@@ -81,19 +81,20 @@ impl MirrorDirectory {
             now_ms: now_ms(),
             progress: None,
         };
+        let locked = LockedDirectory::lock_like_kafka(within_file_limit(FileSystem), path).map_err(
+            |error| match error {
+                Error::HeldByBroker { .. } => Failure::Input(format!(
+                    "another process is writing to {}; stop it, or choose another --out",
+                    path.display()
+                )),
+                error => error.into(),
+            },
+        )?;
         // A damaged log is copied again, so the record of its segments must not refuse it.
-        let accept = |log: &PartitionDir| match damaged.contains(&log.topic_partition) {
-            true => discard_manifest(&FileSystem, &log.path),
-            false => Ok(()),
-        };
-        let (manager, _) = LogManager::open_checked(within_file_limit(FileSystem), path, &options, &accept)
-            .map_err(|error| match error {
-            Error::HeldByBroker { .. } => Failure::Input(format!(
-                "another process is writing to {}; stop it, or choose another --out",
-                path.display()
-            )),
-            error => error.into(),
-        })?;
+        for partition in &damaged {
+            discard_manifest(&FileSystem, &path.join(partition.to_string()))?;
+        }
+        let (manager, _) = locked.recover_like_kafka(&options)?;
 
         let mut directory = Self { manager, manifests, keeps_removed: true, copies: Vec::new() };
         directory.add_copies(topology, &damaged)?;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
+use redrive::internals::{OpenOptions, open_like_kafka};
 use redrive::io::FileSystem;
 use redrive::log::{CleanupPolicy, LogConfig};
-use redrive::log_dir::{LogManager, OpenOptions};
 use redrive::{Offset, Store, TopicConfig, TopicPartition};
 use redrive_tests::logs::{BatchSpec, DELETE_HORIZON, RecordSpec};
 use redrive_tests::scale::scratch_dir;
@@ -110,7 +110,7 @@ fn a_cleaner_without_a_store_brings_no_deleted_key_back() {
         progress: None,
     };
 
-    let (root, _) = LogManager::open(Arc::new(FileSystem), dir.path(), &options).unwrap();
+    let (root, _) = open_like_kafka(Arc::new(FileSystem), dir.path(), &options).unwrap();
 
     for number in 0..4 {
         let log = root.log(&TopicPartition::new("users", number)).unwrap();

@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use redrive::batch::BatchFrame;
 use redrive::compaction::{Cleaner, LogCleanerConfig};
+use redrive::internals::{LogManager, OpenOptions, open_like_kafka};
 use redrive::io::FileSystem;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
-use redrive::log_dir::{LogManager, OpenOptions};
 use redrive::{Logs, LogsOptions, Offset, Store, TopicConfig, TopicPartition};
 use redrive_tests::files::{copy_tree, files_in, read_tree};
 use redrive_tests::harness::log::{NOW, batches_from, cleanable_from, lead, log_name, with_map_for};
@@ -74,7 +74,7 @@ impl Handle {
             "store" => Self::Store(store.open(root)?),
             "replica" => Self::Store(store.replicated().open(root)?),
             "logs" => Self::Logs(Logs::open(root, logs)?.into()),
-            _ => match LogManager::open(Arc::new(FileSystem), root, &manager)?.0 {
+            _ => match open_like_kafka(Arc::new(FileSystem), root, &manager)?.0 {
                 manager if manager.failed().is_empty() => Self::Manager(manager.into()),
                 manager => return Err(manager.failed().values().next().unwrap().to_string().into()),
             },

@@ -12,7 +12,7 @@ use crate::io::memory::MemoryStorage;
 use crate::log::append::CoordinatorRecord;
 use crate::log::core::Reclaim;
 use crate::log::{CleanupPolicy, KeptTombstones, LogConfig};
-use crate::log_dir::OpenOptions;
+use crate::log_dir::{OpenOptions, open_like_kafka};
 use crate::machine::thread_probe::{eventually, spawn_until_blocked};
 use crate::types::TopicPartition;
 
@@ -43,7 +43,7 @@ impl StoreLifetime {
             progress: None,
         };
         let root =
-            Arc::new(LogManager::open(Arc::clone(storage), Path::new("/root"), &options).expect("a root").0);
+            Arc::new(open_like_kafka(Arc::clone(storage), Path::new("/root"), &options).expect("a root").0);
         let log = root.create(&TopicPartition::new("t", 0), None, config.clone(), now_ms).expect("a log");
         log.set_reclaim(Reclaim { compacts_dead_data: true, ..Reclaim::default() });
         let config = LogCleanerConfig { io_max_bytes_per_second: 1e8, ..LogCleanerConfig::default() };

@@ -22,11 +22,10 @@ use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 
 impl Log {
-    /// **This takes no lock, keeps no record of the segments, and notices no lost records.** [`Logs::open`](crate::Logs::open) does
-    /// all three, reserves space for a full disk, and runs retention and compaction.
+    /// Opens or creates a partition directory, and recovers the log by Kafka's rules. That takes no lock and notices no lost
+    /// records, so it is only for logs that nobody serves: an inactive one, a reader's copy, or one in memory.
     ///
-    /// Opens or creates a partition directory, and recovers the log if necessary. The caller must have exclusive
-    /// access. Index files that contradict their segment are rebuilt, and overlapping segments are repaired.
+    /// Index files that contradict their segment are rebuilt, and overlapping segments are repaired.
     ///
     /// The last 512 entries of each offset and time index, and every transaction index entry, are checked against the
     /// end of their segment. A mismatch never truncates the log. If the repair of an overlap truncates a segment, it
@@ -39,7 +38,7 @@ impl Log {
     /// # Errors
     /// [`Error::Config`]; [`Error::Io`]; [`Error::Corrupt`] for corruption that would also stop a broker;
     /// [`Error::Checkpoint`] for malformed leader epochs; [`Error::EndsBelowLogStart`].
-    pub fn open(
+    pub(crate) fn open(
         storage: Arc<dyn Storage>,
         directory: &Path,
         topic_partition: TopicPartition,

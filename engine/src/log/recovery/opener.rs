@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 
 use self::Damage::{BadBatch, Gap, Hole, LostEnd, NoDirectory, Unflushed, Unrecorded};
-use self::Opener::{Logs, Manager, Replica, Standalone, Store};
+use self::Opener::{Kafka, Logs, Replica, Standalone, Store};
 use crate::error::{Error, MissingRecords};
 use crate::journal::LogEnd;
 use crate::log::manifest_file::Recording;
@@ -15,11 +15,11 @@ use crate::types::Offset;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Opener {
-    /// A caller of `Log::open`, which checks nothing. Its writes bypass any store's journal, so it deletes the store's
-    /// witness file.
+    /// A single log that no admission has seen: a new one, an inactive one, or a reader's copy. Its writes bypass any store's
+    /// journal, so it deletes the store's witness file.
     Standalone,
-    /// A `LogManager`, which has applied and removed any journal.
-    Manager,
+    /// A command that follows Kafka's rules, and has applied and removed any journal.
+    Kafka,
     Logs,
     /// A store without replicas.
     Store,
@@ -120,10 +120,10 @@ impl Opener {
             (Logs, NoDirectory) => {
                 "restore the partition, or open the directory with `skip_refused` and create it with `Logs::log`"
             }
-            (Standalone | Manager, NoDirectory) => {
+            (Standalone | Kafka, NoDirectory) => {
                 "restore the partition, or open the directory again and create it"
             }
-            (Standalone | Manager | Logs, LostEnd | Hole | BadBatch) => {
+            (Standalone | Kafka | Logs, LostEnd | Hole | BadBatch) => {
                 "restore the segments, or accept the loss with `redrive recover --in-place --accept-data-loss`"
             }
         }

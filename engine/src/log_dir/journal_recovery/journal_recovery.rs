@@ -97,7 +97,7 @@ enum JournalFate {
 enum Caller {
     /// A program that changes nothing.
     Reader,
-    /// A `LogManager`, which repairs files only where the witness file shows that they are a store's.
+    /// `Logs` or a command, which repairs files only where the witness file shows that they are a store's.
     Manager,
     Store,
 }

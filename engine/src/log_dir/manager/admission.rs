@@ -144,7 +144,7 @@ impl<'a> Admission<'a> {
             Opener::Logs => Keeps::Flushed(recovery_point.unwrap_or_default()),
             Opener::Replica => Keeps::NoHole,
             // A store takes this from its journal.
-            Opener::Standalone | Opener::Manager | Opener::Store => Keeps::Nothing,
+            Opener::Standalone | Opener::Kafka | Opener::Store => Keeps::Nothing,
         };
         let mut admitted = Admitted { keeps, ..Admitted::default() };
         let examined = match dir.examine_before_open(partition, self.checks_end) {

@@ -19,9 +19,8 @@ impl LogManager {
     /// Closes the logs in parallel, writes the checkpoints and then the clean-shutdown marker, and releases the lock.
     /// The marker is withheld if a log could not be recovered after an unclean shutdown.
     ///
-    /// `broker_epoch` is stored in the marker; pass -1 if there is none. If the manager is in an `Arc` for a
-    /// [`LogCleaner`](crate::compaction::LogCleaner), stop the cleaner, and then call `Arc::into_inner`. Drop every
-    /// [`Log`](crate::log::Log) before you open the directory again.
+    /// `broker_epoch` is stored in the marker; pass -1 if there is none. Drop every [`Log`](crate::log::Log) before you open
+    /// the directory again.
     ///
     /// # Errors
     /// The first failure, after every log was tried. The next startup then runs recovery.

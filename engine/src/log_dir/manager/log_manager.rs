@@ -14,11 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::admission::{Admitted, OpenPlan};
-use super::directories::create_log_directory;
 use super::inactive::InactiveLog;
-use super::offset_checkpoints::{
-    CheckpointFile, CheckpointedOffsets, Entries, OffsetCheckpoints, read_checkpoint,
-};
+use super::locked::{ExaminedDirectory, LockedDirectory};
+use super::offset_checkpoints::{CheckpointFile, CheckpointedOffsets, Entries, OffsetCheckpoints};
 use crate::durability::{Durability, Syncer};
 use crate::error::{Error, MissingRecords};
 use crate::io::Storage;
@@ -27,11 +25,9 @@ use crate::journal::Fact;
 use crate::log::manifest_file::Recording;
 use crate::log::{Log, LogConfig, LogPlan, LogRecovery, LogState, Opener};
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
-use crate::log_dir::files::layout::{
-    CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
-};
+use crate::log_dir::files::layout::{CLEAN_SHUTDOWN, CLEANER_OFFSETS};
 use crate::log_dir::files::{PartitionMetadata, Uuid};
-use crate::log_dir::view::{LogDir, Notice, NoticeKind, PartitionDir, RootOwner, lock_root, refuse_symlink};
+use crate::log_dir::view::{LogDir, Notice, NoticeKind, PartitionDir, refuse_symlink};
 use crate::machine::fork::Process;
 use crate::machine::sync::{AtomicUsize, Mutex, OnceLock, ReentrantMutex, RwLock};
 use crate::pool::map_on_threads;
@@ -62,30 +58,10 @@ impl fmt::Debug for OpenOptions<'_> {
     }
 }
 
-/// A log directory that this process writes to exclusively, holding the broker's lock. A partition that fails to open
-/// does not affect the others.
+/// The open logs of a locked directory, and its checkpoint files. It runs no background work: [`Logs`](crate::Logs) and a
+/// [`Store`](crate::Store) add that, and the commands need none. Each of them first [locks and examines](LockedDirectory) the directory.
 ///
-/// **Most programs should use [`Logs`](crate::Logs),** which opens a directory with all checks and runs its maintenance.
-/// This type starts no background work.
-///
-/// Each log records its sealed segments in `redrive-manifest`, and every open refuses a log that has lost one. To check the
-/// logs without that file too, call [`LogDir::open_or_create`], and pass its [`check_complete`](LogDir::check_complete) to
-/// [`open_checked`](Self::open_checked). A refused log does not fail the call, so look at [`failed`](Self::failed).
-///
-/// To change another user's directory, open it with [`PreservingFileSystem`](crate::io::PreservingFileSystem).
-///
-/// # Maintenance
-///
-/// Schedule these calls yourself. For compacted topics, also start a [`LogCleaner`](crate::compaction::LogCleaner), and
-/// stop it before you close the directory.
-///
-/// | call | suggested interval | purpose |
-/// |---|---|---|
-/// | [`checkpoint`](Self::checkpoint) | 1 minute | save recovery points, log start offsets and high watermarks; a stale checkpoint costs startup time, not records |
-/// | [`delete_old_segments`](Self::delete_old_segments) | 5 minutes | apply retention |
-/// | [`remove_deleted`](Self::remove_deleted) | 1 minute | remove files after `file.delete.delay.ms` |
-/// | [`Log::remove_expired_producers`] | 10 minutes | bound producer state |
-/// | [`Log::flush`] | after a roll, unless the log has a [`Syncer`](crate::durability::Syncer) | advance the recovery point |
+/// A partition that fails to open does not affect the others, so look at [`failed`](Self::failed).
 #[derive(Debug)]
 pub struct LogManager {
     pub(crate) storage: Arc<dyn Storage>,
@@ -143,7 +119,7 @@ pub(super) struct TieredStart {
     local_at_open: Offset,
 }
 
-/// The recovery that [`LogManager::open`] performed.
+/// The recovery that an open has performed.
 #[derive(Debug, Default)]
 pub struct LogDirRecovery {
     /// Whether the previous shutdown was clean: the directory had a clean-shutdown marker. A new directory has none, so
@@ -159,37 +135,19 @@ const PARTITION_METADATA_BYTES_MAX: usize = 4096;
 const ONE_THREAD: usize = 1;
 
 impl LogManager {
-    /// Opens the directory. `prepare` runs under the lock, before anything is changed, and must repair or refuse a
-    /// malformed checkpoint. `admit` then adds the decision about each partition to its plan.
-    pub(crate) fn open_with(
-        storage: Arc<dyn Storage>,
-        path: &Path,
+    /// Recovers the logs that the `plan` has not refused. This is the first step that changes them, and it removes the
+    /// clean shutdown marker.
+    pub(crate) fn recover(
+        examined: ExaminedDirectory,
         options: &OpenOptions<'_>,
-        opener: Opener,
-        prepare: &mut dyn FnMut(&LogDir) -> Result<OpenPlan, Error>,
-        admit: &mut dyn FnMut(&LogDir, &mut OpenPlan) -> Result<(), Error>,
+        mut plan: OpenPlan,
     ) -> Result<(Self, LogDirRecovery), Error> {
-        let path = create_log_directory(&*storage, path)?;
-        let lock = lock_root(&*storage, &path)?;
-
-        let read = |name| read_checkpoint(&*storage, &path.join(name));
-        let owner = if opener.is_store() { RootOwner::Store } else { RootOwner::Detect };
-        let list = || LogDir::open_root(Arc::clone(&storage), &path, owner);
-        let mut plan = prepare(&list()?)?;
-        let recovery_points = read(RECOVERY_POINTS)?;
-        let log_starts = read(LOG_STARTS)?;
-        let high_watermarks = read(HIGH_WATERMARKS)?;
-        let cleaner_offsets = read(CLEANER_OFFSETS)?;
-        // `prepare` may have removed partitions or the clean shutdown marker.
-        let found = list()?.into_own();
-
-        // The admission comes first, because a check that reads the directory itself must still find the marker.
-        admit(&found, &mut plan)?;
+        let ExaminedDirectory { locked, found, mut offsets, cleaner_offsets } = examined;
+        let LockedDirectory { storage, path, opener, lock } = locked;
 
         let was_clean = found.is_clean_shutdown();
         remove_clean_shutdown_marker(&*storage, &path)?;
 
-        let mut offsets = CheckpointedOffsets { recovery_points, log_starts, high_watermarks };
         let OpenedLogs { logs, reports, mut failed, remote_starts } =
             Self::open_partitions(&storage, &found, options, opener, &mut plan, &offsets);
         let mut suspected_losses = Vec::new();
@@ -334,7 +292,7 @@ impl LogManager {
     /// Sets the durability of all logs, also of those that are created later.
     pub(crate) fn set_durability(&self, durability: Durability, syncer: &Arc<Syncer>) -> Result<(), Error> {
         assert!(self.durability.set((durability, Arc::clone(syncer))).is_ok(), "the owner sets it once");
-        self.logs().iter().try_for_each(|log| log.set_durability(durability, Some(Arc::clone(syncer))))
+        self.logs().iter().try_for_each(|log| log.join_syncer(durability, syncer))
     }
 
     /// The number of open logs.
@@ -412,7 +370,7 @@ impl LogManager {
 
         // This precedes the listing of the log, because another thread may then append to it.
         if let Some((durability, syncer)) = self.durability.get() {
-            log.set_durability(*durability, Some(Arc::clone(syncer)))?;
+            log.join_syncer(*durability, syncer)?;
         }
         log.set_checkpoint_owner(Arc::clone(&self.checkpoints) as _);
         let log = Arc::new(log);
@@ -597,26 +555,6 @@ impl LogManager {
         self.checkpoints.update(CLEANER_OFFSETS, &mut file)?;
         Ok(true)
     }
-}
-
-/// Checks that no partition is in two log directories of one broker, which would keep Kafka from starting.
-///
-/// # Errors
-/// [`Error::DuplicatePartition`]
-pub fn check_duplicates<'r>(roots: impl IntoIterator<Item = &'r LogManager>) -> Result<(), Error> {
-    let mut seen: BTreeMap<TopicPartition, PathBuf> = BTreeMap::new();
-    for root in roots {
-        let mut partitions: BTreeSet<TopicPartition> =
-            root.logs().iter().map(|log| log.topic_partition().clone()).collect();
-        partitions.extend(root.failed.keys().cloned());
-        for partition in partitions {
-            let second = root.path.join(partition.to_string());
-            if let Some(first) = seen.insert(partition.clone(), second.clone()) {
-                return Err(Error::DuplicatePartition { partition, first, second });
-            }
-        }
-    }
-    Ok(())
 }
 
 /// The outcome of opening all partitions of a directory.

@@ -25,7 +25,7 @@ impl LogManager {
     /// As the open of the directory after a kill. The log then stays poisoned, and the call can be repeated. If that
     /// open would only report a loss of published or flushed records, the log is reopened, and this call alone fails with
     /// [`Error::MissingRecords`].
-    pub fn reopen(&self, partition: &TopicPartition, now_ms: i64) -> Result<Option<Arc<Log>>, Error> {
+    pub(crate) fn reopen(&self, partition: &TopicPartition, now_ms: i64) -> Result<Option<Arc<Log>>, Error> {
         self.check_process()?;
         let old = match self.log(partition) {
             Some(log) if log.is_poisoned() => log,
@@ -103,7 +103,7 @@ impl LogManager {
             return Err(self.opener.inconsistent(Damage::NoDirectory, partition.path, "it was removed"));
         }
         // In a broker's directory, the open may have left the evidence of a loss that it has accepted.
-        let uses_guesses = self.opener != Opener::Manager || self.recording == Recording::FromOpen;
+        let uses_guesses = self.opener != Opener::Kafka || self.recording == Recording::FromOpen;
         let Admitted { keeps, end_at, .. } =
             Admission { uses_guesses, ..Admission::new(dir, self.opener) }.admit(&partition)?;
         Ok(LogPlan { keeps, end_at, ..LogPlan::new(self.opener, self.recording) })

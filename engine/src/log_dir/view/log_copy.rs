@@ -39,11 +39,13 @@ impl LogDir {
     /// [held](Self::is_held), the open transactions are those of the running broker. Otherwise they are those that a
     /// startup would find, which after a crash can lack one that began below the log start offset.
     ///
-    /// Cost: as [`Log::open`]. Without a recovery point, CRCs are checked only in the last segment and in segments
-    /// without an index.
+    /// Cost: the end of each segment and of its indexes, and the batches after the latest producer snapshot. After a crash,
+    /// also one scan of the segments at or after the recovery point. Without a recovery point, CRCs are checked only in the
+    /// last segment and in segments without an index.
     ///
     /// # Errors
-    /// As [`Log::open`] and [`listing`](Self::listing).
+    /// [`Error::Corrupt`] for corruption that would also stop a broker; [`Error::Checkpoint`] for malformed leader epochs;
+    /// [`Error::EndsBelowLogStart`]; those of [`listing`](Self::listing).
     pub fn open_log(&self, partition: &PartitionDir) -> Result<LogCopy, Error> {
         self.open_pinned(partition, None)
     }

@@ -50,8 +50,7 @@ impl<J: OwnerJob> LogsCore<J> {
         let job_settings = settings.clone();
         let scheduler = Scheduler::new(move |job: &J| policy(job, &job_settings), settings.wall_clock());
         let waker = scheduler.clone();
-        let syncer =
-            Syncer::with_owner(move |due| waker.schedule(&CoreJob::Sync.into(), due), settings.is_manual);
+        let syncer = Syncer::new(move |due| waker.schedule(&CoreJob::Sync.into(), due), settings.is_manual);
 
         let clock = Arc::clone(&settings.clock);
         let now_ms = Box::new(move || clock.now_ms());

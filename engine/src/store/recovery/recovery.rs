@@ -56,8 +56,8 @@ use crate::journal::Journal;
 use crate::log::{Damage, Keeps, LogConfig, LogRecovery, Opener};
 use crate::log_dir::files::change_file::Change;
 use crate::log_dir::{
-    self, AcknowledgedEnds, Admission, Claim, JournalRecovery, LogDir, LogManager, OpenOptions, OpenPlan,
-    PartitionDir,
+    self, AcknowledgedEnds, Admission, Claim, JournalRecovery, LockedDirectory, LogDir, LogManager,
+    OpenOptions, OpenPlan, PartitionDir,
 };
 use crate::machine::descriptors::reserve_descriptors;
 use crate::store::broker::services::{PRODUCER_IDS, producer_id_file};
@@ -194,52 +194,35 @@ fn attempt(
     let unlocked = LogDir::open(Arc::clone(&options.storage), path).ok();
     reserve_descriptors_for(unlocked.as_ref().map_or(0, |dir| dir.partitions().len()), &settings);
 
-    let mut prepared = Prepared::default();
-    let mut leftovers = Leftovers::new();
-    let mut has_repaired_settings = false;
-    let mut claim = None;
-    // `open_with` calls this once it has locked the directory, before it recovers any log.
-    let mut before_recovery = |dir: &LogDir| {
-        // `file` was read without the directory's lock, so check that no other writer has changed it since.
-        if !file.is_stored(&**dir.storage(), dir.root())? {
-            return Err(Error::HeldByBroker { path: path.to_owned() });
-        }
-        if matches!(purpose, Purpose::Run) && !options.is_read_only {
-            claim = Some(Claim::of_store(dir, &file.owner, options.role(), options.adopts)?);
-        }
-        prepared = prepare(dir, options, &settings, &file, phases)?;
-        has_repaired_settings = !file.is_stored(&**dir.storage(), dir.root())?;
-        if has_repaired_settings {
-            // The error only stops this attempt, and no caller sees it.
-            return Err(Error::Cancelled);
-        }
-        phases.finish("journal");
-        leftovers = leftovers::hold(dir);
-        Ok(OpenPlan {
-            resumes: settings.has_checkpoints(),
-            needs_all: true,
-            ..std::mem::take(&mut prepared.open)
-        })
-    };
-    let config = |partition: &TopicPartition| log_config(&partition.topic, &file, &settings);
     let files = match settings.open_files_max {
         Some(limit) => FileCache::new(Arc::clone(&options.storage), limit),
         None => FileCache::shared(Arc::clone(&options.storage)),
     };
-    let opened = LogManager::open_with(
-        Arc::new(files.clone()),
-        path,
-        &open_options(options, &settings, purpose, &config),
-        if options.is_replicated { Opener::Replica } else { Opener::Store },
-        &mut before_recovery,
-        // `before_recovery` has admitted the logs, because it must not apply the journal to a refused one.
-        &mut |_, _| Ok(()),
-    );
-    let Prepared { interrupted, plan, unused_from, repairs, acknowledged, .. } = prepared;
-    if has_repaired_settings {
+    let opener = if options.is_replicated { Opener::Replica } else { Opener::Store };
+    let locked = LockedDirectory::lock(Arc::new(files.clone()), path, opener)?;
+    let dir = locked.list()?;
+    // `file` was read without the directory's lock, so check that no other writer has changed it since.
+    if !file.is_stored(&**dir.storage(), dir.root())? {
+        return Err(Error::HeldByBroker { path: path.to_owned() }.into());
+    }
+
+    let is_claimed = matches!(purpose, Purpose::Run) && !options.is_read_only;
+    let claim = is_claimed.then(|| Claim::of_store(&dir, &file.owner, options.role(), options.adopts));
+    let claim = claim.transpose()?;
+
+    // This also admits the logs, because the journal must not be applied to a refused one.
+    let Prepared { interrupted, plan, unused_from, repairs, open, acknowledged } =
+        prepare(&dir, options, &settings, &file, phases)?;
+    if !file.is_stored(&**dir.storage(), dir.root())? {
         return Ok(Attempt::RepairedSettings(repairs));
     }
-    let (root, recovery) = opened?;
+    phases.finish("journal");
+
+    let leftovers = leftovers::hold(&dir);
+    let open = OpenPlan { resumes: settings.has_checkpoints(), needs_all: true, ..open };
+    let config = |partition: &TopicPartition| log_config(&partition.topic, &file, &settings);
+    let open_options = open_options(options, &settings, purpose, &config);
+    let (root, recovery) = LogManager::recover(locked.examine()?, &open_options, open)?;
     phases.finish("logs");
 
     // The new journal will start from the logs' ends, and will overwrite the old one. So the logs must be durable.

@@ -514,7 +514,7 @@ impl Catalog {
     /// Applies the store's settings to a log and attaches it to the journal, before a `Partition` takes it over.
     fn prepare_log(&self, log: &Arc<Log>, topic_id: [u8; 16]) -> Result<()> {
         let options = &self.context.options;
-        log.set_durability(options.durability, Some(Arc::clone(&self.context.core.syncer)))?;
+        log.join_syncer(options.durability, &self.context.core.syncer)?;
         log.set_transaction_verification(true);
         if let Some(count) = options.active_producers_min {
             log.set_active_producers_min(count);

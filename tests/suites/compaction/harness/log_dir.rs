@@ -1,19 +1,19 @@
-//! A log directory of compacted logs, and a log cleaner without threads.
+//! A log directory of compacted logs: first while a test prepares it, and then under the jobs of `Logs`.
 
-use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
 
-use redrive::Error;
-use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport, LogCleaner, LogCleanerConfig};
+use redrive::compaction::LogCleanerConfig;
+use redrive::internals::LogManager;
 use redrive::io::Storage;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
-use redrive::log_dir::{LogManager, OpenOptions};
-use redrive::testing::MemoryStorage;
+use redrive::log_dir::files::OffsetCheckpoint;
+use redrive::testing::{MemoryStorage, Operation};
 use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::handle::{ManualLogs, options, recovered};
 use redrive_tests::harness::log::{NOW, every_batch, fill};
 
+pub(crate) const LOG_DIR: &str = "/r";
 pub(crate) const CHECKPOINT: &str = "cleaner-offset-checkpoint";
 
 pub(crate) fn partition(number: i32) -> TopicPartition {
@@ -25,10 +25,6 @@ pub(crate) fn compacted() -> LogConfig {
     LogConfig { cleanup_policy: CleanupPolicy::COMPACT, min_cleanable_dirty_ratio: 0.0, ..every_batch() }
 }
 
-pub(crate) fn settings(dedupe_buffer_bytes: usize) -> CleanerConfig {
-    CleanerConfig { dedupe_buffer_bytes, ..CleanerConfig::default() }
-}
-
 /// Appends and replicates segments with these record counts, leaving an empty active segment.
 pub(crate) fn append_segments(log: &Log, segments: &[i64]) {
     for records in segments {
@@ -38,114 +34,90 @@ pub(crate) fn append_segments(log: &Log, segments: &[i64]) {
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
 }
 
-/// A log directory in memory.
-pub(crate) struct TestLogDir {
-    pub(crate) memory: MemoryStorage,
-    pub(crate) path: String,
-    pub(crate) root: Arc<LogManager>,
-}
+/// The files of a log directory in memory.
+#[derive(Clone)]
+pub(crate) struct Files(pub(crate) MemoryStorage);
 
-pub(crate) fn open(memory: &MemoryStorage, path: &str, config: &LogConfig) -> Result<LogManager, Error> {
-    let storage: Arc<dyn Storage> = Arc::new(memory.clone());
-    let options = OpenOptions {
-        threads: NonZero::new(1).expect("one"),
-        config: &|_| config.clone(),
-        may_reset: false,
-        now_ms: NOW,
-        progress: None,
-    };
-    LogManager::open(storage, Path::new(path), &options).map(|(root, _)| root)
-}
-
-impl TestLogDir {
-    pub(crate) fn new(path: &str) -> Self {
-        let memory = MemoryStorage::new();
-        memory.create_directory(path);
-        let root = Arc::new(open(&memory, path, &compacted()).expect("a log directory"));
-        Self { memory, path: path.to_owned(), root }
+impl Files {
+    pub(crate) fn storage(&self) -> Arc<dyn Storage> {
+        Arc::new(self.0.clone())
     }
 
-    /// Creates the partitions 0, 1 and so on. `segments` has the record count of each one's segments, and `checkpoints` its
-    /// first dirty offset, if any.
-    pub(crate) fn with_logs(segments: &[Vec<i64>], checkpoints: &[i64]) -> Self {
-        let root = Self::new("/r");
-        for (number, segments) in (0..).zip(segments) {
-            append_segments(&root.create(number, &compacted()), segments);
-        }
-        root.reopened(&compacted(), checkpoints)
-    }
-
-    /// Reopens the directory after a clean shutdown, with new cleaner checkpoints.
-    pub(crate) fn reopened(self, config: &LogConfig, checkpoints: &[i64]) -> Self {
-        let Self { memory, path, root } = self;
-        Arc::into_inner(root).expect("the only reference").close(1).expect("closed");
-        let entries: String =
-            checkpoints.iter().enumerate().map(|(number, offset)| format!("t {number} {offset}\n")).collect();
-        memory.write(format!("{path}/{CHECKPOINT}"), format!("0\n{}\n{entries}", checkpoints.len()));
-        let root = Arc::new(open(&memory, &path, config).expect("a log directory"));
-        Self { memory, path, root }
-    }
-
-    pub(crate) fn create(&self, number: i32, config: &LogConfig) -> Arc<Log> {
-        self.root.create(&partition(number), None, config.clone(), NOW).expect("a log")
-    }
-
-    pub(crate) fn log(&self, number: i32) -> Arc<Log> {
-        self.root.log(&partition(number)).expect("an open log")
-    }
-
+    /// The first dirty offset of a partition in the checkpoint file.
     pub(crate) fn checkpoint(&self, number: i32) -> Option<i64> {
-        self.root.cleaner_offset(&partition(number)).map(|offset| offset.0)
+        let bytes = self.0.content(format!("{LOG_DIR}/{CHECKPOINT}"))?;
+        let file = OffsetCheckpoint::parse(&bytes).expect("a valid file");
+        file.get(&partition(number)).map(|offset| offset.0)
     }
 
-    /// Returns the text of the checkpoint file.
     pub(crate) fn checkpoint_text(&self) -> String {
-        let bytes = self.memory.content(format!("{}/{CHECKPOINT}", self.path)).expect("a file");
-        String::from_utf8(bytes).expect("text")
-    }
-
-    pub(crate) fn raise_log_start(&self, number: i32, offset: i64) {
-        let moved = self.log(number).increment_log_start_offset(Offset(offset)).expect("an offset");
-        assert!(moved);
+        String::from_utf8(self.0.content(format!("{LOG_DIR}/{CHECKPOINT}")).expect("a file")).expect("text")
     }
 
     /// Inverts a byte of a segment. A second call restores it.
     pub(crate) fn flip(&self, number: i32, base: i64, position: u64) {
-        let path = format!("{}/t-{number}/{base:020}.log", self.path);
-        let byte = self.memory.content(&path).expect("a segment")[position as usize];
-        let file = self.memory.open_writable(Path::new(&path)).expect("a segment");
+        let path = format!("{LOG_DIR}/t-{number}/{base:020}.log");
+        let byte = self.0.content(&path).expect("a segment")[position as usize];
+        let file = self.0.open_writable(Path::new(&path)).expect("a segment");
         file.write_at(position, &[!byte]).expect("written");
     }
+
+    /// The number of passes that have begun.
+    pub(crate) fn passes(&self) -> usize {
+        let is_pass_file = |path: &Path| path.to_string_lossy().contains("redrive-compacting-");
+        let operations = self.0.operations().into_iter();
+        operations
+            .filter(|operation| matches!(operation, Operation::CreateFile(path) if is_pass_file(path)))
+            .count()
+    }
 }
 
-/// A log cleaner that runs one pass per call, and its clock.
-pub(crate) struct ManualCleaner {
-    pub(crate) service: LogCleaner,
-    pub(crate) clock: Arc<AtomicI64>,
-    cleaner: Cleaner,
+/// A log directory that runs no job.
+pub(crate) struct TestLogDir {
+    pub(crate) files: Files,
+    pub(crate) root: LogManager,
 }
 
-impl ManualCleaner {
-    pub(crate) fn new(roots: &[&TestLogDir]) -> Self {
-        let clock = Arc::new(AtomicI64::new(NOW));
-        let config = LogCleanerConfig { threads: 0, ..LogCleanerConfig::default() };
-        let roots = roots.iter().map(|root| Arc::clone(&root.root)).collect();
-        let now = Arc::clone(&clock);
-        let service = LogCleaner::start(roots, config, move || now.load(Ordering::Relaxed));
-        let cleaner = Cleaner::new(&settings(1 << 20)).expect("a cleaner");
-        Self { service: service.expect("a service"), clock, cleaner }
+impl TestLogDir {
+    pub(crate) fn new() -> Self {
+        let files = Files(MemoryStorage::new());
+        files.0.create_directory(LOG_DIR);
+        let (root, _) = recovered(&files.storage(), Path::new(LOG_DIR), &compacted(), NOW);
+        Self { files, root }
     }
 
-    /// Runs a pass if a log is eligible, and returns its partition number and result.
-    pub(crate) fn clean(&mut self) -> Option<(i32, Result<CleaningReport, Error>)> {
-        let (partition, result) = self.service.clean_next(&mut self.cleaner)?;
-        Some((partition.partition, result))
+    /// Creates the partitions 0, 1 and so on. `segments` has the record count of each one's segments.
+    pub(crate) fn with_logs(segments: &[&[i64]]) -> Self {
+        let log_dir = Self::new();
+        for (number, segments) in (0..).zip(segments) {
+            append_segments(&log_dir.create(number), segments);
+        }
+        log_dir
     }
 
-    /// Runs a pass that must succeed, and returns its partition.
-    pub(crate) fn clean_successfully(&mut self) -> Option<i32> {
-        let (partition, result) = self.clean()?;
-        result.unwrap_or_else(|error| panic!("{partition}: {error}"));
-        Some(partition)
+    /// Returns a partition's log, and creates it if it is new.
+    pub(crate) fn create(&self, number: i32) -> Arc<Log> {
+        self.root.create(&partition(number), None, compacted(), NOW).expect("a log")
     }
+
+    /// Closes the directory, and gives its partitions these first dirty offsets.
+    pub(crate) fn closed(self, checkpoints: &[i64]) -> Files {
+        self.root.close(1).expect("closed");
+        let entries: String =
+            checkpoints.iter().enumerate().map(|(number, offset)| format!("t {number} {offset}\n")).collect();
+        self.files.0.write(format!("{LOG_DIR}/{CHECKPOINT}"), format!("0\n{}\n{entries}", checkpoints.len()));
+        self.files
+    }
+
+    /// Opens the [closed](Self::closed) directory in a handle whose cleaner looks at each change at once.
+    pub(crate) fn with_cleaner(self, config: &LogConfig, checkpoints: &[i64]) -> (ManualLogs, Files) {
+        let files = self.closed(checkpoints);
+        let cleaner = LogCleanerConfig { backoff_ms: 0, ..LogCleanerConfig::default() };
+        let options = options(files.storage(), config.clone()).cleaner(cleaner);
+        (ManualLogs::open(LOG_DIR, options).expect("a log directory"), files)
+    }
+}
+
+pub(crate) fn raise_log_start(log: &Log, offset: i64) {
+    assert!(log.increment_log_start_offset(Offset(offset)).expect("an offset"));
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use redrive::internals::recover_partition;
 use redrive::log::{Log, LogConfig};
 use redrive::replay::{Identity, IoChoice, Replay, ReplayedPartition};
 use redrive::testing::MemoryStorage;
@@ -20,8 +21,13 @@ pub(crate) fn open(log: &RandomLog, config: &LogConfig) -> (MemoryStorage, Log) 
         storage.write(directory.join(segment.file_name()), segment.bytes.clone());
     }
     let partition = TopicPartition::new("__transaction_state", 0);
-    let opened =
-        Log::open(Arc::new(storage.clone()), &directory, partition, config.clone(), &state(UNCLEAN_SHUTDOWN));
+    let opened = recover_partition(
+        Arc::new(storage.clone()),
+        &directory,
+        partition,
+        config.clone(),
+        &state(UNCLEAN_SHUTDOWN),
+    );
     let log = opened.expect("a log").0;
     log.roll(NOW).expect("a roll");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport};
 use redrive::coordinator::{Clock, StandbyStatus, TransactionFilter};
 use redrive::internals::{
-    CoordinatorRecord, Leadership, LogToClean, Services, Shard, StandbyConfig, StateManagerSteps,
-    SteppedCoordinator, TransactionCoordinatorConfig,
+    CoordinatorRecord, Leadership, LogState, LogToClean, Services, Shard, StandbyConfig, StateManagerSteps,
+    SteppedCoordinator, TransactionCoordinatorConfig, recover_partition,
 };
 use redrive::io::Storage;
-use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
+use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::testing::{ManualClock, MemoryStorage};
 use redrive::transaction_log::{TransactionMetadata, TransactionState, ValueVersion, encode_key};
 use redrive::types::{ProducerId, TopicPartition};
@@ -80,7 +80,8 @@ impl Replica {
         };
         let clean_shutdown = last_shutdown == Shutdown::Clean;
         let state = LogState { now_ms, clean_shutdown, ..LogState::default() };
-        let log = Arc::new(Log::open(storage, &directory, partition, settings, &state).expect("a log").0);
+        let log =
+            Arc::new(recover_partition(storage, &directory, partition, settings, &state).expect("a log").0);
 
         let cluster = Arc::<Cluster>::default();
         let clock = Arc::new(ManualClock::new(now_ms));

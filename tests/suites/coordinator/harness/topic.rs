@@ -12,10 +12,11 @@ use redrive::coordinator::{
     TransactionStateManager, TransactionVersion,
 };
 use redrive::internals::{
-    CoordinatorRecord, Election, Leadership, PartitionLoad, Shard, StateManagerConfig, StateManagerSteps,
+    CoordinatorRecord, Election, Leadership, LogState, PartitionLoad, Shard, StateManagerConfig,
+    StateManagerSteps, recover_partition,
 };
 use redrive::io::Storage;
-use redrive::log::{Log, LogConfig, LogState};
+use redrive::log::{Log, LogConfig};
 use redrive::replay::Replay;
 use redrive::testing::MemoryStorage;
 use redrive::transaction_log::{
@@ -65,7 +66,7 @@ fn open(memory: &MemoryStorage, number: i32) -> Arc<Log> {
     let directory = format!("/logs/{partition}");
     let state = LogState { now_ms: NOW, ..LogState::default() };
     let storage: Arc<dyn Storage> = Arc::new(memory.clone());
-    let opened = Log::open(storage, Path::new(&directory), partition, LogConfig::default(), &state);
+    let opened = recover_partition(storage, Path::new(&directory), partition, LogConfig::default(), &state);
     Arc::new(opened.expect("a log").0)
 }
 

@@ -4,19 +4,19 @@
 
 use std::ffi::OsString;
 use std::io::Write as _;
-use std::num::NonZero;
 use std::path::Path;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use redrive::Error;
-use redrive::durability::{Durability, GroupCommit, Syncer, WhyNotDurable};
+use redrive::durability::{Durability, GroupCommit, WhyNotDurable};
+use redrive::internals::{LogDirRecovery, LogManager, recover_logs};
 use redrive::io::FileSystem;
 use redrive::log::{AppendInfo, Appended, Log, LogConfig};
-use redrive::log_dir::files::Uuid;
-use redrive::log_dir::{LogDirRecovery, LogManager, OpenOptions};
+use redrive::testing::ManualClock;
 use redrive::types::{ProducerId, TopicPartition};
+use redrive::{Error, Logs, LogsOptions};
+use redrive_tests::harness::handle::{self, CHECKPOINT_INTERVAL_MS};
 use redrive_tests::harness::log::NOW;
 use redrive_tests::logs::{BatchSpec, Rng, TRANSACTIONAL};
 use redrive_tests::models::partition::{Batch, Partition};
@@ -67,13 +67,14 @@ fn shape(value_bytes_max: i64) -> Shape {
 pub(crate) fn partition(number: usize) -> TopicPartition {
     match number {
         TRANSACTION_LOG => TopicPartition::new("__transaction_state", 0),
+        LONG_BATCHES => TopicPartition::new("long", 0),
         other => TopicPartition::new("payments", other as i32),
     }
 }
 
-fn config(partition: &TopicPartition) -> LogConfig {
+fn config(segment_bytes: u32) -> LogConfig {
     LogConfig {
-        segment_bytes: if partition.partition == LONG_BATCHES as i32 { 1 << 20 } else { 64 << 10 },
+        segment_bytes,
         index_interval_bytes: 300,
         segment_index_bytes: 16 << 10,
         file_delete_delay_ms: 0,
@@ -87,16 +88,32 @@ pub(crate) fn has_long_batches(run: i64) -> bool {
     run % 4 == 3
 }
 
+fn options(clock: &Arc<ManualClock>) -> LogsOptions {
+    // The longest batches would fill a small segment each.
+    let options = handle::options(Arc::new(FileSystem), config(64 << 10)).topic("long", config(1 << 20));
+    options.clock(Arc::clone(clock) as _)
+}
+
+fn clock_of(run: i64) -> Arc<ManualClock> {
+    Arc::new(ManualClock::new(NOW + (run << COUNTER_BITS)))
+}
+
+/// Opens the directory as the child does, but starts no job.
 pub(crate) fn open(path: &Path, run: i64) -> Result<(LogManager, LogDirRecovery), Error> {
-    let now_ms = NOW + (run << COUNTER_BITS);
-    let threads = NonZero::new(2).expect("two");
-    let options = OpenOptions { threads, config: &config, may_reset: false, now_ms, progress: None };
-    let (root, recovery) = LogManager::open(Arc::new(FileSystem), path, &options)?;
-    for partition in (0..PARTITIONS).map(partition) {
-        // Fails if the partition could not be opened.
-        root.create(&partition, Some(Uuid([7; 16])), config(&partition), now_ms)?;
+    let clock = clock_of(run);
+    let (root, recovery) = recover_logs(path, &options(&clock))?;
+    if root.logs().len() == PARTITIONS {
+        return Ok((root, recovery));
     }
-    Ok((root, recovery))
+
+    // The child was killed before it had created them all.
+    drop(root);
+    create_logs(&Logs::open(path, options(&clock))?)?;
+    recover_logs(path, &options(&clock))
+}
+
+fn create_logs(logs: &Logs) -> Result<Vec<Arc<Log>>, Error> {
+    (0..PARTITIONS).map(partition).map(|name| logs.log(&name.topic, name.partition)).collect()
 }
 
 pub(crate) fn log(root: &LogManager, number: usize) -> Arc<Log> {
@@ -176,10 +193,10 @@ pub(crate) fn main(path: OsString) {
     let seed = setting(SEED).expect("a seed");
     let run = setting(RUN).expect("a run") as i64;
     report_line("\nbegins\n");
-    let (root, _) = open(Path::new(&path), run).expect("a root");
-    let logs: Vec<_> = (0..PARTITIONS).map(|number| log(&root, number)).collect();
+    let clock = clock_of(run);
+    let handle = Logs::open(path, options(&clock)).expect("a log directory");
+    let logs = create_logs(&handle).expect("the logs");
 
-    let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
     let modes = [
         Durability::PageCache,
         Durability::EachAppend,
@@ -187,14 +204,9 @@ pub(crate) fn main(path: OsString) {
         Durability::OnFlush,
     ];
 
-    // The partitions rotate through the modes. Only group commit needs a syncer, but half of the seeds give one to every
-    // log, because it also flushes rolled segments.
-    let all_have_a_syncer = seed % 8 < 4;
+    // The partitions rotate through the modes.
     for (log, number) in logs.iter().zip(seed..) {
-        let durability = modes[number as usize % modes.len()];
-        let needs_syncer = matches!(durability, Durability::Group(_));
-        let syncer = (needs_syncer || all_have_a_syncer).then(|| Arc::clone(&syncer));
-        log.set_durability(durability, syncer).expect("set");
+        log.set_durability(modes[number as usize % modes.len()]).expect("set");
     }
     report_line("open\n");
 
@@ -206,7 +218,7 @@ pub(crate) fn main(path: OsString) {
             let rng = Rng::new(seed << 8 | (number * 2 + thread) as u64);
             scope.spawn(move || child.append(number, thread as i64, rng));
         }
-        child.maintain(&root, Generator::new(seed, shape(0)));
+        child.maintain(&clock, Generator::new(seed, shape(0)));
     });
 }
 
@@ -284,7 +296,7 @@ impl Child {
     }
 
     /// Flushes, rolls, truncates and deletes at random.
-    fn maintain(&self, root: &LogManager, mut generator: Generator) {
+    fn maintain(&self, clock: &ManualClock, mut generator: Generator) {
         loop {
             std::thread::sleep(Duration::from_micros(generator.rng.below(3000)));
             let number = generator.rng.below(PARTITIONS as u64) as usize;
@@ -302,7 +314,7 @@ impl Child {
 
             let perform = || _ = operation.perform(log, generator.now_ms).expect("no failure");
             match operation {
-                Operation::CheckpointOffsets => root.checkpoint().expect("written"),
+                Operation::CheckpointOffsets => clock.advance(CHECKPOINT_INTERVAL_MS),
                 // This truncation is skipped: it could remove the batch that holds the log start, and end the log below it.
                 Operation::Truncate(at) if at < offsets.start + RECORDS_MAX => {}
                 Operation::Truncate(at) => {

@@ -24,8 +24,8 @@ use child::{KEEPS_ALL, PARTITIONS, ROOT, RUN, SEED, append, has_long_batches, lo
 use history::History;
 use redrive::batch::BatchFrame;
 use redrive::inspect::verify::{Finding, Severity, Verify};
+use redrive::internals::LogManager;
 use redrive::io::FileSystem;
-use redrive::log_dir::LogManager;
 use redrive::producer_state::ProducerSnapshot;
 use redrive_tests::files::read_tree;
 use redrive_tests::harness::log::NOW;

@@ -2,7 +2,8 @@
 //!
 //! A [`Run`] performs these itself, and leaves every other operation to its [`Workload`].
 
-use redrive::log::{Log, LogConfig, LogState};
+use redrive::internals::LogState;
+use redrive::log::{Log, LogConfig};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{Fixture, log_name, memory, on_disk, state};
 use redrive_tests::models::partition::Batch;

@@ -14,7 +14,8 @@
 
 use std::collections::BTreeMap;
 
-use redrive::log::{Fetch, FetchLimits, Log, LogConfig, LogState};
+use redrive::internals::LogState;
+use redrive::log::{Fetch, FetchLimits, Log, LogConfig};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{Fixture, NOW, every_batch, follow, lead, lead_marker, memory, state};

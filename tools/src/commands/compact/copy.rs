@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::internals::{mark_compacted_copy, read_small, replace_file};
+use redrive::internals::{OpenOptions, mark_compacted_copy, open_like_kafka, read_small, replace_file};
 use redrive::io::FileSystem;
 use redrive::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS,
     META_PROPERTIES, PARTITION_METADATA, RECOVERY_POINTS,
 };
 use redrive::log_dir::files::{CleanShutdown, OffsetCheckpoint};
-use redrive::log_dir::{LogDir, LogManager, OpenOptions, PartitionDir};
+use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::segment::{SegmentFileName, SegmentFileState};
 
 use super::cleaning::{Cleaned, Cleaning};
@@ -142,7 +142,7 @@ impl PartitionsCopy<'_> {
             now_ms: 0,
             progress: None,
         };
-        let (root, _) = LogManager::open(within_file_limit(FileSystem), self.to, &options)?;
+        let (root, _) = open_like_kafka(within_file_limit(FileSystem), self.to, &options)?;
 
         let phase = self.phases.start("compacting", plans.iter().map(|plan| plan.bytes_before).sum());
         let planned = Vec::from_iter(self.partitions.iter().zip(plans));

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::internals::{ColdSort, discard_manifest, open_for_recovery, read_small};
+use redrive::internals::{
+    ColdSort, LogDirRecovery, LogManager, OpenOptions, discard_manifest, open_for_recovery, read_small,
+};
 use redrive::io::Storage;
 use redrive::log::LogConfig;
 use redrive::log_dir::files::CleanShutdown;
 use redrive::log_dir::files::layout::CLEAN_SHUTDOWN;
-use redrive::log_dir::{
-    JournalStatus, LogDir, LogDirRecovery, LogManager, MissingRecords, OpenOptions, PartitionDir,
-};
+use redrive::log_dir::{JournalStatus, LogDir, MissingRecords, PartitionDir};
 use redrive::types::TopicPartition;
 
 use super::control_records;

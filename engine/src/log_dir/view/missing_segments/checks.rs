@@ -72,7 +72,7 @@ impl Examined {
 impl LogDir {
     /// Returns a range of offsets that is absent from the partition although its other files show that it existed.
     ///
-    /// The answer is exact for a log that a [`LogManager`](crate::log_dir::LogManager) or a [`Store`](crate::Store) was
+    /// The answer is exact for a log that [`Logs`](crate::Logs) or a [`Store`](crate::Store) was
     /// the last to write: each segment in its `redrive-manifest` must be there and whole, and the log must reach its
     /// recovery point. For any other log, the checkpoints, indexes, producer snapshots and leader epochs are the
     /// evidence. A bare copy of `.log` files has none. Corrupt batches and a torn active segment are not reported here.

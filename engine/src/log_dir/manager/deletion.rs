@@ -1,10 +1,8 @@
-//! Retention and partition deletion.
+//! The deletion of partitions.
 //!
 //! As in Kafka, a deleted partition's directory is first renamed to end in `-delete`, and is removed after a delay.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::sync::Arc;
 
 use parking_lot::ReentrantMutexGuard;
 
@@ -13,73 +11,25 @@ use super::log_manager::{LogManager, PendingRemoval};
 use crate::error::Error;
 use crate::io::storage::list_names;
 use crate::io::{EntryKind, Freeing};
+use crate::log::Log;
 use crate::log::owner::LogOwner;
-use crate::log::{DeletedSegments, Log};
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState, deleted_name};
 use crate::types::{Offset, TopicPartition};
 
 impl LogManager {
-    /// Applies retention to every log whose cleanup policy lacks `compact`, as a broker does every five minutes
-    /// (LogManager.cleanupLogs). The cleaner does this for compacted logs. Time and size limits never apply to
-    /// `__transaction_state`.
-    ///
-    /// Returns the partitions that had segments deleted or failed. One failure does not stop the others. No checkpoint
-    /// is written, because startup derives the log start offset from the first segment.
-    #[must_use = "each partition can fail on its own; check each result"]
-    pub fn delete_old_segments(
-        &self,
-        now_ms: i64,
-    ) -> BTreeMap<TopicPartition, Result<DeletedSegments, Error>> {
-        let mut results = BTreeMap::new();
-        for log in self.logs().iter().filter(|log| !log.config().cleanup_policy.compact) {
-            let result = log.delete_old_segments(now_ms);
-            let partition = log.topic_partition();
-            // Ignores a partition that was deleted concurrently.
-            let is_there = self.log(partition).is_some_and(|current| Arc::ptr_eq(&current, log));
-            let is_unchanged = matches!(&result, Ok(deleted) if deleted.count() == 0);
-            if is_there && !is_unchanged {
-                results.insert(partition.clone(), result);
-            }
-        }
-        results
-    }
-
     /// Deletes a partition and returns whether it existed. Cancels a running compaction pass, waits for it, and renames
-    /// the directory to `-delete`. [`remove_deleted`](Self::remove_deleted) removes it later. Bytes that readers hold
-    /// stay valid.
+    /// the directory to `-delete`. [`remove_deleted`](Self::remove_deleted) removes it later. A directory that cannot be
+    /// renamed, as in a lower layer of overlayfs, is removed at once.
     ///
-    /// A directory that cannot be renamed, as in a lower layer of overlayfs, is removed at once. A crash or an error
-    /// may then leave a part of the partition. Call this again, or remove its directory if the next open refuses it.
-    ///
-    /// # Errors
-    /// [`Error::Io`]
-    pub fn delete(&self, partition: &TopicPartition, now_ms: i64) -> Result<bool, Error> {
-        let existed = self.delete_one(partition, &|| Ok(()), now_ms)?;
-        if existed { self.checkpoint().map(|()| true) } else { Ok(false) }
-    }
-
-    /// Like [`delete`](Self::delete), but first lowers the checkpointed recovery point and high watermark to 0. So no
-    /// crash or error leaves an entry that looks like a [lost partition](crate::log_dir::LogDir::absent_partitions). The entries
-    /// themselves stay until the next checkpoint.
-    pub(crate) fn delete_after_recovery_point(
-        &self,
-        partition: &TopicPartition,
-        now_ms: i64,
-    ) -> Result<bool, Error> {
+    /// It first lowers the checkpointed recovery point and high watermark to 0. So no crash or error leaves an entry that
+    /// looks like a [lost partition](crate::log_dir::LogDir::absent_partitions). The entries themselves stay until the next
+    /// checkpoint.
+    pub(crate) fn delete(&self, partition: &TopicPartition, now_ms: i64) -> Result<bool, Error> {
         let lower = || {
             self.checkpoints.lower_high_watermark(partition, Offset(0))?;
             self.checkpoints.lower_recovery_point(partition, Offset(0))
         };
-        self.delete_one(partition, &lower, now_ms)
-    }
-
-    fn delete_one(
-        &self,
-        partition: &TopicPartition,
-        prepare: &dyn Fn() -> Result<(), Error>,
-        now_ms: i64,
-    ) -> Result<bool, Error> {
-        let existed = self.delete_log(partition, prepare, None, now_ms)?;
+        let existed = self.delete_log(partition, &lower, None, now_ms)?;
         if existed {
             self.checkpoints.forget_cleaner_offsets(std::slice::from_ref(partition))?;
         }
@@ -178,7 +128,7 @@ impl LogManager {
     ///
     /// # Errors
     /// The first failure. Everything is tried, except that no partition is removed if the directory cannot be synced.
-    pub fn remove_deleted(&self, now_ms: i64) -> Result<usize, Error> {
+    pub(crate) fn remove_deleted(&self, now_ms: i64) -> Result<usize, Error> {
         let freeing = Freeing::default();
         let removed = self.unlink_deleted(now_ms, &freeing);
         freeing.finish();
