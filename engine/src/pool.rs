@@ -14,6 +14,7 @@ use crossbeam::channel::{RecvTimeoutError, unbounded};
 use rayon::{ThreadBuilder, ThreadPool, ThreadPoolBuilder};
 
 use crate::error::Error;
+use crate::io::FileCache;
 use crate::machine::sync::Mutex;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -21,6 +22,21 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 const WAITING_STACK_BYTES: usize = 128 << 10;
 /// The start of the name of each thread in a pool of [`run_on_pool`].
 const POOL_THREAD_PREFIX: &str = "redrive-load-";
+/// The threads for work that mostly waits for syncs. A disk serves many syncs at once, so there may be more than cores.
+const SYNC_THREADS: usize = 32;
+/// The descriptors that each of those threads must find free. Closing a log, for example, opens five files at once.
+const DESCRIPTORS_PER_SYNC_THREAD: usize = 16;
+
+/// The threads for work that mostly waits for syncs, where `threads` are configured for work that computes. One thread
+/// stays one, so that a caller can still ask for a fixed order.
+pub(crate) fn threads_for_syncs(threads: usize) -> usize {
+    if threads <= 1 {
+        return 1;
+    }
+    // The logs keep up to half of the process's descriptors, which leaves as many for these threads.
+    let affordable = FileCache::default_limit().get() / DESCRIPTORS_PER_SYNC_THREAD;
+    threads.max(SYNC_THREADS.min(affordable))
+}
 
 /// Starts a rayon pool for one of the command-line programs.
 pub fn pool(threads: NonZero<usize>) -> Result<ThreadPool, Error> {

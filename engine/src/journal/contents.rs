@@ -63,6 +63,8 @@ pub(crate) struct Contents {
     pub(crate) next_producer_id: i64,
     /// Whether the store was closed, with all logs synced.
     pub(crate) is_closed: bool,
+    /// Whether a write to a segment has failed. Its bytes were then removed again, without a sync.
+    pub(crate) has_abandoned_write: bool,
     /// Whether the journal has version 1, whose writer appended large runs of markers to a log without journaling them.
     pub(crate) markers_may_bypass: bool,
     /// Why the journal may not describe the logs: frames are missing after those that were read, or the directory has
@@ -149,6 +151,7 @@ impl Contents {
         if let Some(FrameEntry::Abandoned(count)) = last.entries().next().flatten() {
             frames.pop();
             entries_of_last = count as usize;
+            contents.has_abandoned_write = true;
         }
 
         contents.keep_listed_logs(&first);

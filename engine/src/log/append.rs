@@ -448,6 +448,7 @@ impl Log {
     pub fn assign_leader_epoch(&self, epoch: i32) -> Result<bool, AppendError> {
         self.refuse_in_store("Log::assign_leader_epoch", "Partition::become_leader in a replicated store")?;
         self.change(|writer| {
+            self.sync_inherited(writer)?;
             let is_new = writer.epochs.assign(epoch, self.log_end_offset())?;
             if is_new || writer.are_epochs_dirty {
                 self.store_epochs(writer)?;
@@ -570,6 +571,8 @@ impl Log {
         else {
             return Ok(());
         };
+        self.sync_inherited(writer)?;
+
         let incoming = Incoming {
             bytes: bytes.len() as u64,
             max_timestamp: writer
@@ -585,10 +588,11 @@ impl Log {
         }
         if self.core.is_in_synced_mode()
             && self.core.storage.is_sync_required()
+            && !self.has_journal()
             && self.durable_offset() == self.log_end_offset()
         {
             // Everything else is durable, so this append starts a sync, which has to open the directory. Fail now,
-            // before anything is written, if no descriptor is free for that.
+            // before anything is written, if no descriptor is free for that. A journal's sync opens nothing.
             self.core.check_descriptors(1)?;
         }
 

@@ -664,8 +664,9 @@ impl Log {
             remove_stray_snapshots(storage, &writer.directory, segments)?;
             writer.take_snapshot(storage)?;
         }
-        if writer.producers.is_large() {
-            // With many producers, the snapshot of the previous close is large enough to be worth a second removal.
+        // With many producers, the snapshot of the previous close is large enough to be worth a second removal. And a
+        // recovery with its close must leave nothing that a repetition would change.
+        if writer.producers.is_large() || writer.owes_recovery_snapshot {
             remove_stray_snapshots(storage, &writer.directory, segments)?;
         }
         Ok(())

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use super::directory_storage::DirectoryStorage;
 use super::manifest::{MANIFEST, MANIFEST_WITNESS, Manifest, SegmentSize, Swap};
 use crate::error::Error;
-use crate::io::Storage;
 use crate::io::storage::{remove_if_there, replace_file_unsynced, temporary_path};
+use crate::io::{Changes, Storage};
 use crate::machine::sync::Mutex;
 use crate::segment::segment::Segment;
 use crate::types::Offset;
@@ -40,6 +40,8 @@ pub(super) struct ManifestFile {
     directory: PathBuf,
     /// Taken after all of the log's other locks, and held while the file is written.
     state: Option<Mutex<ManifestState>>,
+    /// Whether the witness, as the open has found it, still needs a sync.
+    found_witness: Changes,
 }
 
 #[derive(Debug)]
@@ -78,7 +80,13 @@ impl ManifestFile {
         manifest: Option<Manifest>,
     ) -> Self {
         let state = manifest.map(|manifest| ManifestState { manifest, is_outdated: false });
-        Self { storage, directory, state: state.map(Mutex::new) }
+        Self { storage, directory, state: state.map(Mutex::new), found_witness: Changes::none() }
+    }
+
+    /// Notes that a kill may have left the witness's tag only in the page cache. The present manifest has both tags, so
+    /// the sync can wait for the next manifest, or for the close.
+    pub(super) fn mark_witness_unsynced(&self) {
+        self.found_witness.add();
     }
 
     /// Announces a roll, which seals `segment` and starts a segment at `next_base`. The caller must then
@@ -184,8 +192,9 @@ impl ManifestFile {
         }
     }
 
-    /// Writes the manifest if its file is outdated, as after a failed write.
+    /// Writes the manifest if its file is outdated, as after a failed write. Afterwards the witness is durable too.
     pub(super) fn write_if_outdated(&self) -> Result<(), Error> {
+        self.sync_found_witness()?;
         let is_outdated = self.state.as_ref().is_some_and(|state| state.lock().is_outdated);
         if is_outdated { self.write_or_discard(|_| {}) } else { Ok(()) }
     }
@@ -257,10 +266,21 @@ impl ManifestFile {
     fn replace(&self, manifest: &Manifest, next_tag: u32) -> Result<(), Error> {
         // The name of a segment must be durable before a manifest that requires it.
         self.storage.sync_if_required(&self.directory)?;
+        self.sync_found_witness()?;
+
         let path = self.path(MANIFEST);
         let bytes = manifest.encode(next_tag);
         replace_file_unsynced(&*self.storage, &path, &|file| file.write_at(0, &bytes))
             .map_err(Error::replace(path))
+    }
+
+    fn sync_found_witness(&self) -> Result<(), Error> {
+        let path = self.path(MANIFEST_WITNESS);
+        self.found_witness.sync_if_needed(|| match self.storage.open_writable(&path) {
+            // This program has not written the file, or has discarded it since the open.
+            Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::NotFound) => Ok(()),
+            opened => opened.map_err(Error::io("open", &path))?.sync_data().map_err(Error::sync(&path)),
+        })
     }
 
     fn path(&self, name: &str) -> PathBuf {

@@ -105,11 +105,13 @@ impl Log {
         Ok(appended)
     }
 
-    /// Whether an append in this leader epoch first writes `leader-epoch-checkpoint`, and so waits for two syncs.
-    pub(crate) fn must_store_epoch(&self, leader_epoch: i32) -> bool {
+    /// Whether an append in this leader epoch first waits for syncs: those of `leader-epoch-checkpoint`, or of the
+    /// [inherited changes](super::inherited).
+    pub(crate) fn must_sync_before_append(&self, leader_epoch: i32) -> bool {
         let writer = self.lock();
-        writer.are_epochs_dirty
-            || (writer.epochs.latest_epoch() != Some(leader_epoch) && !writer.defers_epochs)
+        let stores_epoch = writer.epochs.latest_epoch() != Some(leader_epoch) && !writer.defers_epochs;
+        let syncs_inherited = writer.has_inherited_changes && self.core.storage.is_sync_required();
+        writer.are_epochs_dirty || stores_epoch || syncs_inherited
     }
 
     /// Whether an append is synced before it returns.

@@ -52,7 +52,7 @@
 // To read this directory, start with `log`, whose state is in `writer` (under the writer lock) and `core` (shared).
 // Writes are in `append`, `markers` and `roll`, and reads in `view`, `fetch` and `records`. `truncate`, `retention` and
 // `replace` remove data, and `manifest` records the segments that remain. `upkeep` serves the background jobs, `journaled`,
-// `facts` and `store_guard` serve a `Store`, and `recovery` opens a log.
+// `facts` and `store_guard` serve a `Store`, `recovery` opens a log, and `inherited` has the syncs that it leaves for later.
 
 mod abort_counts;
 mod addresses;
@@ -69,6 +69,7 @@ mod end_evidence;
 pub mod epochs;
 mod facts;
 mod fetch;
+mod inherited;
 mod journaled;
 pub(crate) mod leader_epoch_file;
 mod listing;
@@ -103,6 +104,7 @@ pub(crate) use addresses::Addresses;
 pub(crate) use changes::{LogChange, LogVersion};
 pub(crate) use compaction_gate::KeptTombstones;
 pub(crate) use compaction_marker::{compacting_below, marker_path, raise_marker};
+pub(crate) use inherited::Inherited;
 pub(crate) use journaled::{BYPASS_BYTES_MIN, Verified};
 pub(crate) use log::create_owed_markers;
 pub(crate) use recovery::{

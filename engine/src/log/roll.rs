@@ -62,6 +62,7 @@ impl Log {
 
     /// Starts a segment at `base_offset`. After a transient error, the log continues in the old segment.
     pub(super) fn roll_at(&self, writer: &mut Writer, base_offset: Offset, now_ms: i64) -> Result<(), Error> {
+        self.sync_inherited(writer)?;
         self.finish_snapshot_writes()?;
         let newest_snapshot = writer.newest_snapshot;
         let rolled = self.start_segment(writer, base_offset, now_ms);

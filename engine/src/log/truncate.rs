@@ -64,6 +64,9 @@ impl Log {
     pub(crate) fn truncate_to_unguarded(&self, offset: Offset, now_ms: i64) -> Result<bool, Error> {
         check_offset(offset)?;
         self.change_segments(|writer| {
+            // This also makes a truncation durable that a kill has interrupted, and that the caller now repeats.
+            self.sync_inherited(writer)?;
+
             let log_end = self.log_end_offset();
             if offset >= log_end {
                 // No record is removed. As in Kafka, a leader epoch that has no records yet is still dropped.
@@ -376,6 +379,7 @@ impl Log {
         now_ms: i64,
     ) -> Result<(), Error> {
         debug_assert_held(Lock::SegmentFiles);
+        self.sync_inherited(writer)?;
         self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
         self.finish_snapshot_writes()?;
         self.restart_locked(&self.core.lock_working_syncs()?, writer, offset, log_start, now_ms)

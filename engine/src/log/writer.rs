@@ -113,6 +113,10 @@ pub(super) struct Writer {
     pub(super) keeps_recent_snapshot: bool,
     /// Whether the free disk space is needed to free more.
     pub(super) refuses_appends: bool,
+    /// Whether the log may have [inherited changes](super::inherited) that must be synced before its records change.
+    pub(super) has_inherited_changes: bool,
+    /// Whether crash recovery has left its producer snapshot to the close.
+    pub(super) owes_recovery_snapshot: bool,
 }
 
 /// Loads the indexes before their files are deleted, for readers that still hold the segment. Errors are ignored.

@@ -126,18 +126,19 @@ pub fn end_transactions(
         led.log.write_markers(&grouped.requests[group.markers.clone()], led.leader_epoch, now_ms)
     };
 
-    // A write in a new leader epoch waits for the disk, so those writes overlap. All others are faster on this thread.
-    let mut in_new_epoch = Vec::new();
+    // The first write in a leader epoch or after a crash waits for the disk, so those writes overlap. All others are
+    // faster on this thread.
+    let mut slow = Vec::new();
     for group in &grouped.groups {
         match lead(group.partition) {
-            Ok(led) if led.log.must_store_epoch(led.leader_epoch) => in_new_epoch.push((group, led)),
+            Ok(led) if led.log.must_sync_before_append(led.leader_epoch) => slow.push((group, led)),
             Ok(led) => results.record(group, write(group, &led), led.log),
             Err(error) => results.refuse(group, &error),
         }
     }
-    let threads = sync_threads(in_new_epoch.iter().map(|(_, led)| &*led.log));
-    let appended = map_on_threads(&in_new_epoch, threads, |(group, led)| write(group, led));
-    for ((group, led), appended) in in_new_epoch.into_iter().zip(appended) {
+    let threads = sync_threads(slow.iter().map(|(_, led)| &*led.log));
+    let appended = map_on_threads(&slow, threads, |(group, led)| write(group, led));
+    for ((group, led), appended) in slow.into_iter().zip(appended) {
         results.record(group, appended, led.log);
     }
 

@@ -59,6 +59,8 @@ struct IndexFile {
     file: Option<Arc<dyn WritableFile>>,
     /// Entries that are in the file.
     written: usize,
+    /// Whether the file may have bytes from before a crash after those entries. Its first use removes them.
+    has_stale_end: bool,
     /// Counts the changes to the file, so that a sync of an unchanged file can be skipped.
     changes: Arc<Changes>,
 }
@@ -88,8 +90,14 @@ pub(super) struct IndexFiles {
 impl IndexFiles {
     pub(super) fn new() -> Self {
         let unknown = || Arc::new(Changes::unknown());
-        let file =
-            |kind, entry_bytes| IndexFile { kind, entry_bytes, file: None, written: 0, changes: unknown() };
+        let file = |kind, entry_bytes| IndexFile {
+            kind,
+            entry_bytes,
+            file: None,
+            written: 0,
+            has_stale_end: false,
+            changes: unknown(),
+        };
         Self {
             offset: file(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES),
             time: file(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES),
@@ -122,6 +130,12 @@ impl IndexFiles {
     /// Records that the time index file already has its first `count` entries, so that they are not written again.
     pub(super) fn mark_time_entries_written(&mut self, count: usize) {
         self.time.written = self.time.written.max(count);
+    }
+
+    /// Records that the offset and time index files may have wrong bytes after the entries that are marked as written.
+    pub(super) fn mark_ends_stale(&mut self) {
+        self.offset.has_stale_end = true;
+        self.time.has_stale_end = true;
     }
 
     /// Writes the entries that are not in the files yet. A missing file is created at its full, preallocated length.
@@ -373,6 +387,10 @@ impl IndexFile {
         entries: &[u8],
         capacity: usize,
     ) -> Result<(), Error> {
+        if self.has_stale_end {
+            self.trim(storage, location)?;
+        }
+
         let path = || location.path(self.kind);
         let file = match &self.file {
             Some(file) => file,
@@ -438,6 +456,7 @@ impl IndexFile {
         if padded > used {
             set_len("extend", padded)?;
         }
+        self.has_stale_end = false;
         Ok(())
     }
 }

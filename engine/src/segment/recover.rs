@@ -2,7 +2,8 @@
 //! indexes.
 //!
 //! Recovery has two halves. The *scan* only reads, and builds the indexes in memory. The *rebuild* changes the files,
-//! and returns a new segment that replaces the old one.
+//! and returns a new segment that replaces the old one. An intact active segment can skip the rebuild, and
+//! [keep its files](Segment::keep_files).
 
 use std::sync::Arc;
 

@@ -121,6 +121,50 @@ impl Segment {
         }))
     }
 
+    /// Whether the transaction index has only entries that `scan` has found, and lacks at most the last ones. A crash
+    /// between a marker and its entry leaves that.
+    pub(crate) fn has_first_aborts_of(&self, scan: &RecoveryScan) -> Result<bool, Error> {
+        let stored = match self.transactions() {
+            Err(Error::Index { .. }) => return Ok(false),
+            stored => stored?,
+        };
+        let is_found = |number| stored.get(number) == scan.transactions.get(number).copied();
+        Ok(stored.fault().is_none() && (0..stored.len()).all(is_found))
+    }
+
+    /// Completes the recovery of an intact active segment without a sync. `point` is where the scan has started, and the
+    /// transaction index must have the scan's [first entries](Self::has_first_aborts_of).
+    ///
+    /// The scan's indexes stay in memory, like the newest entries of a running log. That is safe, because each recovery
+    /// repeats this scan until a flush has written and synced them.
+    pub(crate) fn keep_files(
+        self: Arc<Self>,
+        point: Option<ResumePoint>,
+        mut scan: RecoveryScan,
+    ) -> Result<Recovered, Error> {
+        assert!(!scan.is_truncated(), "a segment with a torn tail must be rebuilt");
+        let stored_count = self.transactions_count()?;
+        let transactions = std::mem::take(&mut scan.transactions);
+        let recovered = self.replace_with(Arc::clone(&self.log), scan);
+
+        // The scan has verified the entries before the point, and no others.
+        let [offset_entries, time_entries, _] = point.map_or([0; 3], |point| point.entries);
+        let mut files = recovered.segment.files.lock();
+        files.mark_offset_entries_written(offset_entries as usize);
+        files.mark_time_entries_written(time_entries as usize);
+        files.mark_ends_stale();
+
+        // Other programs may read the transaction index of a running log, so its entries do not wait for a flush.
+        let missing = &transactions[stored_count..];
+        if !missing.is_empty() {
+            files.append_transactions(&*self.storage, &self.location(), stored_count, missing)?;
+        }
+        drop(files);
+
+        recovered.segment.set_transactions(transactions);
+        Ok(recovered)
+    }
+
     /// Completes a recovery whose scan has started at `point`. Unlike [`rebuild`](Self::rebuild), it keeps the index
     /// entries before the point in their files. If `is_active`, the segment stays open for appends, and its indexes are
     /// not flushed.

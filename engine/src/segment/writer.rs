@@ -199,6 +199,28 @@ impl SegmentWriter {
 
     /// Resumes appending, and leaves the index files without padding.
     fn resume_trimmed(segment: Arc<Segment>, config: SegmentConfig, now_ms: i64) -> Result<Self, Error> {
+        let writer = Self::resume_in_memory(segment, config, now_ms)?;
+        let segment = &writer.segment;
+        let offset_index = segment.offset_index_end()?;
+        let time_index = segment.time_index_end()?;
+
+        // Write buffered entries first, so that trimming the files can discard everything after them.
+        let location = segment.location();
+        let mut files = segment.files.lock();
+        files.close_transactions();
+        files.write(&*segment.storage, &location, offset_index, time_index)?;
+        files.trim(&*segment.storage, &location)?;
+        drop(files);
+        Ok(writer)
+    }
+
+    /// Like [`resume`](Self::resume), but opens no index file. It is for a segment that has
+    /// [kept its files](Segment::keep_files).
+    pub(crate) fn resume_in_memory(
+        segment: Arc<Segment>,
+        config: SegmentConfig,
+        now_ms: i64,
+    ) -> Result<Self, Error> {
         let offset_index = segment.offset_index_end()?;
         let time_index = segment.time_index_end()?;
         let next_offset = segment.next_offset()?;
@@ -215,13 +237,6 @@ impl SegmentWriter {
         let index_bytes = config.index_bytes_max as usize;
         offset_index.resize(index_bytes);
         time_index.resize(index_bytes);
-        // Write buffered entries first, so that trimming the files can discard everything after them.
-        let location = segment.location();
-        let mut files = segment.files.lock();
-        files.close_transactions();
-        files.write(&*segment.storage, &location, offset_index, time_index)?;
-        files.trim(&*segment.storage, &location)?;
-        drop(files);
 
         segment.log.reserve(config.segment_bytes_max.into());
         segment.set_offset_max(Offset(next_offset.0.saturating_sub(1)));

@@ -54,6 +54,7 @@ mod journal;
 mod journal_versions;
 mod ledger;
 mod replays;
+mod restarts;
 mod topic_changes;
 
 // Copied and damaged directories.

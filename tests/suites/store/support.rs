@@ -120,6 +120,12 @@ pub(super) fn init(broker: &Broker, id: &[u8]) -> Result<ProducerIdAndEpoch, Sto
     block_on(broker.init_producer_id(Some(id), &InitProducerIdRequest::new(60_000)))
 }
 
+/// A batch of one record without a key or a producer.
+pub(super) fn plain_batch(value: &str) -> Outcome<Vec<u8>> {
+    let record = NewRecord { timestamp: START_MS, value: Some(value.as_bytes()), ..NewRecord::default() };
+    Ok(BatchBuilder::new(Offset(0)).push(&record)?.build()?)
+}
+
 /// A transaction's first batch.
 pub(super) fn batch(producer: ProducerIdAndEpoch, key: &str, value: &str) -> Vec<u8> {
     batch_of_keys(producer, &[key], value)

@@ -12,6 +12,9 @@
 //! This file has steps 1 and 4, and selects the segments for steps 2 and 3. `loader/scan.rs` recovers one segment, and
 //! `loader/finish.rs` has step 5. `loader/recorded.rs` compares the segments with the log's manifest.
 //!
+//! In a store and in `Logs`, an intact active segment is only scanned. It *keeps its files*: recovery writes neither its
+//! indexes nor a producer snapshot, and leaves the syncs to [`inherited`](crate::log::inherited).
+//!
 //! A store's [journal](crate::journal) records how far each log was acknowledged. A store refuses any repair that would
 //! change acknowledged bytes. Batch lengths and base offsets have no checksum, so a flipped bit can look like a torn
 //! write, an overlap or an offset overflow, and the repair would lose valid records.
@@ -109,6 +112,8 @@ pub(super) struct LogLoader {
     resume: Option<ResumePoint>,
     /// Whether the scan of the active segment started at the checkpoint. The segment's indexes are then not flushed.
     is_resumed: bool,
+    /// Whether the active segment was scanned, and has kept its files.
+    keeps_files: bool,
     /// Whether the producer state at the log end was derived from the checkpoint, and so needs no snapshot.
     is_state_from_checkpoint: bool,
     /// Whether the crash has interrupted a roll. With many producers, a roll leaves its producer snapshot to be written
@@ -173,6 +178,8 @@ impl LogLoader {
             truncations: 0,
             keeps_recent_snapshot: plan.opener.is_store(),
             refuses_appends: false,
+            has_inherited_changes: false,
+            owes_recovery_snapshot: false,
         };
 
         let segment_config = segment_config(&config, jitter(config.segment_jitter_ms));
@@ -198,6 +205,7 @@ impl LogLoader {
             may_be_tiered,
             resume: None,
             is_resumed: false,
+            keeps_files: false,
             is_state_from_checkpoint: false,
             is_roll_unfinished: false,
             deferred_snapshot: None,
@@ -252,6 +260,7 @@ impl LogLoader {
         self.segments.clear();
         self.snapshots.clear();
         self.open_before_rebuilt = None;
+        self.keeps_files = false;
         // This function runs again after a split or an overlap repair, and the checkpoint then no longer applies.
         self.forget_recovery_checkpoint();
         if entries.iter().any(|entry| entry.name == recovery_checkpoint::FILE) {

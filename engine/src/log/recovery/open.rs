@@ -82,7 +82,7 @@ impl Log {
         config: LogConfig,
         state: &LogState,
     ) -> Result<(Self, LogRecovery), Error> {
-        let LogPlan { opener, recording, resumes, .. } = plan;
+        let LogPlan { opener, recording, resumes, is_name_synced, .. } = plan;
         config.check().map_err(|fault| Error::Config { reason: fault.to_string() })?;
         // Kafka checkpoints the log start offset of every tiered partition.
         let may_be_tiered =
@@ -121,10 +121,8 @@ impl Log {
 
             // The partition directory's name must be durable before its first segment is created. The name may be
             // unsynced in two cases. A directory without a segment is new, or an earlier open has failed at this sync.
-            // And after a crash, the directory may come from another program that did not sync it. A caller that
-            // resumes has already synced the log directory, which covers the second case.
-            let is_parent_synced = state.clean_shutdown || resumes;
-            let may_be_unsynced = loader.segments.is_empty() || !is_parent_synced;
+            // And after a crash, the directory may come from another program that did not sync it.
+            let may_be_unsynced = !is_name_synced && (loader.segments.is_empty() || !state.clean_shutdown);
             if may_be_unsynced && let Some(parent) = directory.parent() {
                 storage.sync_directory(parent).map_err(Error::sync(parent))?;
             }

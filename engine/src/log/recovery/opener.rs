@@ -71,8 +71,10 @@ pub(crate) enum Keeps {
 pub(crate) struct LogPlan {
     pub(crate) opener: Opener,
     pub(crate) recording: Recording,
-    /// Whether the scan may start at the log's recovery checkpoint. The caller must then have synced the log directory.
+    /// Whether the scan may start at the log's recovery checkpoint.
     pub(crate) resumes: bool,
+    /// Whether the caller has synced the log directory since the partition's directory was created.
+    pub(crate) is_name_synced: bool,
     pub(crate) keeps: Keeps,
     /// The offset of a loss, after which recovery deletes all segments.
     pub(crate) end_at: Option<Offset>,
@@ -80,7 +82,7 @@ pub(crate) struct LogPlan {
 
 impl LogPlan {
     pub(crate) fn new(opener: Opener, recording: Recording) -> Self {
-        Self { opener, recording, resumes: false, keeps: Keeps::Nothing, end_at: None }
+        Self { opener, recording, resumes: false, is_name_synced: false, keeps: Keeps::Nothing, end_at: None }
     }
 }
 

@@ -11,7 +11,7 @@
 //! can fail too, so it renames or removes the witness file before it syncs any segment. That tells the next attempt
 //! not to trust the segments: it writes all of the journal's bytes again, even those that a segment seems to have.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -268,6 +268,20 @@ impl JournalRecovery {
     pub(crate) fn lists(&self, partition: &TopicPartition) -> bool {
         let mut logs = self.contents.iter().flat_map(|contents| contents.logs.values());
         self.witness.exists() && logs.any(|expected| expected.entry.partition == *partition)
+    }
+
+    /// The partitions in which a crashed store has left nothing unsynced that matters, [except appends](crate::log::Inherited).
+    pub(crate) fn only_appended_to(&self) -> HashSet<&TopicPartition> {
+        // An open repairs the logs without a record in the journal, so the last one must have finished.
+        let was_running = self.fate == JournalFate::Kept && self.witness.exists() && !self.witness.is_opening;
+        let Some(contents) = self.contents.as_ref().filter(|_| was_running) else { return HashSet::new() };
+        if contents.is_closed || contents.has_abandoned_write {
+            return HashSet::new();
+        }
+
+        // In an open-ended log, a write may have failed and been removed again without the journal's knowledge.
+        let entries = contents.logs.values().map(|expected| &expected.entry);
+        entries.filter(|entry| !entry.is_open_ended).map(|entry| &entry.partition).collect()
     }
 
     /// Whether a store was the last to open the directory.

@@ -247,6 +247,8 @@ impl LogManager {
                 opener,
                 recording: recording_in(found, opener),
                 resumes: plan.resumes,
+                // The removal of the clean shutdown marker has synced the log directory.
+                is_name_synced: true,
                 keeps,
                 end_at,
             };

@@ -53,13 +53,14 @@ use crate::error::Error;
 use crate::io::storage::exists;
 use crate::io::{FileCache, Storage};
 use crate::journal::Journal;
-use crate::log::{Damage, Keeps, LogConfig, LogRecovery, Opener};
+use crate::log::{Damage, Inherited, Keeps, Log, LogConfig, LogRecovery, Opener};
 use crate::log_dir::files::change_file::Change;
 use crate::log_dir::{
     self, AcknowledgedEnds, Admission, Claim, JournalRecovery, LockedDirectory, LogDir, LogManager,
     OpenOptions, OpenPlan, PartitionDir,
 };
 use crate::machine::descriptors::reserve_descriptors;
+use crate::pool::{map_on_threads, threads_for_syncs};
 use crate::store::broker::services::{PRODUCER_IDS, producer_id_file};
 use crate::store::config::Settings;
 use crate::store::config::file::ConfigFile;
@@ -226,6 +227,7 @@ fn attempt(
     phases.finish("logs");
 
     // The new journal will start from the logs' ends, and will overwrite the old one. So the logs must be durable.
+    sync_inherited(&root, plan.as_ref(), &settings)?;
     if options.durability.is_synced() || !options.is_replicated {
         root.sync_logs()?;
     }
@@ -251,6 +253,24 @@ fn attempt(
         leftovers,
         work: RecoveryWork { repairs, logs: recovery.partitions, acknowledged, stray_losses },
     })))
+}
+
+/// Syncs what a killed process has left unsynced in the logs that recovery has only scanned. A replicated store has no
+/// `plan`, and so knows nothing about that process.
+fn sync_inherited(
+    root: &LogManager,
+    plan: Option<&JournalRecovery>,
+    settings: &Settings,
+) -> Result<(), Error> {
+    let mut logs = root.logs();
+    logs.retain(|log| log.has_inherited_changes());
+
+    let only_appended_to = plan.map(JournalRecovery::only_appended_to).unwrap_or_default();
+    let sync = |log: &Arc<Log>| {
+        let is_known = only_appended_to.contains(log.topic_partition());
+        log.sync_inherited_now(if is_known { Inherited::Appends } else { Inherited::Anything })
+    };
+    map_on_threads(&logs, threads_for_syncs(settings.recovery_threads.get()), sync).into_iter().collect()
 }
 
 /// Parses the store properties of the settings file, overridden by those of the options.

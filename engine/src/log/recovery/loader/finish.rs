@@ -8,6 +8,7 @@
 //!   shutdown marker then shows that every file and file name is synced.
 //! - `resume`: the position of the recovery checkpoint, if recovery uses one.
 //! - `is_resumed`: the scan of the active segment started at that position.
+//! - `keeps_files`: the active segment was intact, and recovery has written nothing for it.
 //! - `is_state_from_checkpoint`: the producer state at the log end was derived from that checkpoint.
 
 use std::sync::Arc;
@@ -97,16 +98,17 @@ impl LogLoader {
         let below_all_snapshots = Offset(-1);
         self.remove_snapshots_above(below_all_snapshots)?;
         self.forget_recovery_checkpoint();
+        self.keeps_files = false;
         self.report.was_reset = true;
         Ok(log_start)
     }
 
     /// Updates the recorded number of aborted transactions for each recovered segment, since recovery may have changed
     /// it. That number reveals a transaction index that has lost entries. The active segment is skipped if its scan has
-    /// resumed at the recovery checkpoint, because its transaction index is then not flushed.
+    /// resumed at the recovery checkpoint or it has kept its files, because its transaction index is then not flushed.
     fn update_abort_counts(&mut self) -> Result<(), Error> {
-        let unflushed =
-            if self.is_resumed { self.segments.last().map(|active| active.base_offset()) } else { None };
+        let is_unflushed = self.is_resumed || self.keeps_files;
+        let unflushed = self.segments.last().filter(|_| is_unflushed).map(|active| active.base_offset());
         let find = |base: Offset| self.segments.binary_search_by_key(&base, |s| s.base_offset()).ok();
         let mut counts = Vec::new();
         for recovered in &self.report.segments {
@@ -126,11 +128,13 @@ impl LogLoader {
         let config = self.segment_config.clone();
         let active = match self.segments.pop() {
             Some(last) if self.is_found_synced => SegmentWriter::resume_synced(last, config, now_ms)?,
+            Some(last) if self.keeps_files => SegmentWriter::resume_in_memory(last, config, now_ms)?,
             Some(last) => SegmentWriter::resume(last, config, now_ms)?,
             None => SegmentWriter::create(Arc::clone(&self.storage), &self.directory, end, config, now_ms)?,
         };
         self.segments.push(Arc::clone(active.segment()));
         self.writer.active = Some(active);
+        self.writer.has_inherited_changes = self.keeps_files;
         Ok(())
     }
 
@@ -159,7 +163,7 @@ impl LogLoader {
     }
 
     /// Rebuilds the producer state at the log end, and takes a snapshot there. It skips the snapshot if the next open
-    /// can use the recovery checkpoint or a recent snapshot instead.
+    /// can use the recovery checkpoint or a recent snapshot instead, or is going to repeat the scan anyway.
     fn restore_producers(&mut self, extent: Extent) -> Result<(), Error> {
         let Extent { log_start, end, .. } = extent;
         let active = &self.segments[self.segments.len() - 1];
@@ -189,7 +193,9 @@ impl LogLoader {
         );
 
         let has_snapshot = self.is_found_synced && self.writer.has_recent_snapshot(active, log_start)?;
-        if !self.is_state_from_checkpoint && !has_snapshot {
+        let needs_snapshot = !self.is_state_from_checkpoint && !has_snapshot;
+        self.writer.owes_recovery_snapshot = needs_snapshot && self.keeps_files;
+        if needs_snapshot && !self.keeps_files {
             self.writer.take_snapshot(&*self.storage)?;
         }
         Ok(())

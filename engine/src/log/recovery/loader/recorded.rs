@@ -4,13 +4,11 @@
 //! 2. It is removed before recovery changes a segment that it records.
 //! 3. At the end, the recovered segments are recorded.
 
-use std::io::ErrorKind;
 use std::sync::Arc;
 
 use super::LogLoader;
 use crate::error::{Error, MissingRecords};
-use crate::io::Storage;
-use crate::log::manifest::{MANIFEST, MANIFEST_WITNESS, Manifest, ManifestVerdict};
+use crate::log::manifest::{MANIFEST, Manifest, ManifestVerdict};
 use crate::log::manifest_file::{ManifestFile, Recording, discard_manifest, sizes_of};
 use crate::log::recovery::opener::Damage;
 use crate::types::Offset;
@@ -97,17 +95,11 @@ impl LogLoader {
         }
 
         let storage = &self.directory_storage;
-        if stored.is_some() && !self.is_found_synced {
-            // A kill may have left the witness's tag only in the page cache, and the next manifest will rely on it.
-            let path = self.directory.join(MANIFEST_WITNESS);
-            match storage.open_writable(&path) {
-                // This program has then not written it.
-                Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
-                opened => opened.map_err(Error::io("open", &path))?.sync_data().map_err(Error::sync(path))?,
-            }
-        }
         let kept = (self.plan.recording != Recording::Never).then_some(current);
         let file = ManifestFile::new(Arc::clone(storage), self.directory.clone(), kept);
+        if stored.is_some() && !self.is_found_synced {
+            file.mark_witness_unsynced();
+        }
         if needs_write {
             // After a crash, the names of the segments may not be durable.
             if !self.is_found_synced || storage.has_changed() {

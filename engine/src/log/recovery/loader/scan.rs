@@ -3,7 +3,7 @@
 //! 1. Find where the scan starts, and the producer state there.
 //! 2. Scan the batches, and apply each to the producer state and the leader epochs. This changes no file.
 //! 3. If the scan has stopped at an invalid batch, remove what depends on the bytes from there on.
-//! 4. Truncate the segment, and write its indexes.
+//! 4. Truncate the segment, and write its indexes, unless it [keeps its files](super).
 //! 5. Keep the producer state at the segment's end, for the next segment or for the open log.
 //!
 //! A segment that is not [unclean](super) is scanned only to rebuild its indexes or to repair an overlap.
@@ -15,13 +15,14 @@ use std::sync::Arc;
 use super::{Cut, LogLoader, SegmentOutcome};
 use crate::error::Error;
 use crate::log::recovery::cleaned_transactions::drop_compacted_transactions;
+use crate::log::recovery::opener::Opener;
 use crate::log::recovery::producer_state::{self, Extent};
 use crate::log::recovery::report::{RecoveryReason, SegmentRecovery};
 use crate::log::state_files::write_producers;
 use crate::producer_state::ProducerStateManager;
 use crate::segment::recover::{Recovered, RecoveryError, RecoveryScan};
 use crate::segment::segment::Segment;
-use crate::segment::{RebuildFiles, ResumePoint, SegmentFileKind, Truncation};
+use crate::segment::{NeedsRecovery, RebuildFiles, ResumePoint, SegmentFileKind, Truncation};
 use crate::types::Offset;
 
 /// The largest segment whose final producer state is copied into a savepoint. After a larger segment, the state may be
@@ -91,7 +92,13 @@ impl LogLoader {
         }
 
         self.is_resumed = resume.is_some() && number + 1 == self.segments.len();
-        let recovered = self.rebuild_files(segment, scan, resume, is_unclean)?;
+        let is_unclean_active = is_unclean && next_base.is_none();
+        let recovered = if is_unclean_active && self.may_keep_files(&segment, &scan, &why)? {
+            self.keeps_files = true;
+            segment.keep_files(resume, scan)?
+        } else {
+            self.rebuild_files(segment, scan, resume, is_unclean)?
+        };
         self.segments[number] = Arc::clone(&recovered.segment);
         self.ends.insert(base_offset, recovered.next_offset);
         tracing::info!(?path, reason = %why, batches = recovered.batches, "recovered segment");
@@ -116,6 +123,40 @@ impl LogLoader {
             cut: recovered.cut,
         });
         Ok(if is_truncated { SegmentOutcome::Truncated } else { SegmentOutcome::Kept })
+    }
+
+    /// Whether the active `segment` is as a running log leaves it, so that nothing needs a repair.
+    fn may_keep_files(
+        &self,
+        segment: &Segment,
+        scan: &RecoveryScan,
+        why: &RecoveryReason,
+    ) -> Result<bool, Error> {
+        // The other openers prepare a directory for Kafka, and promise the files that its recovery writes.
+        let runs_log = matches!(self.plan.opener, Opener::Logs | Opener::Store | Opener::Replica);
+        let has_only_crashed = !self.state.clean_shutdown && !self.report.sync_had_failed;
+        // A new segment has no index files until its first flush.
+        let has_sound_indexes = matches!(
+            why,
+            RecoveryReason::Unclean
+                | RecoveryReason::NoTimeIndex
+                | RecoveryReason::Files(NeedsRecovery::NoOffsetIndex)
+        );
+        // Only a rebuild gives the indexes the entries that such a checkpoint needs.
+        let has_unusable_checkpoint = !self.is_resumed
+            && self
+                .resume
+                .is_some_and(|point| point.base_offset == segment.base_offset() && point.position > 0);
+        let has_lost_records = scan.is_truncated()
+            || self.plan.end_at.is_some()
+            || !self.report.dropped.is_empty()
+            || self.snapshots.last().is_some_and(|newest| *newest > scan.next_offset);
+        // The snapshot after a rebuild also syncs the names that the earlier steps have changed.
+        let has_unsynced_repairs = self.directory_storage.has_changed();
+
+        let needs_repair =
+            !has_sound_indexes || has_unusable_checkpoint || has_lost_records || has_unsynced_repairs;
+        Ok(runs_log && has_only_crashed && !needs_repair && segment.has_first_aborts_of(scan)?)
     }
 
     /// Truncates the segment where `scan` has stopped, and writes its indexes. `resume` is where the scan has started.
@@ -260,6 +301,7 @@ impl LogLoader {
     ///
     /// - A state that comes from the recovery checkpoint goes into a savepoint.
     /// - During an unfinished roll, it becomes the writer's state, from which the active segment is scanned.
+    /// - If the segment has kept its files, a savepoint takes the place of the snapshot.
     /// - After any other unclean segment, it becomes the writer's state and is written to a snapshot.
     /// - Otherwise it is dropped.
     fn keep_producers(
@@ -274,8 +316,11 @@ impl LogLoader {
             self.writer.savepoints.push(producers);
         } else if self.is_roll_unfinished {
             self.writer.producers = producers;
+        } else if is_unclean && self.keeps_files {
+            self.keep_as_savepoint(number, producers);
         } else if is_unclean {
-            if self.has_scanned_unreplicated(number) {
+            let is_small = self.segments[number].size() <= SAVEPOINT_SEGMENT_BYTES_MAX;
+            if is_small && self.has_scanned_unreplicated(number) {
                 let mut savepoint = producers.clone();
                 savepoint.on_high_watermark_updated(self.high_watermark());
                 self.writer.savepoints.push(savepoint);
@@ -293,15 +338,31 @@ impl LogLoader {
         Ok(())
     }
 
-    /// Whether this is a small last segment that starts at or below the high watermark. Its scan has then seen every
-    /// marker that is not replicated yet.
+    /// Keeps the producer state at the end of the active segment, if [`finish`](Self::finish) can start from it. Otherwise
+    /// that step replays the log from a snapshot at or below the high watermark.
+    fn keep_as_savepoint(&mut self, number: usize, mut producers: ProducerStateManager) {
+        let end = producers.map_end_offset();
+        let would_load_snapshot = self.state.high_watermark.is_none_or(|offset| offset >= end);
+        if !would_load_snapshot && !self.has_scanned_unreplicated(number) {
+            return;
+        }
+
+        producers.on_high_watermark_updated(self.high_watermark());
+        if would_load_snapshot {
+            // The load of a snapshot drops them too.
+            producers.remove_expired(self.state.now_ms);
+        }
+        self.writer.savepoints.push(producers);
+    }
+
+    /// Whether this is the last segment, and starts at or below the high watermark. Its scan has then seen every marker
+    /// that is not replicated yet.
     ///
     /// A savepoint of its producer state spares [`finish`](Self::finish) a second scan. A snapshot would not, because
     /// it omits the transactions that those markers have ended.
     fn has_scanned_unreplicated(&self, number: usize) -> bool {
         let segment = &self.segments[number];
         number + 1 == self.segments.len()
-            && segment.size() <= SAVEPOINT_SEGMENT_BYTES_MAX
             && (self.log_start()..=self.high_watermark()).contains(&segment.base_offset())
     }
 }
