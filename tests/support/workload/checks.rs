@@ -168,7 +168,11 @@ fn check_producers_after_deletion(log: &Log, rebuilt: &Log) -> Result<(), Violat
 fn rebuild(log: &Log) -> Result<Log, Violation> {
     let memory = MemoryStorage::new();
     let directory = Path::new("/bare").join(log.topic_partition().to_string());
-    for segment in log.view().segments() {
+    // Whether recovery scans a segment below the log start depends on the recovery point, so its producers may be forgotten.
+    let view = log.view();
+    let below_start =
+        view.segments().iter().skip(1).filter(|next| next.base_offset() <= log.log_start_offset()).count();
+    for segment in &view.segments()[below_start..] {
         let bytes = segment.bytes().map_err(unreadable)?;
         memory.write(directory.join(log_name(segment.base_offset().0)), bytes.to_vec());
     }
