@@ -73,9 +73,9 @@ need() {
   "${apt[@]}" install -y --no-install-recommends "$@" >/dev/null
 }
 
-# Pinned, because later versions of Miri reject the argument types of parking_lot_core 0.9's futex calls.
+# NIGHTLY selects another toolchain, which must not be older than rust-version.
 need_nightly() {
-  export NIGHTLY=${NIGHTLY:-nightly-2026-05-20}
+  export NIGHTLY=${NIGHTLY:-nightly}
   cargo "+$NIGHTLY" miri --version >/dev/null 2>&1 ||
     rustup toolchain install "$NIGHTLY" --profile minimal --component miri,rust-src
 }

@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
 # run.sh EXECUTIONS [TARGET...]: gives each fuzz target that many inputs, and says how many were run. The slow targets
-# get fewer: `load` and `checkpoint` a twentieth, `request` a fifth. Needs cargo-fuzz and nightly, which NIGHTLY names.
+# get fewer: `load` and `checkpoint` a twentieth, `request` a fifth. Needs cargo-fuzz.
 # A crash ends it with a failure and the input under tests/fuzz/artifacts.
 set -euo pipefail
 cd "$(dirname "$0")"
 executions=${1:?usage: run.sh EXECUTIONS [TARGET...]}
 shift
-if ! cargo "+${NIGHTLY:-nightly}" fuzz --version >/dev/null 2>&1; then
-  echo "fuzz: this needs 'rustup toolchain install nightly' and 'cargo install cargo-fuzz'" >&2
+# The stable compiler has AddressSanitizer, but accepts its flag only with this.
+export RUSTC_BOOTSTRAP=1
+if ! cargo fuzz --version >/dev/null 2>&1; then
+  echo "fuzz: this needs 'cargo install cargo-fuzz'" >&2
   exit 1
 fi
 targets=("$@")
@@ -19,8 +21,8 @@ trap 'rm -rf "$seeds"' EXIT
 # Built for 100,000 executions, not for a night of them.
 fuzz=(--fuzz-dir . --codegen-units 16)
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/target}
-cargo "+${NIGHTLY:-nightly}" fuzz build "${fuzz[@]}"
-"$CARGO_TARGET_DIR/$(rustc "+${NIGHTLY:-nightly}" --print host-tuple)/release/seeds" "$seeds"
+cargo fuzz build "${fuzz[@]}"
+"$CARGO_TARGET_DIR/$(rustc --print host-tuple)/release/seeds" "$seeds"
 for target in "${targets[@]}"; do
   mkdir -p "corpus/$target"
   log=$seeds/$target.log
@@ -35,7 +37,7 @@ for target in "${targets[@]}"; do
     # The server keeps its state between inputs.
     leaks=0
   fi
-  if ! TMPDIR=$seeds ASAN_OPTIONS=detect_leaks=$leaks cargo "+${NIGHTLY:-nightly}" fuzz run "${fuzz[@]}" "$target" "corpus/$target" "$seeds/$target" \
+  if ! TMPDIR=$seeds ASAN_OPTIONS=detect_leaks=$leaks cargo fuzz run "${fuzz[@]}" "$target" "corpus/$target" "$seeds/$target" \
     -- -runs="$runs" -detect_leaks=$leaks "${flags[@]}" >"$log" 2>&1; then
     grep -A3 'panicked at' "$log" >&2 || true
     tail -60 "$log" >&2

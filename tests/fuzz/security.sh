@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # security.sh EXECUTIONS [TARGET...]: like run.sh, for the parsers of redrive-security. The targets that compute
-# signatures or keys get a fifth of the inputs. Needs OpenSSL, a C++ compiler and nightly, which NIGHTLY names.
+# signatures or keys get a fifth of the inputs. Needs OpenSSL and a C++ compiler.
 set -euo pipefail
 cd "$(dirname "$0")"
 executions=${1:?usage: security.sh EXECUTIONS [TARGET...]}
@@ -9,7 +9,8 @@ all=(properties jaas token aws proxy http scram certificate keystore)
 targets=("$@")
 if [ ${#targets[@]} -eq 0 ]; then targets=("${all[@]}"); fi
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/target}/security
-cargo "+${NIGHTLY:-nightly}" build --quiet --manifest-path security/Cargo.toml
+# The manifest has flags for one package, which stable cargo accepts only with this.
+RUSTC_BOOTSTRAP=1 cargo build --quiet --manifest-path security/Cargo.toml
 
 fixtures=../../tools/tests/fixtures
 seeds=$(mktemp -d)

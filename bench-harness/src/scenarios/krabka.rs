@@ -69,8 +69,7 @@ fn peer(cache: &Path) -> Outcome<PathBuf> {
     let target = cache.join("krabka");
     if cfg!(feature = "krabka") {
         let mut cargo = Command::new("cargo");
-        // The package names its own toolchain.
-        cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/krabka")).env_remove("RUSTUP_TOOLCHAIN");
+        cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/krabka"));
         stdout_of(cargo.args(["build", "--quiet", "--release", "--locked", "--target-dir"]).arg(&target))?;
     }
     Ok(target
