@@ -652,6 +652,8 @@ impl Log {
 
         if may_defer {
             *writer.deferred_epochs.lock() = Some(writer.epochs.clone());
+            // Recovery trusts a journal over the file. This entry precedes the batch there, and so is durable with it.
+            self.queue_epochs(writer);
             return Ok(());
         }
         let written = self.store_epochs(writer);

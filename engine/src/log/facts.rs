@@ -69,7 +69,7 @@ impl Log {
         written
     }
 
-    fn queue_epochs(&self, writer: &Writer) {
+    pub(super) fn queue_epochs(&self, writer: &Writer) {
         let epochs = writer.epochs.entries().iter().map(|entry| (entry.epoch, entry.start_offset));
         self.queue_fact(Fact::Epochs(epochs.collect()));
     }

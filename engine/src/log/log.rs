@@ -616,7 +616,9 @@ impl Log {
             self.finish_snapshot_writes()?;
             let syncing = self.core.lock_syncs();
             self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
-            if writer.are_epochs_dirty {
+            // The flush below skips the deferred epochs if their append has failed, but a journal already has them.
+            let has_deferred_epochs = writer.deferred_epochs.lock().is_some();
+            if writer.are_epochs_dirty || has_deferred_epochs {
                 writer.write_epochs(&*self.core.storage)?;
             }
             self.manifest.write_if_outdated()?;

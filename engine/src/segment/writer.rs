@@ -348,7 +348,10 @@ impl SegmentWriter {
             return Ok(position);
         }
 
-        if self.pending_entries >= PENDING_ENTRIES_MAX.get() {
+        // The entries must follow their batches into the files. For batches that wait in a journal, that would take a sync.
+        let is_waiting_for_journal =
+            || self.segment.buffer.is_journaled() && self.segment.written_size() < position;
+        if self.pending_entries >= PENDING_ENTRIES_MAX.get() && !is_waiting_for_journal() {
             // Write the index entries first, because the append must not fail once its batches are in the log.
             self.segment.write_indexes()?;
             self.pending_entries = 0;

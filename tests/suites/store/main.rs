@@ -43,6 +43,7 @@ mod followers;
 mod leaders;
 mod log_handle;
 mod offsets;
+mod polls;
 mod services;
 mod verifications;
 

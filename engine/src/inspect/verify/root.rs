@@ -262,7 +262,7 @@ fn check_files_against_journal(dir: &LogDir, plan: &JournalRecovery, findings: &
     for repair in plan.repairs() {
         let severity = match repair.fault {
             // The file's own check reports it.
-            FileFault::Malformed(_) => continue,
+            FileFault::Malformed(_) | FileFault::DeferredEpochs => continue,
             FileFault::Wrong(_) => Severity::Error,
             FileFault::Outdated(_) => Severity::Note,
         };

@@ -31,6 +31,7 @@ use crate::log::manifest_file::discard_manifest;
 use crate::log::{Damage, Opener};
 use crate::log_dir::files::layout::{CLEAN_SHUTDOWN, CLEANER_OFFSETS, LEADER_EPOCHS, RECOVERY_POINTS};
 use crate::log_dir::view::{LogDir, RootOwner, lock_root, refuse_symlink};
+use crate::pool::{map_on_threads, threads_for_syncs};
 use crate::segment::failed_syncs::note_if_failed_sync;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
@@ -77,6 +78,8 @@ pub(crate) struct JournalRecovery {
     findings: Findings,
     /// The repairs that are still to be made.
     repairs: Repairs,
+    /// The threads that repair and sync the partitions.
+    sync_threads: usize,
 }
 
 /// What becomes of the journal. The witness file stays only if the journal is `Kept`.
@@ -204,6 +207,7 @@ impl JournalRecovery {
             was_clean: dir.is_clean_shutdown(),
             findings,
             repairs,
+            sync_threads: threads_for_syncs(threads),
         })
     }
 
@@ -220,7 +224,7 @@ impl JournalRecovery {
     /// Replaces the damaged small files. Call it before the witness file is removed, because the journal's facts count
     /// as outdated without that file.
     pub(crate) fn repair_files(&mut self) -> Result<(), Error> {
-        std::mem::take(&mut self.repairs).apply(&*self.storage, &self.root)
+        std::mem::take(&mut self.repairs).apply(&*self.storage, &self.root, self.sync_threads)
     }
 
     /// Fails with [`Error::Config`] if the settings file has a retention or cleanup policy that the store has not
@@ -389,9 +393,9 @@ impl JournalRecovery {
         // Update the witness file before any segment is synced. From here on, a sync may fail and crash recovery may
         // change the segments, and the journal records neither.
         self.update_witness()?;
-        for patch in self.findings.patches.iter().filter(|patch| patch.is_written()) {
-            self.sync(patch)?;
-        }
+        let written = Vec::from_iter(self.findings.patches.iter().filter(|patch| patch.is_written()));
+        let synced = map_on_threads(&written, self.sync_threads, |patch| self.sync(patch));
+        synced.into_iter().collect::<Result<(), Error>>()?;
 
         for Patch { partition, missing, .. } in self.unapplied_patches() {
             tracing::info!(%partition, bytes = missing.len(), "completed a log from the journal");

@@ -91,6 +91,9 @@ pub(crate) enum FileFault {
     /// A difference that a crash or a failed write can leave too.
     #[error("{0}")]
     Outdated(String),
+    /// A store writes new leader epochs in the background, so any crash can leave thousands of such files.
+    #[error("it lacks the newest leader epochs, which the store had not written yet")]
+    DeferredEpochs,
 }
 
 #[derive(Debug)]
@@ -199,25 +202,43 @@ impl Repairs {
         dir.with_checkpoints_from(Arc::new(overlay)).map(Some)
     }
 
-    /// Replaces the files durably. Safe to interrupt and repeat.
-    pub(super) fn apply(self, storage: &dyn Storage, root: &Path) -> Result<(), Error> {
-        for repair in self.list {
-            tracing::warn!(path = ?repair.path, reason = %repair.fault, "rebuilding a damaged or outdated file");
-            match repair.path.parent().filter(|parent| *parent != root) {
-                Some(partition) => {
-                    refuse_symlink(storage, partition)?;
-                    repair
-                        .apply(storage)
-                        .map_err(|error| note_if_failed_sync(storage, partition, None, error))?;
-                }
-                None => repair.apply(storage)?,
-            }
-        }
-        Ok(())
+    /// Replaces the files durably, in up to `threads` partitions at once. Safe to interrupt and repeat.
+    pub(super) fn apply(self, storage: &dyn Storage, root: &Path, threads: usize) -> Result<(), Error> {
+        self.list.iter().for_each(Repair::announce);
+        let (in_root, in_partitions): (Vec<_>, Vec<_>) =
+            self.list.iter().partition(|repair| repair.directory() == root);
+
+        // A partition's repairs are adjacent. They share a thread, because only one of two concurrent syncs of their
+        // directory might see a failure.
+        let by_partition = Vec::from_iter(in_partitions.chunk_by(|a, b| a.directory() == b.directory()));
+        let repair_partition = |repairs: &&[&Repair]| {
+            let partition = repairs[0].directory();
+            refuse_symlink(storage, partition)?;
+            let repaired = repairs.iter().try_for_each(|repair| repair.apply(storage));
+            repaired.map_err(|error| note_if_failed_sync(storage, partition, None, error))
+        };
+        map_on_threads(&by_partition, threads, repair_partition)
+            .into_iter()
+            .collect::<Result<(), Error>>()?;
+
+        in_root.iter().try_for_each(|repair| repair.apply(storage))
     }
 }
 
 impl Repair {
+    fn directory(&self) -> &Path {
+        self.path.parent().expect("a file has a directory")
+    }
+
+    fn announce(&self) {
+        let Self { path, fault, .. } = self;
+        if matches!(fault, FileFault::DeferredEpochs) {
+            tracing::debug!(?path, "restoring the leader epochs from the journal");
+        } else {
+            tracing::warn!(?path, reason = %fault, "rebuilding a damaged or outdated file");
+        }
+    }
+
     fn apply(&self, storage: &dyn Storage) -> Result<(), Error> {
         let path = &self.path;
         match &self.action {
@@ -379,6 +400,9 @@ impl Search<'_> {
                 let fault = match stored {
                     StoredEpochs::Malformed(problem) => FileFault::Malformed(problem),
                     StoredEpochs::Parsed(_) if self.dir.is_clean_shutdown() => FileFault::Wrong(reason),
+                    StoredEpochs::Parsed(found) if epochs.entries().starts_with(found.entries()) => {
+                        FileFault::DeferredEpochs
+                    }
                     StoredEpochs::Parsed(_) => FileFault::Outdated(reason),
                 };
                 return Ok(Some(Repair { path, fault, action: Action::Write(epochs.encode()) }));

@@ -521,13 +521,11 @@ impl Catalog {
         }
         // This has an effect only in a replicated store with a synced mode, because a journal combines writes itself.
         log.set_write_coalescing(true);
-        if options.is_replicated {
-            // Write the file of leader epochs in the background. Writing it at once would make a failover wait for
-            // two syncs per partition, one after the other.
-            log.defer_epochs();
-            if !options.is_read_only {
-                log.restore_lost_epochs()?;
-            }
+        // Write the file of leader epochs in the background. Writing it at once would make the first append to a new
+        // partition, and the first after an election, wait for two syncs.
+        log.defer_epochs();
+        if options.is_replicated && !options.is_read_only {
+            log.restore_lost_epochs()?;
         }
         if let Some(journal) = &self.context.journal {
             log.attach(journal, topic_id)?;
