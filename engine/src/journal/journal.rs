@@ -2,7 +2,7 @@
 //!
 //! For an append that bypasses the queue, the journal records only the log's new end.
 //!
-//! A flush takes no lock of a log, so it may be called under any of them. A checkpoint takes them, and so comes before
+//! A flush takes no lock of a log but that of a segment's index files, so it may be called under any other. A checkpoint takes them, and so comes before
 //! them in the [order of locks](crate::lock_order).
 
 use std::collections::BTreeMap;

@@ -65,7 +65,17 @@ struct IndexFile {
     changes: Arc<Changes>,
 }
 
-/// Transaction index entries that a transient error has kept from being written.
+/// A transaction index entry whose marker waits in the queue of a store's journal.
+#[derive(Clone, Copy, Debug)]
+struct QueuedEntry {
+    /// The number, from 0, that it will have in the file.
+    number: usize,
+    entry: AbortedTransaction,
+    /// The marker is in the `.log` file once that has this size.
+    log_bytes: u64,
+}
+
+/// Transaction index entries that an error has kept from being written.
 #[derive(Clone, Debug)]
 struct DeferredEntries {
     /// The number, from 0, that the first of them will have in the file.
@@ -81,6 +91,8 @@ pub(super) struct IndexFiles {
     transactions: Option<Arc<dyn WritableFile>>,
     transaction_changes: Arc<Changes>,
     deferred: Option<DeferredEntries>,
+    /// These entries follow the deferred ones.
+    queued: Vec<QueuedEntry>,
     /// Scratch space for encoding entries.
     buffer: Vec<u8>,
     /// Whether the files now belong to this segment's truncated replacement, and must not be touched.
@@ -104,6 +116,7 @@ impl IndexFiles {
             transactions: None,
             transaction_changes: unknown(),
             deferred: None,
+            queued: Vec::new(),
             buffer: Vec::new(),
             is_detached: false,
         }
@@ -236,6 +249,49 @@ impl IndexFiles {
         Ok(())
     }
 
+    /// Like [`append_transactions`](Self::append_transactions), for entries whose markers will be in the `.log` file only
+    /// once that has `log_bytes`. They wait for [`write_queued_transactions`](Self::write_queued_transactions).
+    pub(super) fn queue_transactions(
+        &mut self,
+        storage: &dyn Storage,
+        location: &SegmentLocation,
+        number: usize,
+        entries: &[AbortedTransaction],
+        log_bytes: u64,
+    ) -> Result<(), Error> {
+        // Create the file now, because the caller is about to note that its name needs a sync.
+        if self.queued.is_empty() {
+            self.append_transactions(storage, location, number, &[])?;
+        }
+        let numbered = entries.iter().zip(number..);
+        self.queued.extend(numbered.map(|(&entry, number)| QueuedEntry { number, entry, log_bytes }));
+        Ok(())
+    }
+
+    /// Writes the queued entries whose markers are within the first `log_bytes` of the `.log` file.
+    ///
+    /// After an error they are deferred, so the next flush tries again and reports it. Until that succeeds, readers have
+    /// the entries in memory, and recovery rebuilds them.
+    pub(super) fn write_queued_transactions(
+        &mut self,
+        storage: &dyn Storage,
+        location: &SegmentLocation,
+        log_bytes: u64,
+    ) {
+        let count = self.queued.partition_point(|queued| queued.log_bytes <= log_bytes);
+        let Some(first_number) = self.queued[..count].first().map(|first| first.number) else { return };
+        let entries = Vec::from_iter(self.queued.drain(..count).map(|queued| queued.entry));
+        if let Err(error) = self.append_transactions(storage, location, first_number, &entries) {
+            tracing::warn!(%error, "the next flush writes these aborted transactions");
+            self.deferred = Some(DeferredEntries { first_number, entries });
+        }
+    }
+
+    pub(super) fn has_queued_transactions(&self) -> bool {
+        !self.queued.is_empty()
+    }
+
+    /// Without `entries`, this only opens or creates the file.
     fn write_transactions(
         &mut self,
         storage: &dyn Storage,
@@ -255,6 +311,9 @@ impl IndexFiles {
                 self.transactions.insert(file)
             }
         };
+        if entries.is_empty() {
+            return Ok(());
+        }
 
         self.buffer.clear();
         entries.iter().for_each(|entry| entry.encode(&mut self.buffer));
@@ -270,6 +329,7 @@ impl IndexFiles {
         location: &SegmentLocation,
         kept: Arc<AbortedTransactions>,
     ) -> Result<(), Error> {
+        debug_assert!(self.queued.is_empty(), "a log with a journal is never truncated");
         let path = location.path(SegmentFileKind::TransactionIndex);
         let len = (kept.len() * AbortedTransaction::BYTES) as u64;
 
@@ -306,6 +366,7 @@ impl IndexFiles {
             replace_file(storage, &path, &self.buffer).map_err(Error::replace(&path))?;
         }
         self.deferred = None;
+        self.queued.clear();
         Ok(())
     }
 

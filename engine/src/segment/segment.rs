@@ -527,7 +527,16 @@ impl Segment {
         if files.is_detached {
             return Ok(());
         }
+        // The thread that has written the markers may not have reached their entries yet.
+        self.write_queued_aborts(&mut files);
         files.write(&*self.storage, &self.location(), offset_index, time_index)
+    }
+
+    /// Writes the transaction index entries whose markers have left the journal's queue. `files` are this segment's.
+    pub(super) fn write_queued_aborts(&self, files: &mut IndexFiles) {
+        if files.has_queued_transactions() {
+            files.write_queued_transactions(&*self.storage, &self.location(), self.written_size());
+        }
     }
 
     /// Syncs the batches but not the indexes. After a crash, recovery rebuilds the indexes above the recovery point.
@@ -645,6 +654,9 @@ fn remove_files(storage: &dyn Storage, location: &SegmentLocation) -> Result<(),
 
 impl SegmentSink for Segment {
     fn write(&self, batches: &[u8]) -> Result<(), Error> {
-        self.buffer.write(&*self.log, batches).map_err(|error| self.io("write to", error))
+        self.buffer.write(&*self.log, batches).map_err(|error| self.io("write to", error))?;
+        // No thread flushes the journal while it holds this lock, so taking it here cannot deadlock.
+        self.write_queued_aborts(&mut self.files.lock());
+        Ok(())
     }
 }

@@ -563,6 +563,9 @@ impl SegmentWriter {
     /// Appends aborted transactions whose markers are in this segment to the transaction index, in one write. Readers
     /// see them even if the write fails. If the file cannot be opened, the write is deferred to the next flush.
     ///
+    /// The file never has an entry before the `.log` file has its marker. If the markers wait in a store's journal, the
+    /// flush that writes them also writes the entries.
+    ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Index`] if the marker offsets do not increase.
     pub fn append_aborted(&mut self, entries: &[AbortedTransaction]) -> Result<(), Error> {
@@ -587,8 +590,19 @@ impl SegmentWriter {
 
         let number = segment.transactions_count()?;
         segment.push_transactions(entries)?;
-        segment.write_buffered()?;
-        segment.files.lock().append_transactions(&*segment.storage, &segment.location(), number, entries)
+        let storage = &*segment.storage;
+        let location = segment.location();
+        if !segment.buffer.is_journaled() {
+            segment.write_buffered()?;
+            return segment.files.lock().append_transactions(storage, &location, number, entries);
+        }
+
+        // Writing the markers now would take a sync of the journal for each partition.
+        let mut files = segment.files.lock();
+        files.queue_transactions(storage, &location, number, entries, segment.appended_size())?;
+        // Another thread may have flushed the journal since the markers were queued.
+        segment.write_queued_aborts(&mut files);
+        Ok(())
     }
 
     /// Replaces all entries of the transaction index.

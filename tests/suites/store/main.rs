@@ -48,6 +48,7 @@ mod services;
 mod verifications;
 
 // Crashes and recovery.
+mod aborts;
 mod crashes;
 mod id_offsets;
 mod interrupted_work;
