@@ -20,7 +20,7 @@ use crate::lock_order::{
     JournalQueue, JournalSpare, JournalWriter, Lock, OrderedMutex, debug_assert_held, debug_assert_may_take,
 };
 use crate::machine::sync::{AtomicI64, AtomicU64, Mutex, OnceLock};
-use crate::pool::map_on_threads;
+use crate::pool::{map_on_threads, threads_for_syncs};
 use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
 
@@ -277,7 +277,7 @@ impl Journal {
         })
     }
 
-    /// Syncs the logs on `threads` threads, before a close. No append may follow.
+    /// Syncs the logs before a close, in parallel unless `threads` is 1. No append may follow.
     pub(crate) fn sync_logs(&self, threads: usize) -> Result<(), Error> {
         let spare = self.spare.lock();
         if spare.is_none() {
@@ -286,7 +286,7 @@ impl Journal {
         self.unless_failed(|| {
             self.flush()?;
             let dirty = self.queue.lock().take_dirty();
-            sync_logs(&dirty, threads)
+            sync_logs(&dirty, threads_for_syncs(threads))
         })
     }
 

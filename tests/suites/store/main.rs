@@ -75,6 +75,7 @@ mod costs;
 mod deleted_data;
 mod disk_use;
 mod leftovers;
+mod overlap;
 mod short_lives;
 mod syncs;
 mod upkeep;

@@ -13,7 +13,7 @@ use crate::log::create_owed_markers;
 use crate::log_dir::files::CleanShutdown;
 use crate::log_dir::files::layout::CLEAN_SHUTDOWN;
 use crate::log_dir::view::NoticeKind;
-use crate::pool::map_on_threads;
+use crate::pool::{map_on_threads, threads_for_syncs};
 
 impl LogManager {
     /// Closes the logs in parallel, writes the checkpoints and then the clean-shutdown marker, and releases the lock.
@@ -47,7 +47,9 @@ impl LogManager {
     }
 
     fn close_logs(&self) -> Result<(), Error> {
-        map_on_threads(&self.logs(), self.threads, |log| log.close_unguarded()).into_iter().collect()
+        map_on_threads(&self.logs(), threads_for_syncs(self.threads), |log| log.close_unguarded())
+            .into_iter()
+            .collect()
     }
 
     /// Writes the checkpoints, and the marker if the logs were `closed` without an error.

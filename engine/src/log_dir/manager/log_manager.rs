@@ -342,15 +342,7 @@ impl LogManager {
             return Ok(log);
         }
 
-        let name = partition.to_string();
-        let path = self.path.join(&name);
-        if let Some(error) = self.failed.get(partition) {
-            return Err(Error::NotRead { path, reason: error.to_string() });
-        }
-        if !DirectoryName::is_legal(partition) {
-            return Err(Error::NotRead { path, reason: "not a legal partition name".to_owned() });
-        }
-
+        let path = self.path_of_new(partition)?;
         let _reopening = self.reopening.lock();
         // This may run callbacks, which can create the partition themselves. So it precedes the lookup.
         self.forget_predecessor(partition)?;
@@ -366,6 +358,23 @@ impl LogManager {
         let storage = Arc::clone(&self.storage);
         let (log, _) =
             Log::open_recording(self.recording, storage, &path, partition.clone(), config, &state)?;
+        self.add_new(log, topic_id)
+    }
+
+    /// The directory of a partition that may be created.
+    pub(super) fn path_of_new(&self, partition: &TopicPartition) -> Result<PathBuf, Error> {
+        let path = self.path.join(partition.to_string());
+        if let Some(error) = self.failed.get(partition) {
+            return Err(Error::NotRead { path, reason: error.to_string() });
+        }
+        if !DirectoryName::is_legal(partition) {
+            return Err(Error::NotRead { path, reason: "not a legal partition name".to_owned() });
+        }
+        Ok(path)
+    }
+
+    /// Gives a log that was just created its topic id and the directory's settings, and lists it.
+    pub(super) fn add_new(&self, log: Log, topic_id: Option<Uuid>) -> Result<Arc<Log>, Error> {
         if let Some(topic_id) = topic_id {
             self.keep_topic_id(&log, topic_id)?;
         }
@@ -376,13 +385,13 @@ impl LogManager {
         }
         log.set_checkpoint_owner(Arc::clone(&self.checkpoints) as _);
         let log = Arc::new(log);
-        self.logs.write().insert(partition.clone(), Arc::clone(&log));
+        self.logs.write().insert(log.topic_partition().clone(), Arc::clone(&log));
         Ok(log)
     }
 
     /// Rewrites the checkpoint files if they still have entries of an earlier partition with this name, which a new one
     /// would inherit.
-    fn forget_predecessor(&self, partition: &TopicPartition) -> Result<(), Error> {
+    pub(super) fn forget_predecessor(&self, partition: &TopicPartition) -> Result<(), Error> {
         let had_entries = self.unopened_entries.lock().remove(partition);
         if had_entries {
             self.stale.lock().insert(partition.clone());

@@ -7,6 +7,7 @@
 //! separate: it appends markers to one log of a stopped broker.
 
 mod admission;
+mod bulk_creation;
 mod claim;
 mod close;
 mod deletion;

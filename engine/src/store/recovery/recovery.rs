@@ -450,7 +450,11 @@ fn prepare(
     interrupted.remove(dir)?;
     // A directory that the journal does not show to be the original may be a copy, which was never synced.
     if !options.is_read_only && !dir.partitions().is_empty() && !plan.is_original()? {
-        copied::sync_all(dir, &interrupted.remaining(dir), settings.recovery_threads.get())?;
+        copied::sync_all(
+            dir,
+            &interrupted.remaining(dir),
+            threads_for_syncs(settings.recovery_threads.get()),
+        )?;
     }
     open.acknowledged = plan.acknowledged_ends();
     let acknowledged =

@@ -404,23 +404,22 @@ impl Catalog {
         config: &TopicConfig,
         log_config: &LogConfig,
     ) -> Result<Vec<Arc<Log>>> {
-        let mut logs = Vec::new();
-        for number in 0..config.partitions {
-            let partition = TopicPartition::new(name, number);
-            // Reuse an open log. If that log has failed, `create` would open and recover it again, and the journal and
-            // the partition would still have the old one.
-            let log = match root.log(&partition) {
-                Some(log) => {
-                    if let Some(id) = config.id {
-                        root.keep_topic_id(&log, id)?;
-                    }
-                    log
-                }
-                None => root.create(&partition, config.id, log_config.clone(), self.context.now_ms())?,
-            };
-            logs.push(log);
+        let names = Vec::from_iter((0..config.partitions).map(|number| TopicPartition::new(name, number)));
+        let mut missing = Vec::new();
+        for partition in &names {
+            // An open log stays as it is, even if it has failed, because the journal and the partition have that log.
+            match (root.log(partition), config.id) {
+                (Some(log), Some(id)) => root.keep_topic_id(&log, id)?,
+                (Some(_), None) => {}
+                (None, _) => missing.push(partition.clone()),
+            }
         }
-        Ok(logs)
+
+        root.create_all(&missing, config.id, log_config, self.context.now_ms())?;
+        Ok(names
+            .iter()
+            .map(|partition| root.log(partition).expect("it is open or was just created"))
+            .collect())
     }
 
     /// If `logs` adds partitions to an existing topic, stores the offsets at which the earlier partitions end. Those
