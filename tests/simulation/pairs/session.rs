@@ -219,7 +219,9 @@ impl Session {
     pub(super) fn end(&self) {
         self.disk.crash(FaultKind::Kill, 0);
         drop(self.replace_subject(None));
-        drop(std::mem::take(&mut *lock(&self.handles)));
+        // Dropping a poisoned log syncs its files, and each storage call may take this lock.
+        let handles = std::mem::take(&mut *lock(&self.handles));
+        drop(handles);
     }
 
     // ---- the subject and its handles ----
