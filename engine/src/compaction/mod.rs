@@ -60,6 +60,7 @@ mod sum;
 mod sweep;
 mod transactions;
 pub(crate) mod types;
+mod unsaved_offsets;
 
 pub use cleaner::Cleaner;
 pub(crate) use passes::BeforePass;

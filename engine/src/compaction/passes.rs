@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use super::choice::LogToClean;
 use super::states::{PartitionClaim, States};
 use super::types::{CleanerMetrics, LogCleanerConfig};
+use super::unsaved_offsets::UnsavedOffsets;
 use super::{Cleaner, CleaningRange, CleaningReport};
 use crate::error::{Error, panic_message};
 use crate::log::Log;
@@ -46,6 +47,7 @@ pub(super) struct PassRunner {
     /// The partitions whose last pass was cancelled although no cause was visible afterwards.
     cancelled: Mutex<BTreeSet<TopicPartition>>,
     measurements: Mutex<Measurements>,
+    unsaved_offsets: UnsavedOffsets,
 }
 
 /// The measurements from which the metrics are computed.
@@ -82,7 +84,7 @@ pub(super) struct Chosen<'a> {
 
 impl Chosen<'_> {
     /// Stores where a successful pass has ended. Fails if the pass has made no progress.
-    fn advance_checkpoint(&self, report: &CleaningReport) -> Result<(), Error> {
+    fn advance_checkpoint(&self, report: &CleaningReport, unsaved: &UnsavedOffsets) -> Result<(), Error> {
         let Self { root, log, truncations, range, .. } = *self;
         // A pass for expired tombstones may have no dirty records. Nor has one whose records were deleted during it.
         let has_dirty = range.first_dirty_offset.max(log.log_start_offset()) < range.first_uncleanable_offset;
@@ -97,11 +99,8 @@ impl Chosen<'_> {
         }
 
         // The checkpoint is not stored if the log has been closed, deleted or truncated since the range was found.
-        let is_stored = root.set_cleaner_offset(log, truncations, report.end_offset)?;
-        if is_stored {
-            log.unmark_compacting(report.end_offset)?;
-        }
-        Ok(())
+        let is_set = root.set_cleaner_offset(log, truncations, report.end_offset)?;
+        if is_set { unsaved.add(root, log) } else { Ok(()) }
     }
 
     /// Whether the cleaner is stopping, the log was closed or truncated, or its high watermark was lowered.
@@ -128,6 +127,7 @@ impl PassRunner {
             before_pass: OnceLock::new(),
             cancelled: Mutex::default(),
             measurements: Mutex::default(),
+            unsaved_offsets: UnsavedOffsets::default(),
         })
     }
 
@@ -180,7 +180,8 @@ impl PassRunner {
             log.mark_compacting(range.first_uncleanable_offset)?;
             clean(log, range, now_ms, &|bytes| self.pace(log, claim, bytes))
         });
-        let result = result.and_then(|report| chosen.advance_checkpoint(&report).map(|()| report));
+        let result = result
+            .and_then(|report| chosen.advance_checkpoint(&report, &self.unsaved_offsets).map(|()| report));
         self.record_result(chosen, &result);
         result
     }
@@ -223,7 +224,16 @@ impl PassRunner {
     /// Cancels the running passes, waits for them, and releases the log directory so that it can be closed.
     pub(super) fn stop(&self) {
         self.states.end();
+        // After a failure, the next open repeats those passes.
+        if let Err(error) = self.save_offsets() {
+            tracing::warn!(%error, "cannot save the offsets of the last compaction passes");
+        }
         *self.root.lock() = None;
+    }
+
+    /// Makes the cleaner checkpoints of all passes so far durable.
+    pub(super) fn save_offsets(&self) -> Result<(), Error> {
+        self.root().map_or(Ok(()), |root| self.unsaved_offsets.save(&root, None))
     }
 
     // ---- metrics ----
@@ -303,6 +313,7 @@ pub(super) fn cleanable_range(
     let found = LogToClean::new(&log.view(), &config, checkpoint, now_ms)?;
     if found.is_checkpoint_invalid {
         root.set_cleaner_offset(log, truncations, found.range.first_dirty_offset)?;
+        root.save_cleaner_offsets()?;
     }
     Ok(Some((truncations, found)))
 }

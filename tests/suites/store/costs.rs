@@ -7,11 +7,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake};
 
 use redrive::store::TopicConfig;
-use redrive::testing::CrashStorage;
-use redrive::{PartitionSet, TransactionVersion, block_on};
+use redrive::testing::{CrashStorage, Operation};
+use redrive::{PartitionSet, Store, TransactionVersion, block_on};
 
 use super::hooked::hooked;
-use super::support::{ABORT, DIR, Outcome, eventually, in_memory, init, on};
+use super::image::{Ending, capture};
+use super::support::{
+    ABORT, DIR, Outcome, assert_verifies, commit, eventually, in_memory, init, on, quiet, values_of,
+};
 
 #[test]
 fn a_read_only_store_loads_its_positions_once() -> Outcome {
@@ -75,5 +78,59 @@ fn a_wait_on_many_partitions_polls_only_the_one_that_changed() -> Outcome {
 
     orders.append(7, "key", "at the position")?;
     assert!(matches!(poll(&task), Poll::Ready(Ok(ready)) if ready == [7]));
+    Ok(())
+}
+
+/// Returns a store that has just compacted all the partitions of `orders`.
+fn compacted(disk: &CrashStorage, partitions: i32) -> Outcome<Store> {
+    let store = quiet(disk).set("log.cleaner.threads", 0).open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(partitions).compacted())?;
+    let producer = store.producer("p")?;
+    commit(&producer, &orders, "old")?;
+    commit(&producer, &orders, "new")?;
+    orders.compact()?;
+    Ok(store)
+}
+
+#[test]
+fn compacting_each_partition_writes_a_bounded_part_of_the_cleaner_checkpoint() -> Outcome {
+    const PARTITIONS: i32 = 150;
+    let disk = CrashStorage::new(0);
+    let _store = compacted(&disk, PARTITIONS)?;
+
+    let checkpoint_bytes = |operation: &Operation| match operation {
+        Operation::Write { path, len, .. } if path.ends_with("cleaner-offset-checkpoint.tmp") => *len,
+        _ => 0,
+    };
+    let bytes = disk.trace().iter().map(checkpoint_bytes).sum::<u64>();
+    let entry_bytes = "orders 100 4\n".len() as u64;
+    let entries_per_partition = bytes / entry_bytes / PARTITIONS as u64;
+    assert!((1..=17).contains(&entries_per_partition), "{entries_per_partition} entries");
+    Ok(())
+}
+
+#[test]
+fn cleaner_offsets_that_wait_for_their_file_survive_a_close_and_a_kill() -> Outcome {
+    // Beyond 16 entries, every second pass writes the file.
+    const PARTITIONS: i32 = 17;
+    for ending in [Ending::Closed, Ending::Killed] {
+        let disk = CrashStorage::new(0);
+        let store = compacted(&disk, PARTITIONS)?;
+        let checkpoint = || -> Outcome<String> {
+            Ok(String::from_utf8(
+                disk.content(Path::new(DIR).join("cleaner-offset-checkpoint")).ok_or("no file")?,
+            )?)
+        };
+        assert!(!checkpoint()?.contains("orders 16 "));
+        ending.apply(&disk, &store)?;
+
+        let has_marker =
+            capture(&disk).keys().any(|path| path.to_string_lossy().contains("redrive-compacting-"));
+        assert_eq!(has_marker, ending == Ending::Killed);
+        assert_verifies(&disk, DIR)?;
+        let store = quiet(&disk).open(DIR)?;
+        assert!(checkpoint()?.contains("orders 16 4\n"), "{ending:?}");
+        assert_eq!(values_of(&store, "orders", 16)?, ["new"]);
+    }
     Ok(())
 }

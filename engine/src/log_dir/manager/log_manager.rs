@@ -547,7 +547,7 @@ impl LogManager {
         self.checkpoints.cleaner_offsets.lock().entries.get(partition).copied()
     }
 
-    /// Durably stores the first dirty offset. Returns `false` if the log was closed or deleted, or its [truncation
+    /// Sets the first dirty offset, which is durable after [`save_cleaner_offsets`](Self::save_cleaner_offsets). Returns `false` if the log was closed or deleted, or its [truncation
     /// count](Log::truncations) changed.
     pub(crate) fn set_cleaner_offset(
         &self,
@@ -563,8 +563,17 @@ impl LogManager {
         log.sync_facts()?;
         file.entries.insert(log.topic_partition().clone(), offset);
         file.is_outdated = true;
-        self.checkpoints.update(CLEANER_OFFSETS, &mut file)?;
         Ok(true)
+    }
+
+    /// Writes `cleaner-offset-checkpoint`, if an offset has changed.
+    pub(crate) fn save_cleaner_offsets(&self) -> Result<(), Error> {
+        self.checkpoints.update(CLEANER_OFFSETS, &mut self.checkpoints.cleaner_offsets.lock())
+    }
+
+    /// The number of entries that each such write has.
+    pub(crate) fn cleaner_offset_count(&self) -> usize {
+        self.checkpoints.cleaner_offsets.lock().entries.len()
     }
 }
 
