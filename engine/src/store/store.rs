@@ -104,7 +104,8 @@ impl Store {
     }
 
     /// Returns a topic, after durably creating it or applying `config` to it. Stored properties that `config` does
-    /// not mention are kept, and the partition count can only grow. The change is atomic.
+    /// not mention are kept, and the partition count can only grow. The change is atomic. A call that changes nothing
+    /// does no I/O.
     ///
     /// If a crash interrupts the change, a broker, an older release or the CLI may see only some of the topic's
     /// partitions until the next [`open`](Self::open). If such a program opens a partition that has records, the store

@@ -134,3 +134,23 @@ fn cleaner_offsets_that_wait_for_their_file_survive_a_close_and_a_kill() -> Outc
     }
     Ok(())
 }
+
+#[test]
+fn applying_a_topics_own_settings_calls_no_storage() -> Outcome {
+    let calls = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&calls);
+    let test_thread = std::thread::current().id();
+    let count = move |_, _: &Path| {
+        counted.fetch_add((std::thread::current().id() == test_thread).into(), Ordering::SeqCst);
+        Ok(())
+    };
+    let store = hooked(&CrashStorage::new(0), count).open(DIR)?;
+    let config = TopicConfig::partitions(20).compacted();
+    store.topic("orders", config.clone())?;
+
+    calls.store(0, Ordering::SeqCst);
+    assert_eq!(store.topic("orders", config)?.partition_count(), 20);
+    store.topic("orders", TopicConfig::partitions(20))?;
+    assert_eq!(calls.load(Ordering::SeqCst), 0);
+    Ok(())
+}

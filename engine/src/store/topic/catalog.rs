@@ -110,6 +110,13 @@ pub(crate) struct TopicState {
 }
 
 impl Directory {
+    /// Whether `topic` and the settings file have exactly this `config`, and none of its partitions is missing.
+    fn has_applied(&self, topic: &TopicState, config: &TopicConfig) -> bool {
+        self.file.topics.get(&topic.name) == Some(config)
+            && *topic.config.read() == *config
+            && topic.partitions.read().keys().copied().eq(0..config.partitions)
+    }
+
     /// Durably records changes, before any of their files is touched.
     fn begin_changes(&mut self, context: &Context, changes: &[Change]) -> Result<()> {
         if changes.is_empty() {
@@ -241,6 +248,10 @@ impl Catalog {
         let config = self.resolve(&directory, name, config, must_be_new)?;
         let log_config = config.log_config(name, &self.context.settings)?;
         self.check_internal(&directory, name, &config, &log_config)?;
+        if let Some(topic) = self.topic(name).filter(|topic| directory.has_applied(topic, &config)) {
+            return Ok(topic);
+        }
+
         for number in new_partitions(&directory, name, &config) {
             let path = directory.root.path().join(TopicPartition::new(name, number).to_string());
             crate::log_dir::refuse_foreign_directory(&*self.context.options.storage, &path)?;
