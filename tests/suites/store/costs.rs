@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake};
 
-use redrive::store::TopicConfig;
+use redrive::store::{FetchParams, FetchPartition, TopicConfig};
 use redrive::testing::{CrashStorage, Operation};
 use redrive::{PartitionSet, Store, TransactionVersion, block_on};
 
 use super::hooked::hooked;
 use super::image::{Ending, capture};
 use super::support::{
-    ABORT, DIR, Outcome, assert_verifies, commit, eventually, in_memory, init, on, quiet, values_of,
+    ABORT, DIR, Outcome, assert_verifies, commit, eventually, in_memory, init, on, poll_once, quiet,
+    values_of,
 };
 
 #[test]
@@ -152,5 +153,52 @@ fn applying_a_topics_own_settings_calls_no_storage() -> Outcome {
     assert_eq!(store.topic("orders", config)?.partition_count(), 20);
     store.topic("orders", TopicConfig::partitions(20))?;
     assert_eq!(calls.load(Ordering::SeqCst), 0);
+    Ok(())
+}
+
+#[test]
+fn a_long_poll_reads_only_the_partition_that_has_grown_until_it_has_enough() -> Outcome {
+    const PARTITIONS: i32 = 20;
+    let reads = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&reads);
+    let test_thread = std::thread::current().id();
+    let count = move |call, path: &Path| {
+        let is_idle = path.starts_with(Path::new(DIR).join("orders-0"));
+        let is_counted = call == "region" && is_idle && std::thread::current().id() == test_thread;
+        counted.fetch_add(is_counted.into(), Ordering::SeqCst);
+        Ok(())
+    };
+    let store = hooked(&CrashStorage::new(0), count).keep_open_transactions().open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(PARTITIONS))?;
+    orders.append(0, "key", "value")?;
+    let batch_bytes = orders.partition(0)?.log().size() as usize;
+
+    let from_start = |partition| FetchPartition {
+        topic: "orders",
+        partition,
+        current_leader_epoch: -1,
+        fetch_offset: 0,
+        last_fetched_epoch: -1,
+        partition_max_bytes: 1 << 20,
+    };
+    let partitions = Vec::from_iter((0..PARTITIONS).map(from_start));
+    let params = FetchParams { isolation_level: 1, min_bytes: 5 * batch_bytes as i32, max_bytes: 1 << 20 };
+    let broker = store.broker();
+    let mut fetch = pin!(broker.fetch(&params, &partitions, std::future::pending()));
+    let mut poll = || poll_once(fetch.as_mut());
+    assert!(poll().is_pending());
+    assert!(reads.swap(0, Ordering::SeqCst) > 0);
+
+    for partition in [7, 7, 9] {
+        orders.append(partition, "key", "value")?;
+        assert!(poll().is_pending());
+    }
+    assert_eq!(reads.load(Ordering::SeqCst), 0);
+
+    orders.append(7, "key", "value")?;
+    let Poll::Ready(results) = poll() else { panic!("the fetch has five batches, but still waits") };
+    let batches =
+        |partition: usize| results[partition].as_ref().map(|one| one.records.len() / batch_bytes).ok();
+    assert_eq!([0, 7, 8, 9].map(batches), [1, 3, 0, 1].map(Some));
     Ok(())
 }

@@ -13,7 +13,7 @@ use crate::producer_state::{AbortedTransaction, Isolation};
 use crate::store::error::{Result, StoreError};
 use crate::store::task::unless;
 use crate::store::topic::partition::Partition;
-use crate::store::topic::wait::first_ready;
+use crate::store::topic::wait_set::WaitSet;
 use crate::types::Offset;
 
 /// The fields of a consumer's Fetch request that apply to all of its partitions. There is no replica id, because
@@ -103,8 +103,8 @@ impl Broker {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
-    /// Cost: one [`Log::fetch`](crate::log::Log::fetch) for each partition. All are repeated whenever a partition grows
-    /// during the wait.
+    /// Cost: one [`Log::fetch`](crate::log::Log::fetch) for each partition, and after a wait another for the response. During
+    /// the wait, only a partition that grows is read again.
     ///
     /// # Errors
     /// Those of [`leader_partition`](Self::leader_partition) and [`Partition::fetch`]; [`StoreError::Protocol`] for an
@@ -127,9 +127,8 @@ impl Broker {
 
             // The results pin their segments, which retention may want to free during the wait.
             drop(results);
-            // Wait for growth, unless `max_wait` ends first. After the timeout, and after an error such as a change of
-            // leader, one more pass gives the response.
-            let growth = unless(&mut max_wait, pass.wait_for_growth()).await;
+            // After the timeout, and after an error such as a change of leader, one more pass gives the response.
+            let growth = unless(&mut max_wait, pass.wait_for_enough(self, partitions)).await;
             may_wait = matches!(growth, Some(Ok(())));
         }
     }
@@ -142,7 +141,7 @@ struct FetchPass {
     bytes: usize,
     /// Whether to respond even with less than `min_bytes`.
     is_final: bool,
-    /// Where the readable records of each partition ended in this pass.
+    /// Where the readable records of each partition ended in this pass. Unless the pass is final, none is missing.
     ends: Vec<ReadEnd>,
 }
 
@@ -151,6 +150,17 @@ struct ReadEnd {
     /// The first offset that was not yet readable at `isolation`.
     offset: Offset,
     isolation: Isolation,
+    /// The bytes of records that the partition has added to the response.
+    bytes: usize,
+}
+
+impl ReadEnd {
+    /// Waits until the partition has more to read.
+    fn growth(&self) -> impl Future<Output = Result<()>> + use<> {
+        let partition = self.partition.clone();
+        let Self { offset, isolation, .. } = *self;
+        async move { partition.wait_for(offset, isolation).await }
+    }
 }
 
 impl FetchPass {
@@ -202,14 +212,15 @@ impl FetchPass {
             Isolation::ReadCommitted => fetch.offsets.last_stable_offset,
             Isolation::ReadUncommitted => fetch.offsets.high_watermark,
         };
-        self.ends.push(ReadEnd { partition, offset: end, isolation });
+        let bytes = if fetch.is_first_batch_incomplete { 0 } else { fetch.bytes.len() };
+        self.bytes += bytes;
+        self.ends.push(ReadEnd { partition, offset: end, isolation, bytes });
 
         // Send no records rather than a part of the first batch. A client would conclude from such a part that the
         // batch is too large ever to be fetched.
         if fetch.is_first_batch_incomplete {
             return Ok(without_records(fetch.offsets, None));
         }
-        self.bytes += fetch.bytes.len();
         fetch.aborted_transactions.cold_sort_by_key(|aborted| aborted.first_offset);
         Ok(FetchedPartition {
             offsets: fetch.read.offsets,
@@ -229,13 +240,30 @@ impl FetchPass {
         self.is_final || self.bytes >= wanted_bytes || self.ends.is_empty()
     }
 
-    /// Waits until any partition has more to read than in this pass.
-    async fn wait_for_growth(&self) -> Result<()> {
-        let mut waits = Vec::with_capacity(self.ends.len());
-        for ReadEnd { partition, offset, isolation } in &self.ends {
-            waits.push(partition.wait_for(*offset, *isolation));
+    /// Waits until another pass over `partitions` is likely to be enough.
+    ///
+    /// It reads each partition that grows on its own, and adds up the bytes. The sum can be too high, because each such
+    /// read gets the limits of a request's first partition. The next pass then finds that, and waits again.
+    async fn wait_for_enough(mut self, broker: &Broker, partitions: &[FetchPartition<'_>]) -> Result<()> {
+        assert_eq!(self.ends.len(), partitions.len(), "a pass that is not final has read every partition");
+        let mut waits = WaitSet::new(self.ends.iter().map(ReadEnd::growth).collect());
+
+        while !self.is_enough() {
+            for (index, grown) in waits.finished().await {
+                grown?;
+                let mut single = Self::new(&self.params);
+                single.read(broker, &partitions[index])?;
+                if single.is_final {
+                    return Ok(());
+                }
+
+                let end = single.ends.pop().expect("a read that is not final has an end");
+                self.bytes = self.bytes - self.ends[index].bytes + end.bytes;
+                waits.restart(index, end.growth());
+                self.ends[index] = end;
+            }
         }
-        first_ready(waits).await.map(drop)
+        Ok(())
     }
 }
 

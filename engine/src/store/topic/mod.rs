@@ -24,5 +24,6 @@ pub(super) mod records;
 pub(super) mod recovered_commits;
 mod topic;
 pub(super) mod wait;
+pub(super) mod wait_set;
 
 pub use topic::Topic;

@@ -1,14 +1,10 @@
 //! `Store::wait_any`, which waits until any of several partitions has a new committed record.
 
-use std::collections::BTreeSet;
-use std::future::poll_fn;
-use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use super::partition::Partition;
 use super::topic::Topic;
-use crate::machine::sync::Mutex;
+use super::wait_set::WaitSet;
 use crate::read_committed::Isolation::ReadCommitted;
 use crate::store::error::Result;
 use crate::store::store::Store;
@@ -73,58 +69,20 @@ fn has_record(partition: &Partition, offset: Offset) -> bool {
     log.last_stable_offset() > offset && matches!(log.records(offset, ReadCommitted).next(), Ok(Some(_)))
 }
 
-/// Returns the indexes of the waits that succeed first. Each has its own waker, so only those that were woken are
-/// polled.
+/// Returns the indexes of the waits that succeed first.
 pub(crate) async fn first_ready(waits: Vec<impl Future<Output = Result<()>>>) -> Result<Vec<usize>> {
-    // At first, every wait counts as woken, so that each is polled once.
-    let woken = Arc::new(Mutex::new(Woken { indexes: (0..waits.len()).collect(), task: None }));
-    let waker = |index| Waker::from(Arc::new(WakeOne { index, woken: Arc::clone(&woken) }));
-    let mut waits =
-        Vec::from_iter(waits.into_iter().enumerate().map(|(index, wait)| (Box::pin(wait), waker(index))));
-    poll_fn(|context| {
-        // Take the waits that were woken, and register this task for the next wake-up.
-        let next = Woken { indexes: BTreeSet::new(), task: Some(context.waker().clone()) };
-        let Woken { indexes, .. } = std::mem::replace(&mut *woken.lock(), next);
-        let mut ready = Vec::new();
-        let mut failure = None;
-        for index in indexes {
-            let (wait, waker) = &mut waits[index];
-            match wait.as_mut().poll(&mut Context::from_waker(waker)) {
-                Poll::Ready(Ok(())) => ready.push(index),
-                Poll::Ready(Err(error)) => failure = Some(error),
-                Poll::Pending => {}
-            }
+    let mut ready = Vec::new();
+    let mut failure = None;
+    for (index, result) in WaitSet::new(waits).finished().await {
+        match result {
+            Ok(()) => ready.push(index),
+            Err(error) => failure = Some(error),
         }
-        // A stopped store stays readable, so its remaining records come before its error.
-        if !ready.is_empty() {
-            return Poll::Ready(Ok(ready));
-        }
-        match failure {
-            Some(error) => Poll::Ready(Err(error)),
-            None => Poll::Pending,
-        }
-    })
-    .await
-}
+    }
 
-/// The waits to poll next, and the task that polls them.
-struct Woken {
-    indexes: BTreeSet<usize>,
-    task: Option<Waker>,
-}
-
-/// The waker of one wait. It notes the wait's index, and wakes the task.
-struct WakeOne {
-    index: usize,
-    woken: Arc<Mutex<Woken>>,
-}
-
-impl Wake for WakeOne {
-    fn wake(self: Arc<Self>) {
-        let mut woken = self.woken.lock();
-        woken.indexes.insert(self.index);
-        let task = woken.task.take();
-        drop(woken);
-        task.into_iter().for_each(Waker::wake);
+    // A stopped store stays readable, so its remaining records come before its error.
+    match failure {
+        Some(error) if ready.is_empty() => Err(error),
+        _ => Ok(ready),
     }
 }
