@@ -1,5 +1,6 @@
 //! Costs that must not grow with the square of the data.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use std::task::{Context, Poll, Wake};
 
 use redrive::store::{FetchParams, FetchPartition, TopicConfig};
 use redrive::testing::{CrashStorage, Operation};
-use redrive::{PartitionSet, Store, TransactionVersion, block_on};
+use redrive::{PartitionSet, ProducerId, Store, TransactionFilter, TransactionVersion, block_on};
 
 use super::hooked::hooked;
 use super::image::{Ending, capture};
@@ -200,5 +201,22 @@ fn a_long_poll_reads_only_the_partition_that_has_grown_until_it_has_enough() -> 
     let batches =
         |partition: usize| results[partition].as_ref().map(|one| one.records.len() / batch_bytes).ok();
     assert_eq!([0, 7, 8, 9].map(batches), [1, 3, 0, 1].map(Some));
+    Ok(())
+}
+
+#[test]
+fn a_listing_finds_its_producer_ids_in_a_long_unsorted_filter() -> Outcome {
+    let store = in_memory().open(DIR)?;
+    let broker = store.broker();
+    let first = init(&broker, b"first")?.producer_id;
+    init(&broker, b"second")?;
+    let third = init(&broker, b"third")?.producer_id;
+
+    let absent = (1..1000).map(|distance| ProducerId(third.0 + distance));
+    let producer_ids = absent.chain([third, first]).collect();
+    let listed =
+        broker.list_transactions(&TransactionFilter { producer_ids, ..TransactionFilter::default() })?;
+    let found = BTreeSet::from_iter(listed.transactions.iter().map(|row| row.producer_id));
+    assert_eq!(found, BTreeSet::from([first, third]));
     Ok(())
 }

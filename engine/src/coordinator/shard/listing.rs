@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::ids::{DecodedId, IdStatus};
 use super::shard::{ENTRIES_PER_CHUNK, Shard};
+use crate::cold::ColdSort;
 use crate::coordinator::pattern::IdPattern;
 use crate::coordinator::state_machine::CoordinatorError;
 use crate::replay::{ReplayedPartition, canonical};
@@ -52,6 +53,8 @@ pub struct ListedTransaction {
 #[derive(Debug)]
 pub(crate) struct Selection<'f> {
     filter: &'f TransactionFilter,
+    /// The filter's producer ids, sorted.
+    producer_ids: Vec<ProducerId>,
     states: Vec<TransactionState>,
     pattern: Option<IdPattern>,
     now_ms: i64,
@@ -72,7 +75,9 @@ impl<'f> Selection<'f> {
             "" => None,
             pattern => Some(pattern.parse().map_err(|_| CoordinatorError::InvalidRegularExpression)?),
         };
-        Ok(Self { filter, states: states.collect(), pattern, now_ms })
+        let mut producer_ids = filter.producer_ids.clone();
+        producer_ids.cold_sort();
+        Ok(Self { filter, producer_ids, states: states.collect(), pattern, now_ms })
     }
 
     /// Returns the filter's unrecognized state names.
@@ -92,9 +97,10 @@ impl<'f> Selection<'f> {
 
     /// Applies every filter except the state.
     fn matches(&self, id: &[u8], producer_id: ProducerId, start_ms: i64) -> bool {
-        let TransactionFilter { producer_ids, duration_ms, .. } = self.filter;
-        let has_producer_id = producer_ids.is_empty() || producer_ids.contains(&producer_id);
-        let is_old_enough = *duration_ms < 0 || self.now_ms.saturating_sub(start_ms) > *duration_ms;
+        let has_producer_id =
+            self.producer_ids.is_empty() || self.producer_ids.binary_search(&producer_id).is_ok();
+        let duration_ms = self.filter.duration_ms;
+        let is_old_enough = duration_ms < 0 || self.now_ms.saturating_sub(start_ms) > duration_ms;
         has_producer_id
             && is_old_enough
             && self.pattern.as_ref().is_none_or(|pattern| pattern.is_match(&decode_utf8(id)))
