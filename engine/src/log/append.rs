@@ -449,9 +449,12 @@ impl Log {
         self.refuse_in_store("Log::assign_leader_epoch", "Partition::become_leader in a replicated store")?;
         self.change(|writer| {
             self.sync_inherited(writer)?;
+            let epochs_before = writer.epochs.clone();
             let is_new = writer.epochs.assign(epoch, self.log_end_offset())?;
             if is_new || writer.are_epochs_dirty {
-                self.store_epochs(writer)?;
+                // After an error, the caller may go on in its old epoch. That append would replace the old epoch's entry if
+                // a newer one followed it.
+                self.store_epochs(writer).inspect_err(|_| writer.epochs = epochs_before)?;
             }
             Ok(is_new)
         })

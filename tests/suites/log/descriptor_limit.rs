@@ -133,3 +133,16 @@ fn changes_that_cannot_stop_halfway_fail_before_they_start() {
     log.close().expect("a clean shutdown");
     assert_eq!(committed(&log), [0]);
 }
+
+#[test]
+fn a_leader_epoch_that_cannot_be_stored_is_not_started() {
+    let (log, opens_left) = limited(&CrashStorage::new(0));
+    append(&log, 0).expect("an append in epoch 0");
+
+    opens_left.store(0, SeqCst);
+    log.assign_leader_epoch(1).expect_err("no descriptor");
+    opens_left.store(PLENTY, SeqCst);
+
+    append(&log, 1).expect("another append in epoch 0");
+    assert_eq!(log.leader_epochs().epoch_for_offset(Offset(0)), Some(0));
+}
