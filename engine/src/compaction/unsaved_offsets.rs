@@ -35,7 +35,12 @@ impl UnsavedOffsets {
     /// Writes the file of `root`, and removes the markers that it makes needless. `claimed` is a log on which no other
     /// pass can run.
     pub(super) fn save(&self, root: &LogManager, claimed: Option<&Arc<Log>>) -> Result<(), Error> {
-        let logs = self.take_logs_of(root);
+        let unsaved = std::mem::take(&mut *self.0.lock());
+        let is_open = |log: &Arc<Log>| {
+            !log.compaction.is_closed()
+                && root.log(log.topic_partition()).is_some_and(|own| Arc::ptr_eq(&own, log))
+        };
+        let logs = Vec::from_iter(unsaved.iter().filter_map(Weak::upgrade).filter(is_open));
         if logs.is_empty() {
             return Ok(());
         }
@@ -53,16 +58,5 @@ impl UnsavedOffsets {
             }
         }
         Ok(())
-    }
-
-    /// Removes and returns the logs that are open in `root`. It also forgets those that are closed.
-    fn take_logs_of(&self, root: &LogManager) -> Vec<Arc<Log>> {
-        let all = std::mem::take(&mut *self.0.lock());
-        let open = all.iter().filter_map(Weak::upgrade).filter(|log| !log.compaction.is_closed());
-        let is_in_root =
-            |log: &Arc<Log>| root.log(log.topic_partition()).is_some_and(|own| Arc::ptr_eq(&own, log));
-        let (own, others): (Vec<_>, Vec<_>) = open.partition(is_in_root);
-        self.0.lock().extend(others.iter().map(Arc::downgrade));
-        own
     }
 }

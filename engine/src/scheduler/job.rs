@@ -22,12 +22,6 @@ pub(crate) enum Due {
     WallClock(i64),
 }
 
-impl Due {
-    pub(crate) fn after(delay: Duration) -> Self {
-        Self::At(Instant::now() + delay)
-    }
-}
-
 /// Why a job is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Occasion {

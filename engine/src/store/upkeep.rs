@@ -122,7 +122,7 @@ impl Upkeep {
             #[cfg(feature = "metrics")]
             Job::PublishMetrics => {
                 super::metrics::publish(&self.requests, &context.core.cleaner, &self.path);
-                return Ok(Some(Due::after(METRICS_INTERVAL)));
+                return Ok(Some(Due::At(std::time::Instant::now() + METRICS_INTERVAL)));
             }
             Job::Partition(work, name) => {
                 // The topic may have been deleted.
