@@ -30,7 +30,7 @@ use crate::log_dir::files::{PartitionMetadata, Uuid};
 use crate::log_dir::view::{LogDir, Notice, NoticeKind, PartitionDir, refuse_symlink};
 use crate::machine::fork::Process;
 use crate::machine::sync::{AtomicUsize, Mutex, OnceLock, ReentrantMutex, RwLock};
-use crate::pool::map_on_threads;
+use crate::pool::{map_on_threads, threads_for_syncs};
 use crate::types::{Offset, TopicPartition};
 
 /// Options for opening a [`LogManager`].
@@ -236,7 +236,11 @@ impl LogManager {
         let refused = Mutex::new(std::mem::take(&mut plan.refused));
         // A store's journal may have brought a partition back since the admission.
         let unexamined = Admitted::default();
-        let results = open_all(found.partitions(), options, |partition| {
+        // After a crash, `Logs` syncs each log whose records it publishes. A store syncs in a later step.
+        let waits_for_syncs = opener == Opener::Logs && !was_clean;
+        let threads = options.threads.get();
+        let threads = if waits_for_syncs { threads_for_syncs(threads) } else { threads };
+        let results = open_all(found.partitions(), threads, options, |partition| {
             let PartitionDir { topic_partition: name, path } = partition;
             if let Some(error) = refused.lock().remove(name) {
                 return Err(error);
@@ -288,7 +292,7 @@ impl LogManager {
     pub(crate) fn sync_logs(&self) -> Result<(), Error> {
         let mut logs = self.logs();
         logs.retain(|log| log.durable_offset() < log.log_end_offset());
-        map_on_threads(&logs, self.threads, |log| log.sync()).into_iter().collect()
+        map_on_threads(&logs, threads_for_syncs(self.threads), |log| log.sync()).into_iter().collect()
     }
 
     /// Sets the durability of all logs, also of those that are created later.
@@ -694,6 +698,7 @@ fn recover_inactive(
 /// Opens the partitions in parallel and reports progress.
 fn open_all<T: Send>(
     partitions: &[PartitionDir],
+    threads: usize,
     options: &OpenOptions<'_>,
     open: impl Fn(&PartitionDir) -> T + Sync,
 ) -> Vec<(TopicPartition, T)> {
@@ -705,5 +710,5 @@ fn open_all<T: Send>(
         }
         (partition.topic_partition.clone(), result)
     };
-    map_on_threads(partitions, options.threads.get(), open)
+    map_on_threads(partitions, threads, open)
 }
