@@ -660,14 +660,18 @@ impl Log {
         let storage = &*self.core.storage;
         writer.producers.set_map_end_offset(self.snapshot_offset(end));
         let is_due = writer.producers.is_snapshot_due(writer.newest_snapshot);
-        if is_due && !writer.has_recent_snapshot(last, self.log_start_offset())? {
+        // A recovery with its close must leave the same files whether or not it has rebuilt the active segment.
+        if is_due
+            && (writer.owes_recovery_snapshot
+                || !writer.has_recent_snapshot(last, self.log_start_offset())?)
+        {
             // The removal comes first, so that it shares the new snapshot's sync of the directory. It spares the newest
             // snapshot, which is that of the previous close.
             remove_stray_snapshots(storage, &writer.directory, segments)?;
             writer.take_snapshot(storage)?;
         }
-        // With many producers, the snapshot of the previous close is large enough to be worth a second removal. And a
-        // recovery with its close must leave nothing that a repetition would change.
+        // With many producers, the snapshot of the previous close is large enough to be worth a second removal. A
+        // recovery that writes its own snapshot removes that one too.
         if writer.producers.is_large() || writer.owes_recovery_snapshot {
             remove_stray_snapshots(storage, &writer.directory, segments)?;
         }
