@@ -201,17 +201,22 @@ fn a_power_loss_does_not_put_truncated_batches_behind_a_new_one() -> Outcome {
     for seed in 0..40 {
         let disk = CrashStorage::new(0);
         let logs = open_logs(&disk)?;
-        let log = logs.log("orders", 0)?;
-        for _ in 0..3 {
-            append(&log, "old")?;
+        // With the recovery point at offset 1, the open below has no record to sync.
+        append(&*logs.log("orders", 0)?, "old")?;
+        logs.close()?;
+
+        // This is the state after a kill between a truncation from offset 3 to offset 1 and its sync.
+        disk.remove_file(&Path::new(DIR).join(".kafka_cleanshutdown"))?;
+        let segment = disk.open_writable(&in_orders(0, FIRST_SEGMENT))?;
+        let mut batch = plain_batch("old")?;
+        let batch_bytes = batch.len() as u64;
+        for offset in 1..3_u64 {
+            batch[..8].copy_from_slice(&offset.to_be_bytes());
+            segment.write_at(offset * batch_bytes, &batch)?;
         }
-        log.sync()?;
-        drop(log);
-        stop(&disk, logs);
-        disk.kill();
-        // This is the state after a kill between a truncation to offset 1 and its sync.
-        let segment = in_orders(0, FIRST_SEGMENT);
-        disk.open_writable(&segment)?.set_len(plain_batch("old")?.len() as u64)?;
+        segment.sync_data()?;
+        segment.set_len(batch_bytes)?;
+        drop(segment);
 
         let logs = open_logs(&disk)?;
         append(&*logs.log("orders", 0)?, "new")?;
