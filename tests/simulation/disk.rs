@@ -557,7 +557,13 @@ impl WritableFile for File<Arc<dyn WritableFile>> {
             return self.tear(position, bytes, fault);
         }
 
-        self.call(Call::Write, || self.file.write_at(position, bytes))?;
+        self.call(Call::Write, || {
+            // Even a short write does not split a word, such as the tag in a manifest's witness. So an empty write takes the fault.
+            if bytes.len() <= size_of::<u32>() {
+                self.file.write_at(position, &[])?;
+            }
+            self.file.write_at(position, bytes)
+        })?;
         if lock(&self.path).ends_with("redrive-recovery-checkpoint.tmp") && has_idle_producers(bytes) {
             *lock(&self.mount.disk.state).events.entry("checkpoints with idle producers").or_default() += 1;
         }
