@@ -189,6 +189,8 @@ impl Kafka {
         class_path.extend(class_dirs.iter().flat_map(|dir| [OsStr::new(":"), dir.as_os_str()]));
 
         let mut java = Command::new("java");
+        // Kafka and its codecs need both, and the warnings about them would mix with a tool's output.
+        java.args(["--sun-misc-unsafe-memory-access=allow", "--enable-native-access=ALL-UNNAMED"]);
         match self.jvm {
             Jvm::Quick => {
                 java.args(["-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", &self.archive_flag()])
