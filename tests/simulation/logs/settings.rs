@@ -4,6 +4,7 @@ use std::num::NonZero;
 use std::sync::Arc;
 
 use redrive::compaction::{CleanerConfig, LogCleanerConfig};
+use redrive::internals::Sabotage;
 use redrive::io::{FileCache, Storage};
 use redrive::log::{CleanupPolicy, LogConfig};
 use redrive::{Durability, GroupCommit, LogsOptions, TopicPartition};
@@ -223,6 +224,11 @@ impl Settings {
 
     /// Draws the fault of a step, if it has one.
     pub(super) fn step_fault(&self, random: &mut Rng) -> Option<Fault> {
+        // This bug shows only after a failed sync, a kill and a power loss in a row.
+        if matches!(self.bug, Some(Bug::Disk(Sabotage::Forget(_)))) {
+            let kind = *random.pick(&[FaultKind::FailedSync, FaultKind::FailedSync, FaultKind::PowerLoss]);
+            return random.once_in(2).then(|| Fault { kind, skip: 0, repeats: 0, ..any_fault(random) });
+        }
         // A long history of compaction must get somewhere between its faults.
         let rate = if self.mix == Mix::Compaction { 3 * self.fault_rate } else { self.fault_rate };
         random.once_in(rate).then(|| any_fault(random))

@@ -71,13 +71,17 @@ impl Action<'_> {
         let Some(Chosen { topic, place }) = self.choose_partition() else { return Ok(()) };
         let Ok(readable) = topic.offsets(place.partition) else { return Ok(()) };
         let offset = readable.end;
-        let awaited = if self.world.has_bug(Bug::WaitMissesRecord) { offset + 1000 } else { offset };
+        let misses_records = self.world.has_bug(Bug::WaitMissesRecord);
         let call = *self.random.pick(&WAIT_CALLS);
 
         let store = self.store().clone();
         let may_truncate = self.world.is_replicated();
         let wait = move || {
-            let is_woken = wait_for(&store, &topic, place.partition, awaited, call).is_ok();
+            let wait_at = |offset| wait_for(&store, &topic, place.partition, offset, call).is_ok();
+            let mut is_woken = wait_at(offset);
+            while misses_records && is_woken {
+                is_woken = topic.offsets(place.partition).is_ok_and(|readable| wait_at(readable.end));
+            }
             let is_early = topic.offsets(place.partition).is_ok_and(|readable| readable.end <= offset);
             Invariant::Progress.require(!is_woken || !is_early || may_truncate, || {
                 format!("a wait for offset {offset} of {place:?} has returned before it")

@@ -155,7 +155,7 @@ fn io_uring_that_fails_during_a_load_is_replaced_unless_it_was_requested() {
     segment.sync_all().and_then(|()| redrive::internals::evict_file(&segment)).expect("evicted");
     let load = |io| {
         let storage = with_hooks(Arc::new(FileSystem), DirectOnlyOnce(AtomicUsize::new(0)));
-        Replay::open(storage, [disk.path()]).expect("opened").io(io).run().expect("a load")
+        Replay::open(storage, [disk.path()]).expect("opened").io(io).skip_refused().run().expect("a load")
     };
 
     let automatic = load(IoChoice::Auto);

@@ -232,7 +232,10 @@ fn an_open_without_free_inodes_says_how_many_are_enough() -> Outcome {
     for (name, open) in [("store", &open_store as &dyn Fn() -> Outcome), ("logs", &open_logs)] {
         open()?;
         for partition in 0..30 {
-            fs::remove_file(volume.path().join(format!("{name}/a-{partition}/00000000000000000000.index")))?;
+            // Only after a torn write does an open need the index files of an active segment at once.
+            let segment = volume.path().join(format!("{name}/a-{partition}/00000000000000000000.log"));
+            fs::write(&segment, "torn")?;
+            fs::remove_file(segment.with_extension("index"))?;
         }
         let free = statvfs(volume.path())?.files_available();
         (0..free).try_for_each(|number| fs::write(other(number), ""))?;
