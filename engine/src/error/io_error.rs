@@ -46,7 +46,7 @@ impl Error {
 }
 
 /// A failed system call keeps its kind, a wrong argument is `InvalidInput`, and damage is `InvalidData`.
-/// [`io::Error::downcast`] returns the original.
+/// `io::Error::downcast` returns the original.
 impl From<Error> for io::Error {
     fn from(error: Error) -> Self {
         Self::new(error.io_kind(), error)

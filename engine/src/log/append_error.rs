@@ -89,7 +89,7 @@ impl AppendError {
     }
 }
 
-/// A rejected batch is `InvalidInput`. [`io::Error::downcast`] returns the original.
+/// A rejected batch is `InvalidInput`. `io::Error::downcast` returns the original.
 impl From<AppendError> for io::Error {
     fn from(error: AppendError) -> Self {
         Self::new(error.io_kind(), error)

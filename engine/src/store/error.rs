@@ -322,7 +322,7 @@ impl From<AppendError> for StoreError {
 }
 
 /// The kind is the closest one, such as `NotFound`, `StorageFull` or, for damage, `InvalidData`.
-/// [`io::Error::downcast`] returns the original.
+/// `io::Error::downcast` returns the original.
 impl From<StoreError> for io::Error {
     fn from(error: StoreError) -> Self {
         Self::new(error.io_kind(), error)
