@@ -29,6 +29,11 @@ impl Changes {
         self.made.fetch_add(1, Ordering::AcqRel);
     }
 
+    /// The number of changes so far, synced or not.
+    pub(crate) fn count(&self) -> u64 {
+        self.made.load(Ordering::Acquire)
+    }
+
     pub(crate) fn are_synced(&self) -> bool {
         let made = self.made.load(Ordering::Acquire);
         self.synced.load(Ordering::Acquire) >= made

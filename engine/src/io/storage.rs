@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::{Cache, DirectFile, FileId, Region};
+use crate::threshold::Threshold;
 
 /// The type of a directory entry. Symbolic links are not followed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -196,6 +197,8 @@ pub trait Storage: Debug + Send + Sync {
 
 /// Bytes that are copied at once.
 const COPY_BYTES: u64 = 1 << 20;
+/// The longest file that [`read_or_map`] reads. The value in brackets is an alternative for tests.
+const COPIED_BYTES_MAX: Threshold<u64> = Threshold::new(16 << 10, &[0]);
 
 /// Writes the first `len` bytes of a file to another one.
 pub(super) fn copy_pieces(from: &dyn StorageFile, to: &dyn WritableFile, len: u64) -> io::Result<()> {
@@ -476,6 +479,19 @@ pub fn read_small(storage: &dyn Storage, path: &Path, bytes_max: usize) -> io::R
     let read = read_full_at(&*file, 0, &mut bytes)?;
     bytes.truncate(read);
     Ok(bytes)
+}
+
+/// The content of a file of any size. A short one is copied, because a mapping takes longer to set up, and a process's mappings
+/// are limited.
+pub(crate) fn read_or_map(file: &dyn StorageFile) -> io::Result<Region> {
+    let len = file.size()?;
+    if len > COPIED_BYTES_MAX.get() {
+        return file.map();
+    }
+    let mut bytes = vec![0; len as usize];
+    let read = read_full_at(file, 0, &mut bytes)?;
+    bytes.truncate(read);
+    Ok(Region::from(bytes))
 }
 
 /// The size of a file, or [`io::ErrorKind::FileTooLarge`].

@@ -11,8 +11,8 @@ use std::path::Path;
 
 use super::leader_epoch_file::{fields, head, read_entries};
 use crate::error::Error;
-use crate::io::Storage;
 use crate::io::storage::{read_small, replace_file};
+use crate::io::{Entry, Storage};
 use crate::types::Offset;
 
 const FILE: &str = "redrive-abort-counts";
@@ -24,8 +24,12 @@ const BYTES_MAX: usize = 4 << 20;
 pub(super) struct AbortCounts(BTreeMap<Offset, usize>);
 
 impl AbortCounts {
-    /// Reads the counts. A missing or malformed file gives none, and the indexes are then trusted.
-    pub(super) fn read(storage: &dyn Storage, directory: &Path) -> Result<Self, Error> {
+    /// Reads the counts of a directory with these `entries`. A missing or malformed file gives none, and the indexes are then trusted.
+    pub(super) fn read(storage: &dyn Storage, directory: &Path, entries: &[Entry]) -> Result<Self, Error> {
+        if !entries.iter().any(|entry| entry.name == FILE) {
+            return Ok(Self::default());
+        }
+
         let path = directory.join(FILE);
         let bytes = match read_small(storage, &path, BYTES_MAX) {
             Ok(bytes) => bytes,

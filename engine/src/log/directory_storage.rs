@@ -85,6 +85,11 @@ impl DirectoryStorage {
         !self.all.are_synced()
     }
 
+    /// A number that rises whenever a name changes.
+    pub(super) fn change_count(&self) -> u64 {
+        self.all.count()
+    }
+
     /// Whether a sync has failed, and so every later one will.
     pub(super) fn has_failed(&self) -> bool {
         self.failure.lock().is_some()

@@ -570,12 +570,15 @@ impl Log {
     /// deleted.
     pub fn flush(&self, offset: Offset) -> Result<(), Error> {
         self.check_process()?;
-        self.core.check_not_poisoned()?;
-        let syncing = self.core.lock_syncs();
-        let flushed = self.core.flush_locked(&syncing, offset);
-        drop(syncing);
+        let flushed = self.flush_without_callbacks(offset);
         self.core.notify();
         flushed
+    }
+
+    /// Like [`flush`](Self::flush), but the caller must then call [`notify_waiters`](Self::notify_waiters).
+    pub(crate) fn flush_without_callbacks(&self, offset: Offset) -> Result<(), Error> {
+        self.core.check_not_poisoned()?;
+        self.core.flush_locked(&self.core.lock_syncs(), offset)
     }
 
     /// Whether the log's owner starts no threads.
@@ -591,6 +594,9 @@ impl Log {
     pub fn close(&self) -> Result<(), Error> {
         self.refuse_in_store("Log::close", "Store::close")?;
         self.check_process()?;
+
+        // A lack of descriptors halfway would poison the log. The close of a directory need not care, because its logs end anyway.
+        self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
 
         // The handle still lists the log. The closed gate tells its jobs that they have not failed, and need not return.
         let pause = self.compaction.pause();
@@ -615,7 +621,6 @@ impl Log {
             let end = self.log_end_offset();
             self.finish_snapshot_writes()?;
             let syncing = self.core.lock_syncs();
-            self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
             // The flush below skips the deferred epochs if their append has failed, but a journal already has them.
             let has_deferred_epochs = writer.deferred_epochs.lock().is_some();
             if writer.are_epochs_dirty || has_deferred_epochs {
@@ -658,6 +663,10 @@ impl Log {
         end: Offset,
     ) -> Result<(), Error> {
         let storage = &*self.core.storage;
+        let remove_strays = |directory: &Path| {
+            remove_stray_snapshots(storage, directory, &list_snapshots(storage, directory)?, segments)
+        };
+
         writer.producers.set_map_end_offset(self.snapshot_offset(end));
         let is_due = writer.producers.is_snapshot_due(writer.newest_snapshot);
         // A recovery with its close must leave the same files whether or not it has rebuilt the active segment.
@@ -667,13 +676,13 @@ impl Log {
         {
             // The removal comes first, so that it shares the new snapshot's sync of the directory. It spares the newest
             // snapshot, which is that of the previous close.
-            remove_stray_snapshots(storage, &writer.directory, segments)?;
+            remove_strays(&writer.directory)?;
             writer.take_snapshot(storage)?;
         }
         // With many producers, the snapshot of the previous close is large enough to be worth a second removal. A
         // recovery that writes its own snapshot removes that one too.
         if writer.producers.is_large() || writer.owes_recovery_snapshot {
-            remove_stray_snapshots(storage, &writer.directory, segments)?;
+            remove_strays(&writer.directory)?;
         }
         Ok(())
     }

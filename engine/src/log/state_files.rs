@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::io::storage::{
     list_names, read_full_at, read_small, remove_if_there, replace_file, replace_file_with, temporary_path,
 };
-use crate::io::{EntryKind, FileChanged, SYNC_FAILED, Storage, WritableFile};
+use crate::io::{Entry, EntryKind, FileChanged, SYNC_FAILED, Storage, WritableFile};
 use crate::producer_state::{ProducerSnapshot, ProducerStateManager, encode_in_pieces};
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::types::Offset;
@@ -144,6 +144,11 @@ pub(crate) fn read_epochs(storage: &dyn Storage, directory: &Path) -> Result<Lea
 /// Offsets of the snapshots in a directory, ascending.
 pub(crate) fn list_snapshots(storage: &dyn Storage, directory: &Path) -> Result<Vec<Offset>, Error> {
     let entries = list_names(storage, directory).map_err(Error::io("list", directory))?;
+    Ok(snapshots_among(&entries))
+}
+
+/// Like [`list_snapshots`], for a directory that is listed already.
+pub(super) fn snapshots_among(entries: &[Entry]) -> Vec<Offset> {
     let mut offsets: Vec<Offset> = entries
         .iter()
         .filter(|entry| matches!(entry.kind, EntryKind::File { .. }))
@@ -152,5 +157,5 @@ pub(crate) fn list_snapshots(storage: &dyn Storage, directory: &Path) -> Result<
         .map(|name| name.offset)
         .collect();
     offsets.cold_sort();
-    Ok(offsets)
+    offsets
 }

@@ -166,7 +166,8 @@ impl Log {
         let high_watermark = self.high_watermark();
         // The markers above the high watermark are still not replicated, so no snapshot above it may be used.
         let extent = Extent { log_start: durable_start, end: offset, snapshot_max: high_watermark };
-        rebuild_producers(&*self.core.storage, writer, &view.segments, extent, now_ms)?;
+        let snapshots = list_snapshots(&*self.core.storage, &writer.directory)?;
+        rebuild_producers(&*self.core.storage, writer, &snapshots, &view.segments, extent, now_ms)?;
         writer.producers.on_log_start_raised(new_start);
         if self.snapshot_offset(offset) == offset {
             writer.take_snapshot(&*self.core.storage)?;

@@ -14,6 +14,7 @@ use crate::log::core::Reclaim;
 use crate::log::{Log, LogConfig};
 use crate::log_dir::LogManager;
 use crate::machine::sync::{AtomicBool, Mutex, OnceLock};
+use crate::pool::{map_on_threads, threads_for_syncs};
 use crate::scheduler::{Due, Occasion, Policy, Role, Runner};
 use crate::types::{Offset, TopicPartition};
 
@@ -220,18 +221,17 @@ impl Upkeep {
     /// Advances the recovery points. An open cuts damage after that point, so it must cover the synced records. It covers the
     /// sealed segments too, because a crash or a lack of descriptors may have kept a roll from its own flush.
     fn flush_logs(&self) -> Result<(), Error> {
-        let mut result = Ok(());
-        for log in self.root.logs() {
-            let end = log.durable_offset().max(active_base_offset(&log));
-            // Any other failure has poisoned the log, which `check` reports.
-            if end > log.recovery_point()
-                && let Err(error) = log.flush(end)
-                && error.is_transient()
-            {
-                result = Err(error);
-            }
-        }
-        result
+        let flushable_end = |log: &Log| log.durable_offset().max(active_base_offset(log));
+        let mut logs = self.root.logs();
+        logs.retain(|log| flushable_end(log) > log.recovery_point());
+
+        // One thread would fall behind with thousands of busy logs. The tickets' callbacks stay on the job's own thread.
+        let flush = |log: &Arc<Log>| log.flush_without_callbacks(flushable_end(log));
+        let results = map_on_threads(&logs, threads_for_syncs(self.root.threads), flush);
+        logs.iter().for_each(|log| log.notify_waiters());
+
+        // Any other failure has poisoned the log, which `check` reports.
+        results.into_iter().filter_map(Result::err).find(Error::is_transient).map_or(Ok(()), Err)
     }
 }
 

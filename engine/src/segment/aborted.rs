@@ -10,15 +10,10 @@ use super::abort_summaries::{AbortSummaries, BLOCK_LEN};
 use super::append_only::{AppendOnlyVec, AtomicSlot};
 use super::index::{AbortedTransaction, IndexError, TransactionIndex};
 use crate::error::Error;
-use crate::io::storage::read_full_at;
+use crate::io::storage::read_or_map;
 use crate::io::{Region, Storage};
 use crate::machine::sync::{AtomicI64, Mutex};
-use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
-
-/// Files up to this length are read instead of mapped. Most have only a few entries, and a process's mappings are
-/// limited. The value in brackets is an alternative for tests.
-const COPIED_BYTES: Threshold<u64> = Threshold::new(16 << 10, &[0]);
 
 /// A search first tries whether its result is among this many last entries, as that of a fetch at the log end is.
 const RECENT_ENTRIES: usize = 8;
@@ -67,16 +62,7 @@ impl AbortedTransactions {
             Err(e) => return Err(Error::io("open", path)(e)),
         };
 
-        let len = file.size().map_err(Error::io("get the size of", path))?;
-        let file = if len > COPIED_BYTES.get() {
-            file.map().map_err(Error::io("map", path))?
-        } else {
-            let mut bytes = vec![0; len as usize];
-            let read = read_full_at(&*file, 0, &mut bytes).map_err(Error::io("read", path))?;
-            bytes.truncate(read);
-            Region::from(bytes)
-        };
-
+        let file = read_or_map(&*file).map_err(Error::io("read", path))?;
         let fault = TransactionIndex::new(base_offset, &file).entries().find_map(Result::err);
         match fault {
             Some(fault) => Err(Error::Index { path: path.to_path_buf(), reason: fault.to_string() }),

@@ -4,12 +4,13 @@
 //! segment's end offset and its largest timestamp, on which retention and timestamp searches depend. So this file
 //! checks only the last entries of the offset and time indexes.
 //!
-//! It also checks the last batch of a cleanly closed log, and loads the last entries of long indexes into memory.
+//! The active segment keeps those entries in memory, because appends need them. This file also checks the last batch of a cleanly
+//! closed log.
 
 use super::index::live::{LiveOffsetIndex, LiveTimeIndex};
 use super::index::{OffsetIndex, OffsetIndexEntry, TimeIndex, TimeIndexEntry};
 use super::name::SegmentFileKind;
-use super::reader::{Access, Next, SegmentReader};
+use super::reader::{Next, SegmentReader};
 use super::segment::{Segment, TimestampOffset};
 use crate::batch::cursor::BatchCursor;
 use crate::error::{Error, Reason};
@@ -19,7 +20,7 @@ use crate::types::{NO_TIMESTAMP, Offset};
 
 /// Number of entries that are read from the end of each index. The value in brackets is an alternative for tests.
 const LAST_ENTRIES: Threshold<u64> = Threshold::new(512, &[2]);
-const ACCESS: Access = Access::Positioned { buffer_bytes: 8 << 10 };
+const READ_BYTES: usize = 8 << 10;
 
 /// The result of [`Segment::check_indexes`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,17 +79,22 @@ fn batch_contradicts(
 }
 
 impl Segment {
-    /// Checks the ends of the three indexes against the batches. Costs a few small reads, and neither maps the segment
-    /// nor loads its offset and time indexes.
-    pub(crate) fn check_indexes(&self) -> Result<IndexCheck, Error> {
+    /// Checks the ends of the three indexes against the batches. Costs a few small reads, and does not map the segment. If it
+    /// `is_active` and passes, the ends of its offset and time indexes stay loaded.
+    pub(crate) fn check_indexes(&self, is_active: bool) -> Result<IndexCheck, Error> {
         let Some((offsets, mut reader)) = self.check_offset_index()? else {
             return Ok(IndexCheck::Wrong(SegmentFileKind::OffsetIndex));
         };
-        if !self.check_and_load_max_timestamp(&offsets, &mut reader)? {
+        let times = self.last_entries(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES)?;
+        if !self.check_and_load_max_timestamp(&times.bytes, &offsets, &mut reader)? {
             return Ok(IndexCheck::Wrong(SegmentFileKind::TimeIndex));
         }
         if !self.check_transaction_index(offsets.end)? {
             return Ok(IndexCheck::Wrong(SegmentFileKind::TransactionIndex));
+        }
+
+        if is_active {
+            self.load_index_ends(&offsets, &times);
         }
         Ok(IndexCheck::Consistent { end: offsets.end })
     }
@@ -106,7 +112,7 @@ impl Segment {
         }
 
         let path = self.path(SegmentFileKind::Log);
-        let mut reader = SegmentReader::open(&*self.storage, &path, base_offset, self.size(), ACCESS)?;
+        let mut reader = SegmentReader::of_open(self.file(), path, base_offset, self.size(), READ_BYTES);
         reader.skip_to(position_of(entries.last()));
         let mut first_offset = None;
         let mut end = base_offset;
@@ -132,11 +138,11 @@ impl Segment {
     /// segment's largest timestamp from that entry.
     fn check_and_load_max_timestamp(
         &self,
+        last_entries: &[u8],
         offsets: &CheckedOffsetIndex,
         reader: &mut SegmentReader,
     ) -> Result<bool, Error> {
         let base_offset = self.base_offset();
-        let last_entries = self.last_entries(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES)?.bytes;
         if last_entries.is_empty() {
             // An empty index is right only if the batches have no timestamps.
             return Ok(offsets.max_timestamp <= NO_TIMESTAMP);
@@ -145,7 +151,7 @@ impl Segment {
         // The first entry may be all zeros without being padding: it then stands for a record with timestamp 0 at the
         // base offset. `entries_used` would stop at that entry, so parse only the bytes after it.
         let zero_entry = TimeIndexEntry { timestamp: 0, offset: base_offset };
-        let entry_bytes = last_entries.strip_prefix(&[0; TimeIndexEntry::BYTES]).unwrap_or(&last_entries);
+        let entry_bytes = last_entries.strip_prefix(&[0; TimeIndexEntry::BYTES]).unwrap_or(last_entries);
         let entries: Vec<_> = TimeIndex::new(base_offset, entry_bytes).entries_used().collect();
         let has_invalid_entry = entries.len() * TimeIndexEntry::BYTES != entry_bytes.len();
         if has_invalid_entry {
@@ -229,34 +235,23 @@ impl Segment {
         Err(self.corrupt(last.position, expected, reason))
     }
 
-    /// Loads only the last entries of each long index into memory. [`check_indexes`](Self::check_indexes) must have
-    /// accepted the indexes. An index is left to be loaded whole on first use if those are the whole file, or include
-    /// an invalid entry.
-    pub(crate) fn load_index_ends(&self) -> Result<(), Error> {
+    /// Loads the last entries of the indexes, which have passed their checks. The files then stay closed until they get an entry.
+    fn load_index_ends(&self, offsets: &CheckedOffsetIndex, times: &LastEntries) {
         let base_offset = self.base_offset();
-        let last_entries = self.last_entries(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;
-        let entries =
-            Vec::from_iter(OffsetIndex::new(base_offset, &last_entries.bytes).entries_used(self.size()));
-        let is_valid =
-            !entries.is_empty() && entries.len() * OffsetIndexEntry::BYTES == last_entries.bytes.len();
-        if last_entries.skipped > 0 && is_valid {
-            let index = LiveOffsetIndex::of_end(base_offset, last_entries.skipped + entries.len(), &entries);
-            let mut files = self.files.lock();
-            let installed = self.offset_index.get_or_init(|| index);
-            files.mark_offset_entries_written(installed.len());
+        let mut files = self.files.lock();
+
+        let count = offsets.skipped + offsets.entries.len();
+        if self.offset_index.set(LiveOffsetIndex::of_end(base_offset, count, &offsets.entries)).is_ok() {
+            files.mark_offset_index_exact(count);
         }
 
-        let last_entries = self.last_entries(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES)?;
-        let entries = Vec::from_iter(TimeIndex::new(base_offset, &last_entries.bytes).entries_used());
-        let is_valid =
-            !entries.is_empty() && entries.len() * TimeIndexEntry::BYTES == last_entries.bytes.len();
-        if last_entries.skipped > 0 && is_valid {
-            let index = LiveTimeIndex::of_end(base_offset, last_entries.skipped + entries.len(), &entries);
-            let mut files = self.files.lock();
-            let installed = self.time_index.get_or_init(|| index);
-            files.mark_time_entries_written(installed.len());
+        // The check accepts a first entry of zeros, at which a load stops. Such a file is loaded on first use, and trimmed.
+        let entries = Vec::from_iter(TimeIndex::new(base_offset, &times.bytes).entries_used());
+        let is_whole = entries.len() * TimeIndexEntry::BYTES == times.bytes.len();
+        let count = times.skipped + entries.len();
+        if is_whole && self.time_index.set(LiveTimeIndex::of_end(base_offset, count, &entries)).is_ok() {
+            files.mark_time_index_exact(count);
         }
-        Ok(())
     }
 
     /// Reads up to [`LAST_ENTRIES`] entries from the end of an index file.

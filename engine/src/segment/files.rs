@@ -61,6 +61,8 @@ struct IndexFile {
     written: usize,
     /// Whether the file may have bytes from before a crash after those entries. Its first use removes them.
     has_stale_end: bool,
+    /// The number of entries in a file that has not been opened yet, if it is known to have no other bytes.
+    exact: Option<usize>,
     /// Counts the changes to the file, so that a sync of an unchanged file can be skipped.
     changes: Arc<Changes>,
 }
@@ -108,6 +110,7 @@ impl IndexFiles {
             file: None,
             written: 0,
             has_stale_end: false,
+            exact: None,
             changes: unknown(),
         };
         Self {
@@ -143,6 +146,18 @@ impl IndexFiles {
     /// Records that the time index file already has its first `count` entries, so that they are not written again.
     pub(super) fn mark_time_entries_written(&mut self, count: usize) {
         self.time.written = self.time.written.max(count);
+    }
+
+    /// Records that the offset index file consists of `count` entries, so that it need not be opened until that changes.
+    pub(super) fn mark_offset_index_exact(&mut self, count: usize) {
+        self.mark_offset_entries_written(count);
+        self.offset.exact = Some(count);
+    }
+
+    /// Like [`mark_offset_index_exact`](Self::mark_offset_index_exact), for the time index.
+    pub(super) fn mark_time_index_exact(&mut self, count: usize) {
+        self.mark_time_entries_written(count);
+        self.time.exact = Some(count);
     }
 
     /// Records that the offset and time index files may have wrong bytes after the entries that are marked as written.
@@ -185,6 +200,7 @@ impl IndexFiles {
     pub(super) fn reset(&mut self, storage: &dyn Storage, location: &SegmentLocation) -> Result<(), Error> {
         let path = location.path(SegmentFileKind::OffsetIndex);
         self.offset.file = None;
+        self.offset.exact = None;
         self.offset.written = 0;
         self.time.written = 0;
         remove_if_there(storage, &path).map_err(Error::io("remove", path))?;
@@ -448,6 +464,10 @@ impl IndexFile {
         entries: &[u8],
         capacity: usize,
     ) -> Result<(), Error> {
+        if entries.is_empty() && self.exact == Some(self.written) {
+            return Ok(());
+        }
+        self.exact = None;
         if self.has_stale_end {
             self.trim(storage, location)?;
         }
@@ -491,6 +511,11 @@ impl IndexFile {
         location: &SegmentLocation,
         capacity: usize,
     ) -> Result<(), Error> {
+        if capacity == self.written && self.exact == Some(self.written) {
+            return Ok(());
+        }
+        self.exact = None;
+
         let path = || location.path(self.kind);
         let file = match &self.file {
             Some(file) => file,

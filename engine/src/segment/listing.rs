@@ -49,11 +49,18 @@ struct FoundLog {
 impl Listing {
     /// Records the identity of each segment in `entries`, a listing of `directory`.
     ///
-    /// Listing and identifying are not atomic. So this lists the directory again, and fails with [`FileChanged`] if
-    /// anything but an append has happened.
-    pub(crate) fn new(storage: Arc<dyn Storage>, directory: &Path, entries: &[Entry]) -> io::Result<Self> {
+    /// Listing and identifying are not atomic. So if the directory `may_change`, this lists it again, and fails with
+    /// [`FileChanged`] if anything but an append has happened.
+    pub(crate) fn new(
+        storage: Arc<dyn Storage>,
+        directory: &Path,
+        entries: &[Entry],
+        may_change: bool,
+    ) -> io::Result<Self> {
         let logs = identify_logs(&*storage, directory, entries)?;
-        check_unchanged(&*storage, directory, entries, &logs)?;
+        if may_change {
+            check_unchanged(&*storage, directory, entries, &logs)?;
+        }
         let entries = entries.iter().map(|entry| (entry.name.clone(), entry.kind)).cold_collect();
         Ok(Self { storage, directory: directory.to_path_buf(), entries, logs })
     }

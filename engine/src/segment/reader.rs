@@ -2,6 +2,7 @@
 //! tools use it on files that a broker owns.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use crate::batch::cursor::{BatchCursor, FrameAt};
 use crate::batch::{FrameError, FramePrefix, HEADER_LEN};
@@ -46,7 +47,7 @@ pub struct SegmentReader {
 struct ReaderFile {
     path: PathBuf,
     base_offset: Offset,
-    file: Box<dyn StorageFile>,
+    file: Arc<dyn StorageFile>,
     len: u64,
 }
 
@@ -81,7 +82,7 @@ impl SegmentReader {
         access: Access,
     ) -> Result<Self, Error> {
         let file = storage.open(path).map_err(Error::io("open", path))?;
-        let source = ReaderFile { path: path.to_path_buf(), base_offset, file, len };
+        let source = ReaderFile { path: path.to_path_buf(), base_offset, file: file.into(), len };
         if len > i32::MAX as u64 {
             return Err(source.corrupt(0, Reason::SegmentTooLarge(len)));
         }
@@ -115,7 +116,18 @@ impl SegmentReader {
 
     /// Uses positioned reads on an open file, which may be larger than a valid segment.
     pub fn unbounded(file: Box<dyn StorageFile>, path: &Path, len: u64, read_bytes: usize) -> Self {
-        let source = ReaderFile { path: path.to_path_buf(), base_offset: Offset(0), file, len };
+        Self::of_open(file.into(), path.to_path_buf(), Offset(0), len, read_bytes)
+    }
+
+    /// Uses positioned reads on the first `len` bytes of a segment that is open already.
+    pub(super) fn of_open(
+        file: Arc<dyn StorageFile>,
+        path: PathBuf,
+        base_offset: Offset,
+        len: u64,
+        read_bytes: usize,
+    ) -> Self {
+        let source = ReaderFile { path, base_offset, file, len };
         Self { source, position: 0, window: ReadWindow::Buffer(Buffer { read_bytes, ..Buffer::default() }) }
     }
 

@@ -439,20 +439,19 @@ impl Segment {
         Ok(())
     }
 
-    /// Checks whether the segment needs recovery, as a broker does at startup. `aborted` is the minimum number of
-    /// entries that its transaction index must have.
+    /// Checks whether the segment needs recovery, as a broker does at startup. `files` are those that it has, and `aborted` is
+    /// the minimum number of entries in its transaction index.
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Index`] for a transaction index of an unknown version, with which no broker starts.
-    pub fn check(&self, aborted: usize) -> Result<Option<NeedsRecovery>, Error> {
-        let path = self.path(SegmentFileKind::OffsetIndex);
-        match self.storage.open(&path) {
-            Ok(_) => {}
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-                return Ok(Some(NeedsRecovery::NoOffsetIndex));
-            }
-            Err(e) => return Err(Error::io("open", path)(e)),
+    pub fn check(&self, files: &[SegmentFileKind], aborted: usize) -> Result<Option<NeedsRecovery>, Error> {
+        if !files.contains(&SegmentFileKind::TransactionIndex) {
+            self.set_transactions([]);
         }
+        if !files.contains(&SegmentFileKind::OffsetIndex) {
+            return Ok(Some(NeedsRecovery::NoOffsetIndex));
+        }
+
         let transactions = self.transactions()?;
         if let Some(fault) = transactions.fault() {
             return Ok(Some(NeedsRecovery::TransactionIndex(fault)));

@@ -151,25 +151,26 @@ fn a_missing_offset_index_or_invalid_transaction_index_requires_recovery() {
         writer.append_aborted(&[marker(101)]).expect("an entry");
         assert!(matches!(writer.append_aborted(&[marker(101)]), Err(Error::Index { .. })), "no marker twice");
         let segment = writer.close().expect("closed");
-        assert_eq!(segment.check(0).expect("a check"), None);
+        let files = [SegmentFileKind::OffsetIndex, SegmentFileKind::TransactionIndex];
+        assert_eq!(segment.check(&files, 0).expect("a check"), None);
         let path = segment.path(SegmentFileKind::TransactionIndex);
         drop(segment);
 
         // Byte 18 is where the marker's offset begins. 99 is below the segment's base offset.
         dir.overwrite(&path, 18, &99i64.to_be_bytes());
-        let needs = dir.open(100).check(0).expect("a check");
+        let needs = dir.open(100).check(&files, 0).expect("a check");
         assert!(matches!(needs, Some(NeedsRecovery::TransactionIndex(_))), "{needs:?}");
 
         // An entry of version 1 is an error.
         dir.overwrite(&path, 0, &[0, 1]);
-        assert!(matches!(dir.open(100).check(0), Err(Error::Index { .. })));
+        assert!(matches!(dir.open(100).check(&files, 0), Err(Error::Index { .. })));
 
         let segment = dir.open(100);
         dir.storage.remove_file(&segment.path(SegmentFileKind::OffsetIndex)).expect("removed");
-        assert_eq!(segment.check(0).expect("a check"), Some(NeedsRecovery::NoOffsetIndex));
+        assert_eq!(segment.check(&files[1..], 0).expect("a check"), Some(NeedsRecovery::NoOffsetIndex));
 
         let recovered = segment.recover(&SegmentConfig::default(), no_producers).expect("recovered");
-        assert_eq!(recovered.segment.check(0).expect("a check"), None);
+        assert_eq!(recovered.segment.check(&files, 0).expect("a check"), None);
         assert!(!dir.names().iter().any(|name| name.ends_with(".txnindex")), "nothing was aborted");
     }
 }

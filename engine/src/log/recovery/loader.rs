@@ -19,6 +19,7 @@
 //! change acknowledged bytes. Batch lengths and base offsets have no checksum, so a flipped bit can look like a torn
 //! write, an overlap or an offset overflow, and the repair would lose valid records.
 
+mod entries;
 mod finish;
 mod recorded;
 mod scan;
@@ -28,6 +29,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use self::entries::Entries;
 use super::checkpoint_source::RecoveryCheckpointHealth;
 use super::log_state::LogState;
 use super::opener::{Damage, Keeps, LogPlan, Opener};
@@ -38,8 +40,8 @@ use super::split::split;
 use super::temporary_files::{Tidied, tidy_up};
 use crate::batch::coordinator::CoordinatorBatches;
 use crate::error::Error;
-use crate::io::storage::{file_exists, list_names};
-use crate::io::{EntryKind, SYNC_FAILED, Storage};
+use crate::io::storage::file_exists;
+use crate::io::{Entry, EntryKind, SYNC_FAILED, Storage};
 use crate::log::LogConfig;
 use crate::log::abort_counts::AbortCounts;
 use crate::log::directory_storage::DirectoryStorage;
@@ -88,6 +90,7 @@ pub(super) struct LogLoader {
     /// name.
     is_found_synced: bool,
     directory: PathBuf,
+    entries: Entries,
     config: LogConfig,
     segment_config: SegmentConfig,
     state: LogState,
@@ -146,7 +149,10 @@ impl LogLoader {
 
         let directory_storage = Arc::new(DirectoryStorage::new(storage));
         let storage: Arc<dyn Storage> = directory_storage.clone();
-        let Tidied { names, epochs_changed } = tidy_up(&storage, directory, may_be_tiered, witnesses)?;
+        let mut entries = Entries::list(&directory_storage, directory)?;
+        let found = entries.current(&directory_storage, directory)?;
+        let Tidied { names, epochs_changed } =
+            tidy_up(&storage, directory, &found, may_be_tiered, witnesses)?;
         let report = LogRecovery { tidied: names, epochs_changed, ..LogRecovery::default() };
 
         let epochs = read_epochs(&*storage, directory)?;
@@ -183,7 +189,7 @@ impl LogLoader {
         };
 
         let segment_config = segment_config(&config, jitter(config.segment_jitter_ms));
-        let abort_counts = AbortCounts::read(&*storage, directory)?;
+        let abort_counts = AbortCounts::read(&*storage, directory, &found)?;
         let directory = directory.to_path_buf();
         Ok(Self {
             plan,
@@ -191,6 +197,7 @@ impl LogLoader {
             directory_storage,
             is_found_synced: is_managed && state.clean_shutdown,
             directory,
+            entries,
             config,
             segment_config,
             state,
@@ -237,12 +244,15 @@ impl LogLoader {
         Ok(())
     }
 
+    fn entries(&mut self) -> Result<Arc<[Entry]>, Error> {
+        self.entries.current(&self.directory_storage, &self.directory)
+    }
+
     /// Opens every segment and finds those that need recovery. Returns the index files that have no `.log` file.
     fn load_segments(&mut self) -> Result<Vec<SegmentFileName>, Error> {
-        let entries =
-            list_names(&*self.storage, &self.directory).map_err(Error::io("list", &self.directory))?;
+        let entries = self.entries()?;
         let mut kinds_by_offset: BTreeMap<Offset, Vec<SegmentFileKind>> = BTreeMap::new();
-        for entry in &entries {
+        for entry in entries.iter() {
             if entry.name.as_encoded_bytes().ends_with(b".snapshot.tmp") {
                 // A crash has interrupted the write of this snapshot. The file only takes up space.
                 let _ = self.storage.remove_file(&self.directory.join(&entry.name));
@@ -303,7 +313,7 @@ impl LogLoader {
         let segment =
             Segment::open(Arc::clone(&self.storage), &self.directory, base_offset, SegmentFileState::Live)?;
         let expected_aborts = self.abort_counts.get(base_offset);
-        let need = match segment.check(expected_aborts) {
+        let need = match segment.check(kinds, expected_aborts) {
             // The transaction index has an entry of an unknown version. A broker refuses to start then, but a store
             // rebuilds the index.
             Err(error @ Error::Index { .. }) if self.plan.opener.is_store() => {
@@ -505,12 +515,9 @@ impl LogLoader {
     fn check_flushed(&mut self, number: usize) -> Result<Option<SegmentFileKind>, Error> {
         let segment = &self.segments[number];
         let is_active = number + 1 == self.segments.len();
-        let checked = segment.check_indexes()?;
+        let checked = segment.check_indexes(is_active)?;
         if let IndexCheck::Consistent { end } = checked {
             self.ends.insert(segment.base_offset(), end);
-            if is_active {
-                segment.load_index_ends()?;
-            }
         }
 
         let LogState { recovery_point, may_reset, .. } = self.state;

@@ -11,7 +11,7 @@ use super::cleaned_transactions::{drop_compacted_transactions, segments_from};
 use crate::batch::BatchFrame;
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::Storage;
-use crate::log::state_files::{list_snapshots, read_snapshot, remove_snapshot, write_producers};
+use crate::log::state_files::{read_snapshot, remove_snapshot, write_producers};
 use crate::log::writer::Writer;
 use crate::producer_state::reload::{ReplayRange, gets_snapshot_on_rebuild, stray_snapshots};
 use crate::producer_state::transactions::CompletedTransaction;
@@ -44,16 +44,17 @@ pub(crate) struct Extent {
     pub(crate) snapshot_max: Offset,
 }
 
-/// Rebuilds the producer state for a log. Snapshots that are beyond the log, or cannot be used, are removed.
+/// Rebuilds the producer state for a log that has these `snapshots`. Those that are beyond the log, or cannot be used, are removed.
 pub(crate) fn rebuild_producers(
     storage: &dyn Storage,
     writer: &mut Writer,
+    snapshots: &[Offset],
     segments: &[Arc<Segment>],
     extent: Extent,
     now_ms: i64,
 ) -> Result<ProducerReport, Error> {
     let Writer { directory, producers, newest_snapshot, savepoints, .. } = writer;
-    let reload = producers.plan_reload(&list_snapshots(storage, directory)?, extent.log_start, extent.end);
+    let reload = producers.plan_reload(snapshots, extent.log_start, extent.end);
     for offset in &reload.outside {
         remove_snapshot(storage, directory, *offset)?;
     }
@@ -286,14 +287,15 @@ pub(crate) fn observe(
     })
 }
 
-/// Removes the snapshots that are neither at the base of a segment nor the newest one (`removeStraySnapshots`).
+/// Removes those of the `snapshots` that are neither at the base of a segment nor the newest one (`removeStraySnapshots`).
 pub(crate) fn remove_stray_snapshots(
     storage: &dyn Storage,
     directory: &Path,
+    snapshots: &[Offset],
     segments: &[Arc<Segment>],
 ) -> Result<(), Error> {
     let bases: Vec<Offset> = segments.iter().map(|segment| segment.base_offset()).collect();
-    for offset in stray_snapshots(&list_snapshots(storage, directory)?, &bases) {
+    for offset in stray_snapshots(snapshots, &bases) {
         remove_snapshot(storage, directory, offset)?;
     }
     Ok(())

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::storage::{list_names, remove_if_there};
-use crate::io::{EntryKind, Storage};
+use crate::io::{Entry, EntryKind, Storage};
 use crate::log::state_files::{read_epochs, write_epochs};
 use crate::segment::SegmentFileState::{Cleaned, Deleted, Live, Swap};
 use crate::segment::segment::Segment;
@@ -26,7 +26,7 @@ pub(crate) struct Tidied {
 
 /// Deletes obsolete files, and gives `.swap` files their live names. Safe to interrupt and repeat.
 ///
-/// `witnesses` are the files to leave although they look obsolete. If the log `may_be_tiered`, the leader epochs of
+/// The directory has these `entries`. `witnesses` are the files to leave although they look obsolete. If the log `may_be_tiered`, the leader epochs of
 /// deleted segments are kept, because their records may still be in remote storage.
 ///
 /// # Errors
@@ -34,14 +34,13 @@ pub(crate) struct Tidied {
 pub(crate) fn tidy_up(
     storage: &Arc<dyn Storage>,
     directory: &Path,
+    entries: &[Entry],
     may_be_tiered: bool,
     witnesses: &[&str],
 ) -> Result<Tidied, Error> {
     let mut tidied = Vec::new();
-    let mut files = list(&**storage, directory)?;
-    for witness in witnesses {
-        files.retain(|name| Some(*name) != SegmentFileName::parse(witness));
-    }
+    let files =
+        segment_files(entries.iter().filter(|entry| !witnesses.iter().any(|witness| entry.name == *witness)));
 
     if files.iter().any(|name| name.state != Live) {
         // The temporary names decide which files are deleted below, so they must be durable first. The previous
@@ -128,7 +127,8 @@ pub(crate) fn remove_left_over(
     directory: &Path,
     needed: &[Offset],
 ) -> Result<(), Error> {
-    let mut files = list(storage, directory)?;
+    let entries = list_names(storage, directory).map_err(Error::io("list", directory))?;
+    let mut files = segment_files(entries.iter());
     files.retain(|name| name.state == Cleaned && !needed.contains(&name.offset));
     files.iter().try_for_each(|name| {
         let path = directory.join(name.to_string());
@@ -140,8 +140,7 @@ fn sync(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
     storage.sync_directory(directory).map_err(Error::sync(directory))
 }
 
-fn list(storage: &dyn Storage, directory: &Path) -> Result<Vec<SegmentFileName>, Error> {
-    let entries = list_names(storage, directory).map_err(Error::io("list", directory))?;
-    let files = entries.iter().filter(|entry| matches!(entry.kind, EntryKind::File { .. }));
-    Ok(files.filter_map(|entry| entry.name.to_str().and_then(SegmentFileName::parse)).collect())
+fn segment_files<'a>(entries: impl Iterator<Item = &'a Entry>) -> Vec<SegmentFileName> {
+    let files = entries.filter(|entry| matches!(entry.kind, EntryKind::File { .. }));
+    files.filter_map(|entry| entry.name.to_str().and_then(SegmentFileName::parse)).collect()
 }

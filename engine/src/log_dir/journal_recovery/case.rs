@@ -164,19 +164,26 @@ impl Findings {
         // A log that is smaller than its share of `FULL_CHECK_BYTES` is checked whole.
         let share = FULL_CHECK_BYTES.get() / logs.found.len().max(1) as u64;
         let check = |log: &Comparison<'_>| {
-            log.check_batches(if log.listing.bytes() <= share { Scan::Whole } else { scan })
+            let scan = if log.listing.bytes() <= share { Scan::Whole } else { scan };
+            match log.check_batches(scan)? {
+                Some(reason) => Ok(Err(reason)),
+                None => log.patch(existing).map(Ok),
+            }
         };
         for (log, checked) in logs.found.iter().zip(map_on_threads(&logs.found, threads, check)) {
-            if let Some(reason) = checked? {
-                self.refuse(&log.listing.directory, reason);
-                continue;
-            }
+            let patch = match checked? {
+                Ok(patch) => patch,
+                Err(reason) => {
+                    self.refuse(&log.listing.directory, reason);
+                    continue;
+                }
+            };
             if let Some(reason) = log.check_nothing_follows(logs.markers_may_bypass)? {
                 self.refuse(&log.listing.directory, reason);
             } else if let Some(reason) = self.check_sealed_bytes(log)? {
                 self.refuse(&log.listing.directory, reason);
             }
-            self.plan_completion(log, existing)?;
+            self.plan_completion(log, patch);
         }
         Ok(())
     }
@@ -191,7 +198,7 @@ impl Findings {
             match log.check_batches(scan)? {
                 Some(reason) => self.refuse(&log.listing.directory, reason),
                 // An interrupted open may have written the journal's bytes, and failed to sync them.
-                None => self.plan_completion(log, ExistingBytes::Rewrite)?,
+                None => self.plan_completion(log, log.patch(ExistingBytes::Rewrite)?),
             }
         }
         Ok(())
@@ -243,7 +250,7 @@ impl Findings {
             {
                 self.refuse(&log.listing.directory, reason);
             }
-            self.plan_completion(log, ExistingBytes::Trust)?;
+            self.plan_completion(log, log.patch(ExistingBytes::Trust)?);
         }
         Ok(())
     }
@@ -260,10 +267,9 @@ impl Findings {
     }
 
     /// Plans to add what the log lacks, and to check its end after crash recovery.
-    fn plan_completion(&mut self, log: &Comparison<'_>, existing: ExistingBytes) -> Result<(), Error> {
-        self.patches.extend(log.patch(existing)?);
+    fn plan_completion(&mut self, log: &Comparison<'_>, patch: Option<Patch>) {
+        self.patches.extend(patch);
         self.ends.insert(log.listing.topic_partition.clone(), log.end());
-        Ok(())
     }
 
     /// Refuses a directory that lacks a partition which the journal lists, unless the store itself has removed it.

@@ -16,7 +16,7 @@ use super::compacted_copy::is_compacted_copy;
 use crate::batch::BatchFrame;
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::error::Error;
-use crate::io::storage::{file_exists, read_full_at};
+use crate::io::storage::{file_exists, read_full_at, read_or_map};
 use crate::io::{EntryKind, Region, SYNC_FAILED, Storage, failed_syncs};
 use crate::journal::{Expected, LogEnd, OWN_IDS_FROM};
 use crate::log::{LogListing, SegmentInfo, list_snapshots, read_epochs, resume_point};
@@ -161,10 +161,10 @@ impl<'a> Comparison<'a> {
         is_compacted_copy(self.storage, &self.listing, self.sealed_count)
     }
 
-    /// Maps a segment into memory. A missing segment has no bytes.
+    /// The content of a segment. A missing segment has no bytes.
     fn bytes(&self, segment: Option<&SegmentInfo>) -> Result<Region, Error> {
         let Some(SegmentInfo { path, .. }) = segment else { return Ok(Region::from(Vec::new())) };
-        self.storage.open(path).and_then(|file| file.map()).map_err(Error::io("read", path))
+        self.storage.open(path).and_then(|file| read_or_map(&*file)).map_err(Error::io("read", path))
     }
 
     /// Checks that the batches before the journal's bytes are intact and lead up to those bytes. Returns the reason if

@@ -31,7 +31,7 @@ use super::witness::remove_durably;
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::cold::ColdCollect;
 use crate::error::Error;
-use crate::io::storage::{file_exists, read_small, replace_file};
+use crate::io::storage::{file_exists, read_or_map, read_small, replace_file};
 use crate::io::{Overlay, Region, Storage};
 use crate::journal::{AbortDigest, Contents, Expected, Expirations, Facts};
 use crate::log::{LeaderEpochFileCache, read_epochs};
@@ -514,7 +514,7 @@ impl Search<'_> {
         let path_of =
             |kind, state| partition.path.join(SegmentFileName { offset: segment, kind, state }.to_string());
         let path = path_of(SegmentFileKind::TransactionIndex, SegmentFileState::Live);
-        let bytes = match self.storage.open(&path).and_then(|file| file.map()) {
+        let bytes = match self.storage.open(&path).and_then(|file| read_or_map(&*file)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Region::from(Vec::new()),
             mapped => mapped.map_err(Error::io("read", &path))?,
         };

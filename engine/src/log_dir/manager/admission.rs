@@ -13,7 +13,7 @@ use crate::log::manifest::MANIFEST_WITNESS;
 use crate::log::{Action, Damage, Keeps, Log, LogRecovery, Opener};
 use crate::log_dir::AcknowledgedEnds;
 use crate::log_dir::files::layout::{HIGH_WATERMARKS, LEADER_EPOCHS, RECOVERY_POINTS};
-use crate::log_dir::view::{Examined, LogDir, PartitionDir, refuse_symlink};
+use crate::log_dir::view::{Examined, LogDir, PartitionDir};
 use crate::pool::map_on_threads;
 use crate::segment::SegmentFileKind;
 use crate::types::{Offset, TopicPartition};
@@ -132,7 +132,7 @@ impl<'a> Admission<'a> {
     pub(crate) fn admit(self, partition: &PartitionDir) -> Result<Admitted, Error> {
         let Self { dir, opener, .. } = self;
         let witness = partition.path.join(MANIFEST_WITNESS);
-        refuse_symlink(&**dir.storage(), &partition.path)?;
+        dir.refuse_symlink(partition)?;
         if !self.uses_guesses
             && !file_exists(&**dir.storage(), &witness).map_err(Error::io("read", witness))?
         {

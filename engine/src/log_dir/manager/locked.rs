@@ -33,6 +33,7 @@ pub struct LockedDirectory {
 /// A locked directory, as recovery is going to find it.
 pub(crate) struct ExaminedDirectory {
     pub(super) locked: LockedDirectory,
+    /// Its listings of the partitions hold only until recovery starts.
     pub(crate) found: LogDir,
     pub(super) offsets: CheckpointedOffsets,
     pub(super) cleaner_offsets: Entries,
@@ -62,7 +63,7 @@ impl LockedDirectory {
             high_watermarks: read(HIGH_WATERMARKS)?,
         };
         let cleaner_offsets = read(CLEANER_OFFSETS)?;
-        let found = self.list()?.into_own();
+        let found = self.list()?.for_examination();
         Ok(ExaminedDirectory { locked: self, found, offsets, cleaner_offsets })
     }
 }

@@ -27,7 +27,7 @@ use crate::log::{Log, LogConfig, LogPlan, LogRecovery, LogState, Opener};
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
 use crate::log_dir::files::layout::{CLEAN_SHUTDOWN, CLEANER_OFFSETS};
 use crate::log_dir::files::{PartitionMetadata, Uuid};
-use crate::log_dir::view::{LogDir, Notice, NoticeKind, PartitionDir, refuse_symlink};
+use crate::log_dir::view::{LogDir, Notice, NoticeKind, PartitionDir};
 use crate::machine::fork::Process;
 use crate::machine::sync::{AtomicUsize, Mutex, OnceLock, ReentrantMutex, RwLock};
 use crate::pool::{map_on_threads, threads_for_syncs};
@@ -245,7 +245,7 @@ impl LogManager {
             if let Some(error) = refused.lock().remove(name) {
                 return Err(error);
             }
-            refuse_symlink(&**storage, path)?;
+            found.refuse_symlink(partition)?;
             let &Admitted { keeps, end_at, .. } = plan.admitted.get(name).unwrap_or(&unexamined);
             let plan = LogPlan {
                 opener,

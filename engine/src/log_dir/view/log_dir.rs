@@ -3,11 +3,12 @@
 //! The log directory is also called the *root*. It belongs to a Kafka broker or to a [store](crate::Store). It is
 //! *held* while one of them runs and has its lock.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::foreign_directories::find_foreign;
 use super::notice::{Notice, NoticeKind};
@@ -42,11 +43,15 @@ const NO_LISTING: &[Entry] = &[];
 #[derive(Clone, Debug)]
 pub(crate) enum StoredOffsets {
     Absent,
-    Entries(BTreeMap<TopicPartition, Offset>),
+    Entries(Arc<BTreeMap<TopicPartition, Offset>>),
     Unreadable,
 }
 
 impl StoredOffsets {
+    fn of(entries: impl IntoIterator<Item = (TopicPartition, Offset)>) -> Self {
+        Self::Entries(Arc::new(entries.into_iter().collect()))
+    }
+
     pub(crate) fn get(&self, partition: &TopicPartition) -> Option<Offset> {
         let Self::Entries(entries) = self else { return None };
         entries.get(partition).copied()
@@ -116,6 +121,10 @@ pub struct LogDir {
     pub(crate) high_watermarks: StoredOffsets,
     pub(crate) cleaner_offsets: StoredOffsets,
     meta_properties: Option<MetaProperties>,
+    /// Whether a listing of the root has shown that no partition is a symlink.
+    has_only_plain_partitions: bool,
+    /// In an [examination](Self::for_examination), the entries of each of the `partitions`, once it has been listed.
+    examined: Option<Arc<[OnceLock<Vec<Entry>>]>>,
 }
 
 impl LogDir {
@@ -215,6 +224,7 @@ impl LogDir {
 
     /// Collects partitions and notices.
     fn add_entries(&mut self, entries: Vec<Entry>) {
+        self.has_only_plain_partitions = entries.iter().all(|entry| entry.kind != EntryKind::Link);
         for entry in entries {
             if OTHER_DIRECTORIES.iter().any(|name| entry.name == *name) {
                 continue;
@@ -269,6 +279,8 @@ impl LogDir {
             high_watermarks: StoredOffsets::Absent,
             cleaner_offsets: StoredOffsets::Absent,
             meta_properties: None,
+            has_only_plain_partitions: false,
+            examined: None,
         };
 
         dir.high_watermarks = dir.read_optional_checkpoint(HIGH_WATERMARKS);
@@ -280,7 +292,7 @@ impl LogDir {
     /// Reads a checkpoint that recovery does not need. An unreadable or malformed file counts as absent.
     fn read_optional_checkpoint(&self, name: &str) -> StoredOffsets {
         match self.read_optional(&self.root.join(name), OffsetCheckpoint::parse) {
-            Some(checkpoint) => StoredOffsets::Entries(checkpoint.entries.into_iter().collect()),
+            Some(checkpoint) => StoredOffsets::of(checkpoint.entries),
             None => StoredOffsets::Absent,
         }
     }
@@ -300,9 +312,8 @@ impl LogDir {
         (recovery_point, high_watermark): (Offset, Offset),
         log_start: Option<Offset>,
     ) -> Self {
-        let entry = |offset: Option<Offset>| {
-            StoredOffsets::Entries(offset.map(|offset| (partition.clone(), offset)).into_iter().collect())
-        };
+        let entry =
+            |offset: Option<Offset>| StoredOffsets::of(offset.map(|offset| (partition.clone(), offset)));
         Self {
             storage,
             root,
@@ -316,23 +327,29 @@ impl LogDir {
             high_watermarks: entry(Some(high_watermark)),
             cleaner_offsets: StoredOffsets::Absent,
             meta_properties: None,
+            has_only_plain_partitions: false,
+            examined: None,
         }
     }
 
-    /// This view for the holder of the directory's lock. No broker can be running, so nothing excuses a loss.
-    pub(crate) fn under_own_lock(&self) -> Self {
-        self.clone().into_own()
+    /// This view for the holder of the directory's lock, who changes no file for as long as the view is in use. It lists each
+    /// partition only once, however many checks ask. No broker can be running, so nothing excuses a loss.
+    pub(crate) fn for_examination(&self) -> Self {
+        let examined = self.partitions.iter().map(|_| OnceLock::new()).collect();
+        Self { is_held: false, examined: Some(examined), ..self.clone() }
     }
 
-    pub(crate) fn into_own(self) -> Self {
-        Self { is_held: false, ..self }
+    /// Refuses to write to a partition through a symlink, as [`refuse_symlink`] does.
+    pub(crate) fn refuse_symlink(&self, partition: &PartitionDir) -> Result<(), Error> {
+        if self.has_only_plain_partitions { Ok(()) } else { refuse_symlink(&*self.storage, &partition.path) }
     }
 
     /// The same log directory and partitions, with its checkpoints read from another storage, such as an overlay with
     /// repairs.
     pub(crate) fn with_checkpoints_from(&self, storage: Arc<dyn Storage>) -> Result<Self, Error> {
         let seen = Self::open_root(storage, &self.root, RootOwner::Detect)?;
-        Ok(Self { is_held: self.is_held, partitions: self.partitions.clone(), ..seen })
+        let dir = Self { is_held: self.is_held, partitions: self.partitions.clone(), ..seen };
+        Ok(if self.examined.is_some() { dir.for_examination() } else { dir })
     }
 
     /// Reads a small file whose content is optional. Returns `None` if it is missing, unreadable or malformed.
@@ -346,10 +363,34 @@ impl LogDir {
         self.read_optional(&path, LeaderEpochCheckpoint::parse).unwrap_or_default().entries
     }
 
-    /// Lists a partition without lengths. A listing can miss a file that a running broker renames, so it is repeated
-    /// until two agree.
-    pub(crate) fn list_names(&self, directory: &Path) -> Result<Vec<Entry>, Error> {
-        let list = || list_names(&*self.storage, directory).map_err(Error::io("list", directory));
+    /// Lists a partition once, with the lengths of its `.log` files in any state.
+    pub(crate) fn list_log_lengths(&self, partition: &PartitionDir) -> Result<Cow<'_, [Entry]>, Error> {
+        // A segment file's name starts with a base offset of 20 digits.
+        let is_log =
+            |name: &OsStr| name.as_encoded_bytes().get(20..).is_some_and(|end| end.starts_with(b".log"));
+        let path = &partition.path;
+        let list = || self.storage.list_some_lengths(path, &is_log).map_err(Error::io("list", path));
+
+        let (Some(examined), Ok(index)) = (&self.examined, self.partitions.binary_search(partition)) else {
+            return list().map(Cow::Owned);
+        };
+        let slot = &examined[index];
+        if let Some(entries) = slot.get() {
+            return Ok(Cow::Borrowed(entries));
+        }
+        let entries = list()?;
+        Ok(Cow::Borrowed(slot.get_or_init(|| entries)))
+    }
+
+    /// Lists a partition for a caller that needs no lengths. A listing can miss a file that a running broker renames, so it is
+    /// repeated until two agree.
+    pub(crate) fn list_names(&self, partition: &PartitionDir) -> Result<Cow<'_, [Entry]>, Error> {
+        if self.examined.is_some() {
+            return self.list_log_lengths(partition);
+        }
+
+        let path = &partition.path;
+        let list = || list_names(&*self.storage, path).map_err(Error::io("list", path));
         let mut entries = list()?;
         let repeats_max = if self.is_held { LISTINGS_MAX } else { 0 };
         for _ in 0..repeats_max {
@@ -358,7 +399,7 @@ impl LogDir {
                 break;
             }
         }
-        Ok(entries)
+        Ok(Cow::Owned(entries))
     }
 
     /// The broker and cluster identity, or `None` if `meta.properties` is missing, unreadable or redrive's own.
@@ -389,10 +430,15 @@ impl LogDir {
 
     /// Like [`absent_partitions`](Self::absent_partitions), but also with those that were never flushed.
     pub(crate) fn absent_recovery_points(&self) -> Vec<(TopicPartition, Offset)> {
-        let StoredOffsets::Entries(mut absent) = self.recovery_points.clone() else { return Vec::new() };
-        let paths =
-            self.partitions.iter().map(|one| &one.path).chain(self.notices.iter().map(|one| &one.path));
-        for name in paths.filter_map(|path| DirectoryName::parse(path.file_name()?.to_str()?)) {
+        let StoredOffsets::Entries(points) = &self.recovery_points else { return Vec::new() };
+        let is_listed = |name| self.partitions.binary_search_by(|one| one.topic_partition.cmp(name)).is_ok();
+        let unlisted = points.iter().filter(|(name, _)| !is_listed(name));
+        let mut absent = BTreeMap::from_iter(unlisted.map(|(name, offset)| (name.clone(), *offset)));
+
+        // An inactive directory, such as a `-delete` one, explains its entry too.
+        for name in
+            self.notices.iter().filter_map(|one| DirectoryName::parse(one.path.file_name()?.to_str()?))
+        {
             absent.remove(&name.topic_partition);
         }
         absent.into_iter().collect()
@@ -473,21 +519,19 @@ impl LogDir {
         partition: &PartitionDir,
         lengths: Lengths,
     ) -> Result<ListedSegments, Error> {
-        // A segment file's name starts with a base offset of 20 digits.
-        let is_log =
-            |name: &OsStr| name.as_encoded_bytes().get(20..).is_some_and(|end| end.starts_with(b".log"));
         let entries = match lengths {
-            Lengths::All => self.storage.list(&partition.path),
-            Lengths::OfLogs => self.storage.list_some_lengths(&partition.path, &is_log),
+            Lengths::All => {
+                self.storage.list(&partition.path).map_err(Error::io("list", &partition.path))?.into()
+            }
+            Lengths::OfLogs => self.list_log_lengths(partition)?,
         };
-        let entries = entries.map_err(Error::io("list", &partition.path))?;
         if layout::is_log_directory(&entries) && !layout::has_log_files(&entries) {
             return Err(layout::too_high(&self.root));
         }
 
         let mut files = Vec::new();
         let mut notices = Vec::new();
-        for entry in &entries {
+        for entry in entries.iter() {
             let path = partition.path.join(&entry.name);
             let name = entry.name.to_str().and_then(SegmentFileName::parse);
             let kind = match (name, entry.kind) {
@@ -517,7 +561,8 @@ impl LogDir {
         let topic_partition = partition.topic_partition.clone();
         let recovery_point = self.recovery_point(&topic_partition);
 
-        let listed_files = Listing::new(Arc::clone(&self.storage), &partition.path, &entries)
+        let may_change = self.examined.is_none();
+        let listed_files = Listing::new(Arc::clone(&self.storage), &partition.path, &entries, may_change)
             .map_err(Error::io("list", &partition.path))?;
         let log = LogListing {
             segments: segments(&listed_files, &files)?,
@@ -589,7 +634,7 @@ fn read_checkpoint(
             for partition in checkpoint.repeated {
                 notices.push(Notice { path: path.clone(), kind: NoticeKind::RepeatedPartition(partition) });
             }
-            Ok(StoredOffsets::Entries(checkpoint.entries.into_iter().collect()))
+            Ok(StoredOffsets::of(checkpoint.entries))
         }
         Err(fault) => {
             notices.push(Notice { path, kind: NoticeKind::Checkpoint(fault.to_string()) });

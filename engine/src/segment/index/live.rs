@@ -57,7 +57,7 @@ macro_rules! common_methods {
         }
 
         /// An index of `len` entries, of which only the last ones are loaded. `end` has those entries. They must be in
-        /// order, and there must be at least one.
+        /// order, and there must be at least one unless the index is empty.
         pub(in crate::segment) fn of_end(base_offset: Offset, len: usize, end: &[$entry]) -> Self {
             let skipped = len - end.len();
             let index = Self {

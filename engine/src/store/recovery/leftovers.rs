@@ -3,12 +3,11 @@
 //! Recovery unlinks the files that retention and compaction have left, and dropping their cached pages takes about half a
 //! second per GiB. The kernel does that only once a file is closed, so the store holds them open until it is serving.
 
-use std::ffi::OsStr;
 use std::path::Path;
 
 use nix::sys::statvfs::statvfs;
 
-use crate::io::{EntryKind, StorageFile};
+use crate::io::{Entry, EntryKind, StorageFile};
 use crate::log_dir::LogDir;
 use crate::segment::{SegmentFileName, SegmentFileState};
 use crate::threshold::Threshold;
@@ -28,12 +27,9 @@ pub(super) fn hold(dir: &LogDir) -> Leftovers {
     }
     let storage = dir.storage();
     let paths = dir.partitions().iter().flat_map(|partition| {
-        let mut entries = storage.list_some_lengths(&partition.path, &is_leftover).unwrap_or_default();
-        entries.retain(|entry| {
-            matches!(entry.kind, EntryKind::File { len } if len >= FILE_BYTES_MIN.get())
-                && is_leftover(&entry.name)
-        });
-        entries.into_iter().map(move |entry| partition.path.join(entry.name))
+        let entries = dir.list_log_lengths(partition).unwrap_or_default();
+        let large = entries.iter().filter(|entry| is_large_leftover(entry));
+        Vec::from_iter(large.map(|entry| partition.path.join(&entry.name)))
     });
     let held: Leftovers = paths.filter_map(|path| storage.open(&path).ok()).take(FILES_MAX).collect();
     if !held.is_empty() {
@@ -42,9 +38,10 @@ pub(super) fn hold(dir: &LogDir) -> Leftovers {
     held
 }
 
-fn is_leftover(name: &OsStr) -> bool {
-    let state = name.to_str().and_then(SegmentFileName::parse).map(|name| name.state);
-    matches!(state, Some(SegmentFileState::Deleted | SegmentFileState::Cleaned))
+fn is_large_leftover(entry: &Entry) -> bool {
+    let state = || entry.name.to_str().and_then(SegmentFileName::parse).map(|name| name.state);
+    matches!(entry.kind, EntryKind::File { len } if len >= FILE_BYTES_MIN.get())
+        && matches!(state(), Some(SegmentFileState::Deleted | SegmentFileState::Cleaned))
 }
 
 /// The free space on a directory's disk. It is 0 for a directory that is not in the operating system's file system.

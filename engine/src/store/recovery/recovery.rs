@@ -192,9 +192,6 @@ fn attempt(
     let mut file = ConfigFile::read(&*options.storage, path)?;
     let mut settings = parse_settings(&file, options)?;
 
-    let unlocked = LogDir::open(Arc::clone(&options.storage), path).ok();
-    reserve_descriptors_for(unlocked.as_ref().map_or(0, |dir| dir.partitions().len()), &settings);
-
     let files = match settings.open_files_max {
         Some(limit) => FileCache::new(Arc::clone(&options.storage), limit),
         None => FileCache::shared(Arc::clone(&options.storage)),
@@ -202,6 +199,8 @@ fn attempt(
     let opener = if options.is_replicated { Opener::Replica } else { Opener::Store };
     let locked = LockedDirectory::lock(Arc::new(files.clone()), path, opener)?;
     let dir = locked.list()?;
+    reserve_descriptors_for(dir.partitions().len(), &settings);
+
     // `file` was read without the directory's lock, so check that no other writer has changed it since.
     if !file.is_stored(&**dir.storage(), dir.root())? {
         return Err(Error::HeldByBroker { path: path.to_owned() }.into());
@@ -212,14 +211,13 @@ fn attempt(
     let claim = claim.transpose()?;
 
     // This also admits the logs, because the journal must not be applied to a refused one.
-    let Prepared { interrupted, plan, unused_from, repairs, open, acknowledged } =
+    let Prepared { interrupted, plan, unused_from, repairs, open, acknowledged, leftovers } =
         prepare(&dir, options, &settings, &file, phases)?;
     if !file.is_stored(&**dir.storage(), dir.root())? {
         return Ok(Attempt::RepairedSettings(repairs));
     }
     phases.finish("journal");
 
-    let leftovers = leftovers::hold(&dir);
     let open = OpenPlan { resumes: settings.has_checkpoints(), needs_all: true, ..open };
     let config = |partition: &TopicPartition| log_config(&partition.topic, &file, &settings);
     let open_options = open_options(options, &settings, purpose, &config);
@@ -376,6 +374,7 @@ struct Prepared {
     open: OpenPlan,
     /// The ends that the logs must reach. There are none if a loss is accepted.
     acknowledged: AcknowledgedEnds,
+    leftovers: Leftovers,
 }
 
 /// Checks the directory, and fails if it must be refused. If it passes, completes its logs from the journal, and
@@ -390,7 +389,8 @@ fn prepare(
     let interrupted = Interrupted::find(dir, file)?;
     let threads =
         settings.recovery_threads.get().min(dir.partitions().len() / PARTITIONS_PER_CHECKING_THREAD);
-    let locked = dir.under_own_lock();
+    // The steps that change files use `dir` instead.
+    let unchanged = dir.for_examination();
     let admit_all = |view: &LogDir, opener: Opener| {
         let admission = Admission { accepts_loss: options.accepts_data_loss, ..Admission::new(view, opener) };
         let mut open = OpenPlan::default();
@@ -398,17 +398,23 @@ fn prepare(
         open.require_all().map(|()| open)
     };
     if options.is_replicated {
-        let mut open = admit_all(&locked, Opener::Replica)?;
+        let mut open = admit_all(&unchanged, Opener::Replica)?;
         keep_durable_records(&mut open, &options.durable_ends)?;
+        let leftovers = leftovers::hold(&unchanged);
         phases.finish("check");
+
         JournalRecovery::take_over_replica(dir, &interrupted.partitions, options.accepts_data_loss)?;
         interrupted.remove(dir)?;
-        return Ok(Prepared { interrupted, open, ..Prepared::default() });
+        return Ok(Prepared { interrupted, open, leftovers, ..Prepared::default() });
     }
 
     topics::refuse_strays(dir, file)?;
-    let mut plan =
-        JournalRecovery::plan_for_store(dir, settings.has_checkpoints(), &interrupted.partitions, threads)?;
+    let mut plan = JournalRecovery::plan_for_store(
+        &unchanged,
+        settings.has_checkpoints(),
+        &interrupted.partitions,
+        threads,
+    )?;
     if !options.accepts_data_loss {
         plan.check_repairable()?;
     }
@@ -416,8 +422,8 @@ fn prepare(
     let repairs = plan.repair_reasons();
 
     // The checks see the small files as they will be after their repair.
-    let repaired = plan.repaired(&locked)?;
-    let repaired = repaired.as_ref().unwrap_or(&locked);
+    let repaired = plan.repaired(&unchanged)?;
+    let repaired = repaired.as_ref().unwrap_or(&unchanged);
     let mut open = admit_all(repaired, Opener::Store)?;
     let mut is_damaged = false;
     for (name, admitted) in &mut open.admitted {
@@ -440,6 +446,7 @@ fn prepare(
         }
         Err(error) => return Err(error),
     };
+    let leftovers = leftovers::hold(&unchanged);
     if unused_from.is_none() {
         plan.distrust_logs(dir)?;
         topics::create_missing(dir, file)?;
@@ -462,7 +469,7 @@ fn prepare(
     for (name, end) in &acknowledged {
         open.admitted.entry(name.clone()).or_default().keeps = Keeps::Acknowledged(*end);
     }
-    Ok(Prepared { interrupted, plan: Some(plan), unused_from, repairs, open, acknowledged })
+    Ok(Prepared { interrupted, plan: Some(plan), unused_from, repairs, open, acknowledged, leftovers })
 }
 
 /// Keeps a replica's recovery from truncating a log below its offset in `ends`. As in `Logs`, those records may have no

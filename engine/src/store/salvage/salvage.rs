@@ -369,7 +369,7 @@ fn stage(dir: &LogDir) -> Result<(SalvageReport, RepairReasons)> {
         files.repair_partition(&PartitionDir { topic_partition, path }, &ids)?;
     }
 
-    let mut logs = survey(&reopen(dir)?.under_own_lock(), journal, &settings)?;
+    let mut logs = survey(&reopen(dir)?.for_examination(), journal, &settings)?;
     files.repair_log_starts(&logs)?;
     // Plan a marker for each transaction whose outcome may have been lost.
     end_doubtful(storage, &mut logs, has_lost_journal)?;

@@ -61,7 +61,7 @@ impl Survey<'_> {
     pub(super) fn run(&self) -> Result<LogPlan, Error> {
         // This listing has the lengths of the files, including any zeros after the last batch.
         let listing = self.dir.list_segments(self.partition, Lengths::OfLogs)?.log;
-        let files = self.dir.list_names(&self.partition.path)?;
+        let files = self.dir.list_names(self.partition)?;
         let last_base = listing.segments.last().map(|last| last.base_offset);
 
         // Use the journal's entry for this log only if it reaches the last segment. An older one does not describe it.

@@ -6,7 +6,7 @@ use redrive::Error;
 use redrive::batch::BatchFrame;
 use redrive::internals::{BatchFacts, Segment, SegmentConfig, SegmentWriter};
 use redrive::segment::index::AbortedTransaction;
-use redrive::segment::{NeedsRecovery, SegmentFileState};
+use redrive::segment::{NeedsRecovery, SegmentFileKind, SegmentFileState};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::log::{Fixture, NOW, places};
 
@@ -100,13 +100,17 @@ fn an_entry_below_the_base_offset_requires_recovery() {
     let base = 100;
     for dir in places() {
         new_segment(&dir, base).close().expect("closed");
-        assert_eq!(open_segment(&dir, base).check(0).expect("a check"), None);
+        assert_eq!(
+            open_segment(&dir, base).check(&[SegmentFileKind::OffsetIndex], 0).expect("a check"),
+            None
+        );
 
         dir.put(
             format!("{base:020}.txnindex"),
             &index_file(&[Abort { producer: 1, first: 90, marker: 99, stable: 100 }]),
         );
-        let needs = open_segment(&dir, base).check(0).expect("a check");
+        let files = [SegmentFileKind::OffsetIndex, SegmentFileKind::TransactionIndex];
+        let needs = open_segment(&dir, base).check(&files, 0).expect("a check");
         assert!(matches!(needs, Some(NeedsRecovery::TransactionIndex(_))), "{needs:?}");
     }
 }

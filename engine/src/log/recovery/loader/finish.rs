@@ -22,7 +22,7 @@ use crate::log::recovery::checkpoint_source::can_leave_unread;
 use crate::log::recovery::first_epochs::with_first_epochs;
 use crate::log::recovery::producer_state::{Extent, rebuild_producers, remove_stray_snapshots};
 use crate::log::recovery::report::LogRecovery;
-use crate::log::state_files::{forget_failed_sync, write_epochs};
+use crate::log::state_files::{forget_failed_sync, snapshots_among, write_epochs};
 use crate::log::{Log, LogOffsets};
 use crate::machine::fork::Process;
 use crate::machine::sync::PoisoningMutex;
@@ -166,7 +166,7 @@ impl LogLoader {
     /// can use the recovery checkpoint or a recent snapshot instead, or is going to repeat the scan anyway.
     fn restore_producers(&mut self, extent: Extent) -> Result<(), Error> {
         let Extent { log_start, end, .. } = extent;
-        let active = &self.segments[self.segments.len() - 1];
+        let active = &Arc::clone(&self.segments[self.segments.len() - 1]);
 
         // The savepoints read their idle producers from the recovery checkpoint on demand. If a block of that file
         // turns out to be damaged, it is rebuilt from a snapshot. The steps below may delete that snapshot, and in that
@@ -181,11 +181,19 @@ impl LogLoader {
         // file name. Only a store sets `keeps_recent_snapshot`.
         let is_cleanly_closed_store = self.is_found_synced && self.writer.keeps_recent_snapshot;
         if !is_cleanly_closed_store {
-            remove_stray_snapshots(&*self.storage, &self.directory, &self.segments)?;
+            let snapshots = snapshots_among(&self.entries()?);
+            remove_stray_snapshots(&*self.storage, &self.directory, &snapshots, &self.segments)?;
         }
 
-        self.report.producers =
-            rebuild_producers(&*self.storage, &mut self.writer, &self.segments, extent, self.state.now_ms)?;
+        let snapshots = snapshots_among(&self.entries()?);
+        self.report.producers = rebuild_producers(
+            &*self.storage,
+            &mut self.writer,
+            &snapshots,
+            &self.segments,
+            extent,
+            self.state.now_ms,
+        )?;
         assert_eq!(
             self.writer.producers.map_end_offset(),
             end,

@@ -161,7 +161,7 @@ impl LogDir {
         checks_end: bool,
     ) -> Result<Examined, Error> {
         let end = if checks_end { EndCheck::Read } else { EndCheck::Skipped };
-        let evidence = Evidence::read(self, partition, &self.list_names(&partition.path)?)?;
+        let evidence = Evidence::read(self, partition, &self.list_names(partition)?)?;
         Evidence { is_opening: true, ..evidence }.list_and_check(LossChecks { end, ..LossChecks::ALL })
     }
 
@@ -171,7 +171,7 @@ impl LogDir {
         checks: LossChecks,
     ) -> Result<Vec<MissingRecords>, Error> {
         // Read first, so that concurrent appends cannot put the evidence ahead of the log.
-        let evidence = Evidence::read(self, partition, &self.list_names(&partition.path)?)?;
+        let evidence = Evidence::read(self, partition, &self.list_names(partition)?)?;
         evidence.list_and_check(checks).map(|found| found.losses)
     }
 }
