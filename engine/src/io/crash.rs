@@ -337,7 +337,7 @@ impl CrashStorage {
     /// The content of a file as reads see it, or `None` if it does not exist.
     pub fn content(&self, path: impl AsRef<Path>) -> Option<Vec<u8>> {
         match self.find(path.as_ref()) {
-            Some(CrashNode::File(inode)) => Some(inode.content.lock().cache.clone()),
+            Some(CrashNode::File(inode)) => Some(inode.content.lock().cache.to_vec()),
             _ => None,
         }
     }
@@ -464,7 +464,7 @@ fn reload_from_disk(
                     corrupted_suffix.is_some_and(|suffix| name.to_string_lossy().ends_with(suffix));
                 if is_corrupted && !content.disk.is_empty() {
                     let at = random.below(content.disk.len());
-                    content.disk[at] ^= 1;
+                    content.disk.to_mut()[at] ^= 1;
                 }
                 content.cache = content.disk.clone();
                 content.shared_end = 0;
@@ -686,7 +686,7 @@ impl WritableFile for CrashFile {
 
     fn try_truncate(&self, len: u64) -> io::Result<bool> {
         // The inode and this handle hold one reference each, so any more mean another handle. Regions need no check:
-        // they are copies here, and never see the truncation.
+        // they keep the bytes that they had, and never see the truncation.
         if Arc::strong_count(&self.handles) > 2 {
             return Ok(false);
         }
@@ -727,6 +727,6 @@ impl WritableFile for CrashFile {
             return Err(not_written());
         }
         content.shared_end = content.shared_end.max(range.end);
-        Ok(Region::from(content.cache[range.start as usize..range.end as usize].to_vec()))
+        Ok(Region::from_owner(content.cache.clone()).slice(range.start as usize..range.end as usize))
     }
 }

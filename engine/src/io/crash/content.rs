@@ -5,7 +5,7 @@
 //! sync or a power loss copies only some of their sectors, which a seeded random generator chooses.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
+use std::ops::{Deref, Range};
 use std::sync::Arc;
 
 use crate::io::memory::resize_zeroed;
@@ -15,12 +15,42 @@ const SECTOR: usize = 512;
 /// The page cache's page size, in bytes.
 const PAGE: usize = 4096;
 
+/// Bytes that are copied only when they change. Regions and the copies of a storage share them until then.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SharedBytes(Arc<Vec<u8>>);
+
+impl SharedBytes {
+    pub(super) fn to_mut(&mut self) -> &mut Vec<u8> {
+        Arc::make_mut(&mut self.0)
+    }
+
+    fn resize(&mut self, len: usize) {
+        if len != self.len() {
+            resize_zeroed(self.to_mut(), len);
+        }
+    }
+}
+
+impl Deref for SharedBytes {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl AsRef<[u8]> for SharedBytes {
+    fn as_ref(&self) -> &[u8] {
+        self
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct CrashContent {
     /// The copy in the page cache, which reads see.
-    pub(super) cache: Vec<u8>,
+    pub(super) cache: SharedBytes,
     /// The copy on disk, which survives a power loss.
-    pub(super) disk: Vec<u8>,
+    pub(super) disk: SharedBytes,
     /// The numbers of the dirty pages.
     dirty: BTreeSet<usize>,
     /// Each length that the file was given since the last sync, oldest first.
@@ -54,7 +84,7 @@ impl CrashContent {
     pub(super) fn set_len(&mut self, len: usize) {
         let old_len = self.cache.len();
         if len != old_len {
-            resize_zeroed(&mut self.cache, len);
+            self.cache.resize(len);
             self.unsynced_lengths.push(len);
             // Resizing dirties the page in which the change starts.
             let first_changed = old_len.min(len);
@@ -67,7 +97,7 @@ impl CrashContent {
         if end > self.cache.len() {
             self.set_len(end);
         }
-        self.cache[position..end].copy_from_slice(bytes);
+        self.cache.to_mut()[position..end].copy_from_slice(bytes);
         self.mark_dirty(position..end);
     }
 
@@ -75,7 +105,7 @@ impl CrashContent {
     fn write_back(&mut self, range: Range<usize>) {
         let end = range.end.min(self.cache.len()).min(self.disk.len());
         if range.start < end {
-            self.disk[range.start..end].copy_from_slice(&self.cache[range.start..end]);
+            self.disk.to_mut()[range.start..end].copy_from_slice(&self.cache[range.start..end]);
         }
     }
 
@@ -90,7 +120,7 @@ impl CrashContent {
         } else {
             self.cache.len()
         };
-        resize_zeroed(&mut self.disk, len);
+        self.disk.resize(len);
         for page in pages {
             self.write_back(page * PAGE..(page + 1) * PAGE);
         }
@@ -107,7 +137,7 @@ impl CrashContent {
             Survival::Everything => lengths.len(),
         };
         let len = lengths[..surviving_resizes].last().copied().unwrap_or(self.disk.len());
-        resize_zeroed(&mut self.disk, len);
+        self.disk.resize(len);
 
         for sector in pages.into_iter().flat_map(|page| page * PAGE / SECTOR..(page + 1) * PAGE / SECTOR) {
             if survival.keeps_next(random) {

@@ -21,7 +21,6 @@ use crate::io::{EntryKind, Region, SYNC_FAILED, Storage, failed_syncs};
 use crate::journal::{Expected, LogEnd, OWN_IDS_FROM};
 use crate::log::{LogListing, SegmentInfo, list_snapshots, read_epochs, resume_point};
 use crate::log_dir::files::PartitionMetadata;
-use crate::log_dir::files::layout::PARTITION_METADATA;
 use crate::log_dir::view::{Lengths, ListedSegments, LogDir, PartitionDir, end_of, marker_of};
 use crate::machine::mapping::prefetch_pages;
 use crate::segment::index::{OffsetIndex, OffsetIndexEntry};
@@ -81,7 +80,7 @@ impl Patch {
 /// Whether the partition has another topic id than the journal has recorded. A KRaft broker discards a log that has no
 /// topic id, so a new id always means a new log.
 pub(super) fn is_recreated(dir: &LogDir, partition: &PartitionDir, expected: &Expected) -> bool {
-    let metadata = dir.read_optional(&partition.path.join(PARTITION_METADATA), PartitionMetadata::parse);
+    let metadata = dir.read_metadata(partition).ok().and_then(|bytes| PartitionMetadata::parse(&bytes).ok());
     metadata.is_some_and(|metadata| metadata.topic_id.0 != expected.entry.topic_id)
 }
 

@@ -20,7 +20,7 @@
 //! that the journal has recorded.
 
 use std::collections::{BTreeMap, HashMap};
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -34,13 +34,13 @@ use crate::error::Error;
 use crate::io::storage::{file_exists, read_or_map, read_small, replace_file};
 use crate::io::{Overlay, Region, Storage};
 use crate::journal::{AbortDigest, Contents, Expected, Expirations, Facts};
-use crate::log::{LeaderEpochFileCache, read_epochs};
+use crate::log::LeaderEpochFileCache;
 use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, PARTITION_METADATA,
     PARTITIONS_ADDED, RECOVERY_POINTS,
 };
 use crate::log_dir::files::settings_file::{self, stored_topic};
-use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, Uuid};
+use crate::log_dir::files::{LeaderEpochCheckpoint, OffsetCheckpoint, PartitionMetadata, Uuid};
 use crate::log_dir::view::{Lengths, LogDir, PartitionDir, end_of, refuse_symlink};
 use crate::pool::map_on_threads;
 use crate::segment::failed_syncs::note_if_failed_sync;
@@ -361,7 +361,7 @@ impl Search<'_> {
 
         let right = PartitionMetadata { version: 0, topic_id };
         let path = partition.path.join(PARTITION_METADATA);
-        let found = PartitionMetadata::parse(&read_or_empty(self.storage, &path)?).ok();
+        let found = PartitionMetadata::parse(&or_empty(self.dir.read_metadata(partition), &path)?).ok();
         if found.as_ref() == Some(&right) {
             return Ok(TopicId::Same);
         }
@@ -416,10 +416,13 @@ impl Search<'_> {
     }
 
     fn stored_epochs(&self, partition: &PartitionDir) -> Result<StoredEpochs, Error> {
-        match read_epochs(self.storage, &partition.path) {
-            Ok(epochs) => Ok(StoredEpochs::Parsed(epochs)),
-            Err(Error::Checkpoint { reason, .. }) => Ok(StoredEpochs::Malformed(reason)),
-            Err(error) => Err(error),
+        match self.dir.read_epochs(partition).map(|bytes| LeaderEpochCheckpoint::parse(&bytes)) {
+            Ok(Ok(checkpoint)) => Ok(StoredEpochs::Parsed(LeaderEpochFileCache::from_checkpoint(checkpoint))),
+            Ok(Err(fault)) => Ok(StoredEpochs::Malformed(fault.to_string())),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                Ok(StoredEpochs::Parsed(LeaderEpochFileCache::default()))
+            }
+            Err(error) => Err(Error::io("read", partition.path.join(LEADER_EPOCHS))(error)),
         }
     }
 
@@ -682,8 +685,13 @@ impl Search<'_> {
 }
 
 fn read_or_empty(storage: &dyn Storage, path: &Path) -> Result<Vec<u8>, Error> {
-    match read_small(storage, path, CHECKPOINT_BYTES_MAX) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+    or_empty(read_small(storage, path, CHECKPOINT_BYTES_MAX), path)
+}
+
+/// Takes a missing file for an empty one.
+fn or_empty<T: Default>(read: io::Result<T>, path: &Path) -> Result<T, Error> {
+    match read {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(T::default()),
         read => read.map_err(Error::io("read", path)),
     }
 }

@@ -3,13 +3,13 @@
 //! The log directory is also called the *root*. It belongs to a Kafka broker or to a [store](crate::Store). It is
 //! *held* while one of them runs and has its lock.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
+use super::examination::ExaminedFiles;
 use super::foreign_directories::find_foreign;
 use super::notice::{Notice, NoticeKind};
 use super::segments::{NamedFile, segments};
@@ -21,21 +21,17 @@ use crate::io::{Entry, EntryKind, FileLock, Storage};
 use crate::log::{LogListing, RecoveryPoint, RecoveryState};
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState, NAME_LEN_MAX};
 use crate::log_dir::files::layout::{
-    CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOCK, LOG_STARTS,
+    CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOCK, LOG_STARTS,
     META_PROPERTIES, RECOVERY_POINTS, ROOT_FILES,
 };
-use crate::log_dir::files::{
-    LeaderEpochCheckpoint, LeaderEpochEntry, MetaProperties, OffsetCheckpoint, layout,
-};
+use crate::log_dir::files::{MetaProperties, OffsetCheckpoint, layout};
 use crate::segment::{Listing, SegmentFileName};
 use crate::types::{Offset, TopicPartition};
 
 /// Directories that Kafka creates but that are not topic partitions.
 const OTHER_DIRECTORIES: [&str; 2] = ["remote-log-index-cache", "__cluster_metadata-0"];
 /// Size limit for identity files and leader epochs: half a million epochs.
-const SMALL_FILE_BYTES_MAX: usize = 16 << 20;
-/// Limit on repeated listings of a partition that a running broker keeps changing.
-const LISTINGS_MAX: usize = 20;
+pub(super) const SMALL_FILE_BYTES_MAX: usize = 16 << 20;
 /// Stands for the entries of a root that was not listed, so that each of its files is looked up.
 const NO_LISTING: &[Entry] = &[];
 
@@ -123,8 +119,8 @@ pub struct LogDir {
     meta_properties: Option<MetaProperties>,
     /// Whether a listing of the root has shown that no partition is a symlink.
     has_only_plain_partitions: bool,
-    /// In an [examination](Self::for_examination), the entries of each of the `partitions`, once it has been listed.
-    examined: Option<Arc<[OnceLock<Vec<Entry>>]>>,
+    /// In an [examination](Self::for_examination), what has been read of each of the `partitions`.
+    pub(super) examined: Option<Arc<[ExaminedFiles]>>,
 }
 
 impl LogDir {
@@ -332,10 +328,10 @@ impl LogDir {
         }
     }
 
-    /// This view for the holder of the directory's lock, who changes no file for as long as the view is in use. It lists each
-    /// partition only once, however many checks ask. No broker can be running, so nothing excuses a loss.
+    /// This view for the holder of the directory's lock, who changes no file for as long as the view is in use. It
+    /// [reads each thing once](super::examination). No broker can be running, so nothing excuses a loss.
     pub(crate) fn for_examination(&self) -> Self {
-        let examined = self.partitions.iter().map(|_| OnceLock::new()).collect();
+        let examined = self.partitions.iter().map(|_| ExaminedFiles::default()).collect();
         Self { is_held: false, examined: Some(examined), ..self.clone() }
     }
 
@@ -356,50 +352,6 @@ impl LogDir {
     /// Reporting such damage is left to `verify`.
     pub(crate) fn read_optional<T, E>(&self, path: &Path, parse: fn(&[u8]) -> Result<T, E>) -> Option<T> {
         parse(&read_small(&*self.storage, path, SMALL_FILE_BYTES_MAX).ok()?).ok()
-    }
-
-    pub(crate) fn leader_epochs(&self, partition: &PartitionDir) -> Vec<LeaderEpochEntry> {
-        let path = partition.path.join(LEADER_EPOCHS);
-        self.read_optional(&path, LeaderEpochCheckpoint::parse).unwrap_or_default().entries
-    }
-
-    /// Lists a partition once, with the lengths of its `.log` files in any state.
-    pub(crate) fn list_log_lengths(&self, partition: &PartitionDir) -> Result<Cow<'_, [Entry]>, Error> {
-        // A segment file's name starts with a base offset of 20 digits.
-        let is_log =
-            |name: &OsStr| name.as_encoded_bytes().get(20..).is_some_and(|end| end.starts_with(b".log"));
-        let path = &partition.path;
-        let list = || self.storage.list_some_lengths(path, &is_log).map_err(Error::io("list", path));
-
-        let (Some(examined), Ok(index)) = (&self.examined, self.partitions.binary_search(partition)) else {
-            return list().map(Cow::Owned);
-        };
-        let slot = &examined[index];
-        if let Some(entries) = slot.get() {
-            return Ok(Cow::Borrowed(entries));
-        }
-        let entries = list()?;
-        Ok(Cow::Borrowed(slot.get_or_init(|| entries)))
-    }
-
-    /// Lists a partition for a caller that needs no lengths. A listing can miss a file that a running broker renames, so it is
-    /// repeated until two agree.
-    pub(crate) fn list_names(&self, partition: &PartitionDir) -> Result<Cow<'_, [Entry]>, Error> {
-        if self.examined.is_some() {
-            return self.list_log_lengths(partition);
-        }
-
-        let path = &partition.path;
-        let list = || list_names(&*self.storage, path).map_err(Error::io("list", path));
-        let mut entries = list()?;
-        let repeats_max = if self.is_held { LISTINGS_MAX } else { 0 };
-        for _ in 0..repeats_max {
-            let earlier = std::mem::replace(&mut entries, list()?);
-            if earlier.iter().map(|entry| &entry.name).eq(entries.iter().map(|entry| &entry.name)) {
-                break;
-            }
-        }
-        Ok(Cow::Owned(entries))
     }
 
     /// The broker and cluster identity, or `None` if `meta.properties` is missing, unreadable or redrive's own.

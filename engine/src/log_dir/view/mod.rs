@@ -1,12 +1,13 @@
 //! Reading a log directory without changing it.
 //!
-//! Start with `log_dir`, which lists partitions with the help of `segments`, `pinned_log` and `foreign_directories`.
+//! Start with `log_dir`, which lists partitions with the help of `examination`, `segments`, `pinned_log` and `foreign_directories`.
 //! `log_copy` opens a log for reading, `completion` looks up its markers, `missing_segments` detects lost records, and
 //! `cluster` chooses among replicas. `notice` has the remarks about skipped files, and `raft_state` reads a server's
 //! state file. `origin` tells whose directory it is.
 
 mod cluster;
 mod completion;
+mod examination;
 mod foreign_directories;
 mod log_copy;
 mod log_dir;
