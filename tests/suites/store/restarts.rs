@@ -1,7 +1,7 @@
 //! What an open after a kill writes and syncs, in a store and in `Logs`, and what a later power loss may then undo.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use redrive::io::Storage;
 use redrive::log::{LeaderRequest, Log, LogConfig};
@@ -226,5 +226,58 @@ fn a_power_loss_does_not_put_truncated_batches_behind_a_new_one() -> Outcome {
         let end = open_logs(&disk)?.log("orders", 0)?.log_end_offset();
         assert!(end <= Offset(2), "with seed {seed}, the log ends at {end}");
     }
+    Ok(())
+}
+
+/// Returns options for `disk` whose hook records each call which lists `orders-1` or opens a file in it.
+fn recording_opens(disk: &CrashStorage) -> (StoreOptions, Arc<Mutex<Vec<String>>>) {
+    let opens = Arc::new(Mutex::new(Vec::new()));
+    let recorded = Arc::clone(&opens);
+    let hook = move |call: &'static str, path: &Path| {
+        if let Ok(name) = path.strip_prefix(in_orders(1, ""))
+            && ["list", "open", "open_writable"].contains(&call)
+        {
+            let kind = name.extension().unwrap_or(name.as_os_str()).display();
+            recorded.lock().expect("no panic").push(format!("{call} {kind}").trim_end().to_owned());
+        }
+        Ok(())
+    };
+    (hooked(disk, hook), opens)
+}
+
+#[test]
+fn a_clean_restart_lists_a_partition_twice_and_leaves_its_indexes_closed() -> Outcome {
+    let disk = CrashStorage::new(0);
+    reopened_store(|| quiet(&disk), TopicConfig::partitions(PARTITIONS))?.0.close()?;
+
+    let (options, opens) = recording_opens(&disk);
+    options.open(DIR)?.close()?;
+    let opens = opens.lock().expect("no panic");
+    let count = |wanted: &str| opens.iter().filter(|open| *open == wanted).count();
+
+    // The examination and the recovery each read these once.
+    assert_eq!([count("list"), count("open leader-epoch-checkpoint")], [2, 2], "{opens:#?}");
+    assert_eq!([count("open timeindex"), count("open txnindex")], [1, 0], "{opens:#?}");
+    assert_eq!([count("open_writable index"), count("open_writable timeindex")], [0, 0], "{opens:#?}");
+    Ok(())
+}
+
+#[test]
+fn the_indexes_that_a_clean_restart_has_left_closed_get_their_later_entries() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let config = || TopicConfig::partitions(1).set("index.interval.bytes", 1);
+    let (store, orders) = reopened_store(|| quiet(&disk), config())?;
+    let index = in_orders(0, FIRST_SEGMENT).with_extension("index");
+    let before = disk.content(&index).ok_or("no index")?;
+
+    for _ in 0..3 {
+        orders.append(0, "key", "later")?;
+    }
+    store.close()?;
+
+    // As in Kafka, the first append after an open gets no entry.
+    let after = disk.content(&index).ok_or("no index")?;
+    assert_eq!((&after[..before.len()], after.len()), (&before[..], before.len() + 2 * 8));
+    assert_verifies(&disk, DIR)?;
     Ok(())
 }
