@@ -22,7 +22,7 @@ use crate::suite::{Bench, Benchmark, Outcome, Unit, alternating, timed};
 
 #[path = "../../../tests/support/harness/hooked.rs"]
 #[expect(dead_code, unreachable_pub, reason = "the tests use the rest")]
-mod hooked;
+pub(super) mod hooked;
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "broker-size",

@@ -9,19 +9,19 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, AtomicU32, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::task::{Context, Poll, Waker};
 use std::thread::{self, Scope};
 use std::time::{Duration, Instant};
 
-use redrive::batch::BatchBuilder;
 use redrive::coordinator::{MarkerResponse, MarkerSender, PartitionLeader, ProducerIds};
+use redrive::io::FileSystem;
 use redrive::types::ProducerId;
 use redrive::{
-    Ack, Broker, Clock, EndedTransaction, FollowerFetch, InitProducerIdRequest, NewRecord, Offset, Partition,
-    PartitionSet, ProducerIdAndEpoch, Store, StoreError, SystemClock, TopicConfig, TopicPartition,
-    TransactionVersion::V2, Uuid, block_on,
+    Broker, EndedTransaction, FollowerFetch, Offset, Partition, PartitionSet, Store, StoreError, TopicConfig,
+    TopicPartition, TransactionVersion::V2, Uuid, block_on,
 };
 
+use super::broker_size::hooked::hooked;
+use super::decided::{self, Decided, ORDERS, append, id_of, init_request, run_concurrently, wait_until};
 use super::syncs;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
 
@@ -29,7 +29,8 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "cluster",
     "Marker re-drive in a cluster",
     "Three stores with default options replicate every partition. One dies with all transactions decided and no marker \
-     sent, and a third of the partitions get a new leader. Each transaction has two partitions.",
+     sent, and a third of the partitions get a new leader. Each transaction has two partitions. A store without \
+     replicas then re-drives as many transactions after a clean shutdown, of which a tenth abort.",
     run,
 )
 .child(child);
@@ -38,10 +39,7 @@ const STORES: i32 = 3;
 /// The store that first coordinates every id.
 const DOOMED: i32 = 0;
 const SUCCESSOR: i32 = 1;
-const ORDERS: &str = "orders";
 const STATE: &str = "__transaction_state";
-const WAIT_LIMIT: Duration = Duration::from_secs(300);
-const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// The controller and the network.
 struct Cluster {
@@ -169,6 +167,7 @@ fn run(b: &mut Bench) -> Outcome {
         b.record("segment syncs", Unit::Count, failover.segment_syncs as f64);
         let serial_seconds = sync_serially(b, failover.segment_syncs)?;
         b.record("as many syncs, one after another", Unit::Seconds, serial_seconds);
+        without_replicas(b, Decided { partitions, transactions, width: 2 })?;
     }
 
     // strace also sees the syncs of checkpoints and directories. It slows each sync, so it gets a round of its own.
@@ -182,6 +181,26 @@ fn run(b: &mut Bench) -> Outcome {
         "{transactions} transactions over {partitions} partitions. The load ends with the first marker request, the markers \
          with the last append on a leader, and the syncs when every high watermark has passed its markers."
     ));
+    Ok(())
+}
+
+/// Times a store whose markers pass through its journal, from the end of its open.
+fn without_replicas(b: &mut Bench, decided: Decided) -> Outcome {
+    let dir = b.temp_dir()?;
+    decided.create(dir.path())?.close()?;
+
+    let syncs = Arc::new(AtomicU32::new(0));
+    let counted = Arc::clone(&syncs);
+    let storage = hooked(Arc::new(FileSystem), move |call, _| {
+        counted.fetch_add(call.starts_with("sync").into(), SeqCst);
+        Ok(())
+    });
+    let mut count = 0;
+    let window =
+        decided.resume(dir.path(), decided::options().storage(storage), || count = syncs.load(SeqCst))?;
+
+    b.record("without replicas, open to last marker", Unit::Seconds, window.last_marker - window.opened);
+    b.record("without replicas, syncs with those of the open", Unit::Count, count.into());
     Ok(())
 }
 
@@ -243,10 +262,9 @@ fn first_led_by(node: i32, names: &[TopicPartition]) -> Vec<TopicPartition> {
 /// Commits the transactions, whose markers are lost.
 fn decide(cluster: &Cluster, transactions: i32, partitions: i32) -> Outcome {
     let coordinator = cluster.broker(DOOMED).ok_or("no coordinator")?;
-    let commit = async |number: i32| -> Outcome {
-        let id = format!("billing-{number}").into_bytes();
-        let request = InitProducerIdRequest::new(WAIT_LIMIT.as_millis() as i32);
-        let producer = coordinator.init_producer_id(Some(&id), &request).await?;
+    run_concurrently(transactions, async |number| {
+        let id = id_of(number);
+        let producer = coordinator.init_producer_id(Some(&id), &init_request()).await?;
         let written = [number, number + 1].map(|number| (ORDERS, number % partitions));
         coordinator.add_partitions(&id, producer, &PartitionSet::from_iter(written), V2).await?;
         for (topic, number) in written {
@@ -255,37 +273,7 @@ fn decide(cluster: &Cluster, transactions: i32, partitions: i32) -> Outcome {
         let committed = true;
         coordinator.end_transaction(&id, producer, committed, V2).await?;
         Ok(())
-    };
-
-    // The transactions run concurrently, so that they share their syncs.
-    let mut running = Vec::from_iter((0..transactions).map(|number| Box::pin(commit(number))));
-    let mut result = Ok(());
-    wait_until("the decisions", || {
-        running.retain_mut(|commit| match commit.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Pending => true,
-            Poll::Ready(Ok(())) => false,
-            Poll::Ready(failed) => {
-                result = failed;
-                false
-            }
-        });
-        running.is_empty()
-    })?;
-    result
-}
-
-/// Appends a transaction's only record in a partition, which the coordinator has added.
-fn append(partition: &Partition, producer: ProducerIdAndEpoch) -> Outcome<Ack> {
-    let ProducerIdAndEpoch { producer_id, producer_epoch } = producer;
-    let timestamp = SystemClock.now_ms();
-    let sequence = 0;
-    let is_v2 = true;
-    let guard =
-        partition.log().start_verification(producer_id, sequence, producer_epoch, is_v2, timestamp)?;
-    let mut batch = BatchBuilder::new(Offset(0));
-    batch.producer(producer_id, producer_epoch, sequence).transactional();
-    batch.push(&NewRecord { timestamp, value: Some(b"12 apples"), ..NewRecord::default() })?;
-    Ok(partition.append(&mut batch.build()?, guard)?)
+    })
 }
 
 /// Waits until the followers have caught up, and the stores have written their first leader epochs in the background.
@@ -346,7 +334,7 @@ fn fail_over<'s>(
     syncs::mark();
     let segment_syncs = count_syncs() - syncs_before;
     for number in 0..transactions {
-        let describe = || block_on(successor.describe_transaction(format!("billing-{number}").as_bytes()));
+        let describe = || block_on(successor.describe_transaction(&id_of(number)));
         wait_until("the completions", || {
             describe().is_ok_and(|found| found.state().name() == "CompleteCommit")
         })?;
@@ -384,17 +372,6 @@ fn sync_serially(b: &Bench, count: u64) -> Outcome<f64> {
         timed(|| (0..count).try_for_each(|_| file.write_all(&[0; 78]).and_then(|()| file.sync_data())));
     synced?;
     Ok(seconds)
-}
-
-fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) -> Outcome {
-    let started = Instant::now();
-    while !is_done() {
-        if started.elapsed() > WAIT_LIMIT {
-            return Err(format!("{what} have taken more than {WAIT_LIMIT:?}").into());
-        }
-        thread::sleep(POLL_INTERVAL);
-    }
-    Ok(())
 }
 
 /// Hands out producer ids without storing them.

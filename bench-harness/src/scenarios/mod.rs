@@ -24,6 +24,7 @@ mod cold_scan;
 mod commits;
 pub(crate) mod committed;
 pub(crate) mod compaction;
+mod decided;
 mod driver;
 mod durable;
 mod engines;
@@ -96,6 +97,7 @@ pub const PUBLISHED: &[&str] = &[
     "small",
     "cold-get",
     "cold-scan",
+    "restart",
     "standby",
     "cluster",
     "failover",

@@ -1,12 +1,17 @@
 //! Measures the time from `Store::open` to the first commit, after the previous process was killed with SIGKILL.
 //!
+//! [`busy`] does the same with a broker's data partitions and pending markers, beside Kafka.
+//!
 //! `b.size` picks a value for a smoke, default or full run.
+
+mod busy;
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 use std::time::Instant;
 
 use redrive::{Store, TopicConfig};
+use serde::de::DeserializeOwned;
 
 use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, Writer, count};
 
@@ -15,12 +20,16 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "Restart after SIGKILL",
     "The time in a new process from `Store::open` to its first durable commit, after the previous process was killed \
      while committing. It includes log recovery, loading every id and ending unfinished transactions. The cache is warm. \
-     Partitions under 1 MiB get no checkpoints, so the small log is read in full and can take longer than the large one.",
-    run,
+     Partitions under 1 MiB get no checkpoints, so the small log is read in full and can take longer than the large one. \
+     The busy store is killed with decided transactions whose markers are all unwritten.",
+    |b| run(b).and_then(|()| busy::run(b)),
 )
 // The GiB of disk space and then of memory, each at the default and the full size.
 .gib([2, 6], [2, 4])
-.child(child);
+.child(|arguments| match arguments {
+    [mode, arguments @ ..] if mode == busy::CHILD => busy::child(arguments),
+    _ => child(arguments),
+});
 
 const PRODUCERS: usize = 16;
 
@@ -68,15 +77,20 @@ struct KilledRun {
 
 /// Runs [`child`] and kills it once it has replied. `earlier_commits` is the count from the previous run's reply.
 fn run_and_kill(b: &Bench, path: &str, checkpoints: &str, earlier_commits: usize) -> Outcome<KilledRun> {
-    let mut child =
-        b.child(&[path, checkpoints, &earlier_commits.to_string()]).stdout(Stdio::piped()).spawn()?;
+    let (seconds_to_first_commit, commits) =
+        kill_after_reply(b, &[path, checkpoints, &earlier_commits.to_string()])?;
+    Ok(KilledRun { seconds_to_first_commit, commits })
+}
+
+/// Starts a child process, kills it once it has printed a line of JSON, and returns that.
+fn kill_after_reply<T: DeserializeOwned>(b: &Bench, arguments: &[&str]) -> Outcome<T> {
+    let mut child = b.child(arguments).stdout(Stdio::piped()).spawn()?;
     let line = child.stdout.take().and_then(|pipe| BufReader::new(pipe).lines().next());
     child.kill()?;
     child.wait()?;
 
-    let line = line.ok_or("the store failed to restart")??;
-    let (seconds_to_first_commit, commits) = serde_json::from_str(&line)?;
-    Ok(KilledRun { seconds_to_first_commit, commits })
+    let line = line.ok_or("the store failed to start")??;
+    Ok(serde_json::from_str(&line)?)
 }
 
 /// Opens the store and commits once. Then checks that no earlier commit was lost, and replies while other threads keep
