@@ -3,47 +3,77 @@
 //! When a store adds partitions, keys move. A tombstone in a key's new partition then hides the value in its old partition.
 //! Removing the tombstone would bring that value back.
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 
+use super::passes::BeforePass;
 use crate::error::Error;
+use crate::io::storage::list_names;
 use crate::log::{KeptTombstones, Log};
 use crate::log_dir::DirectoryName;
 use crate::log_dir::files::layout::PARTITIONS_ADDED;
+use crate::machine::sync::OnceLock;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::TopicPartition;
 
-/// Returns the tombstones that a pass must keep. The store may have found them already, by reading the topic's other
-/// partitions. If it has not, every tombstone of a topic that has grown is kept.
+/// Returns the tombstones that a pass must keep. The log's owner may have found them already. If it has not, every tombstone of
+/// a topic that has grown is kept.
 pub(super) fn kept_tombstones(log: &Log) -> Result<KeptTombstones, Error> {
     if let Some(found) = log.compaction.kept_tombstones.lock().clone() {
         return Ok(found);
     }
-    Ok(if has_grown(log)? { KeptTombstones::All } else { KeptTombstones::None })
+    let topic = &log.topic_partition().topic;
+    if is_coordinators(topic) {
+        return Ok(KeptTombstones::None);
+    }
+    Ok(kept_in(log, &grown_topics(log, |other| other == topic)?))
 }
 
-/// Whether partitions were added to the log's topic. An added partition has a `PARTITIONS_ADDED` file.
-fn has_grown(log: &Log) -> Result<bool, Error> {
-    let topic = &log.topic_partition().topic;
-    // The key of a coordinator's record never moves.
-    if topic == TRANSACTION_STATE_TOPIC || topic == CONSUMER_OFFSETS_TOPIC {
-        return Ok(false);
-    }
+/// The step before each pass, for an owner that adds no partitions. One search of its directory then serves all passes.
+pub(crate) fn keep_tombstones_of_grown_topics() -> BeforePass {
+    let grown = OnceLock::new();
+    Box::new(move |log, _| {
+        // After an error, the pass searches its own topic, and reports the error if that fails too.
+        if grown.get().is_none()
+            && let Ok(found) = grown_topics(log, |_| true)
+        {
+            let _ = grown.set(found);
+        }
+        *log.compaction.kept_tombstones.lock() = grown.get().map(|grown| kept_in(log, grown));
+    })
+}
 
+/// The key of a coordinator's record never moves.
+fn is_coordinators(topic: &str) -> bool {
+    topic == TRANSACTION_STATE_TOPIC || topic == CONSUMER_OFFSETS_TOPIC
+}
+
+fn kept_in(log: &Log, grown: &BTreeSet<String>) -> KeptTombstones {
+    if grown.contains(&log.topic_partition().topic) { KeptTombstones::All } else { KeptTombstones::None }
+}
+
+/// The wanted topics in the directory of `log` to which partitions were added. An added partition has a `PARTITIONS_ADDED` file.
+fn grown_topics(log: &Log, is_wanted: impl Fn(&str) -> bool) -> Result<BTreeSet<String>, Error> {
+    let mut grown = BTreeSet::new();
     let storage = log.storage();
     let directory = log.directory();
-    let Some(root) = directory.parent().filter(|root| !root.as_os_str().is_empty()) else { return Ok(false) };
-    for entry in storage.list(root).map_err(Error::io("list", root))? {
+    let Some(root) = directory.parent().filter(|root| !root.as_os_str().is_empty()) else { return Ok(grown) };
+
+    for entry in list_names(&*storage, root).map_err(Error::io("list", root))? {
         let Some(name) = entry.name.to_str().and_then(DirectoryName::parse) else { continue };
+        let TopicPartition { topic, partition } = name.topic_partition;
         // Partition 0 is never added.
-        if name.topic_partition.topic != *topic || name.topic_partition.partition == 0 {
+        if partition == 0 || is_coordinators(&topic) || !is_wanted(&topic) {
             continue;
         }
+
         let path = root.join(&entry.name).join(PARTITIONS_ADDED);
         match storage.open(&path) {
-            Ok(_) => return Ok(true),
+            Ok(_) => _ = grown.insert(topic),
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
             Err(error) => return Err(Error::io("open", path)(error)),
         }
     }
-    Ok(false)
+    Ok(grown)
 }

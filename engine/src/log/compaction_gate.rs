@@ -47,7 +47,7 @@ pub(crate) struct CompactionGate {
     pauses: AtomicUsize,
     /// Whether throttles are lifted.
     is_hurried: AtomicBool,
-    /// The tombstones that the next pass must keep. A store finds them by searching the topic's other partitions, and
+    /// The tombstones that the next pass must keep. The log's owner finds them in the topic's other partitions, and
     /// sets them before each pass.
     pub(crate) kept_tombstones: Mutex<Option<KeptTombstones>>,
 }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use super::core::{CoreJob, CoreSettings, JobResult, LogsCore, may_compact_early};
+use crate::compaction::keep_tombstones_of_grown_topics;
 use crate::durability::Durability;
 use crate::error::Error;
 use crate::io::FileCache;
@@ -109,9 +110,7 @@ impl Upkeep {
         if has_crashed {
             core.cleaner.expect_after_crash();
         }
-        // Bare logs have no tables, so each pass keeps the tombstones that Kafka would.
-        let before_pass = Box::new(|_: &Log, _| {});
-        core.start(upkeep.clone(), before_pass)?;
+        core.start(upkeep.clone(), keep_tombstones_of_grown_topics())?;
         if has_crashed {
             core.catch_up_after_crash();
         }

@@ -7,15 +7,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake};
 
+use redrive::batch::BatchBuilder;
+use redrive::log::{CleanupPolicy, LogConfig};
 use redrive::store::{FetchParams, FetchPartition, TopicConfig};
 use redrive::testing::{CrashStorage, Operation};
-use redrive::{PartitionSet, ProducerId, Store, TransactionFilter, TransactionVersion, block_on};
+use redrive::{
+    Logs, LogsOptions, NewRecord, Offset, PartitionSet, ProducerId, Store, TransactionFilter,
+    TransactionVersion, block_on,
+};
+use redrive_tests::harness;
 
 use super::hooked::hooked;
 use super::image::{Ending, capture};
 use super::support::{
-    ABORT, DIR, Outcome, assert_verifies, commit, eventually, in_memory, init, on, poll_once, quiet,
-    values_of,
+    ABORT, DIR, Outcome, START_MS, assert_verifies, commit, eventually, in_memory, init, on, poll_once,
+    quiet, values_of,
 };
 
 #[test]
@@ -108,6 +114,41 @@ fn compacting_each_partition_writes_a_bounded_part_of_the_cleaner_checkpoint() -
     let entry_bytes = "orders 100 4\n".len() as u64;
     let entries_per_partition = bytes / entry_bytes / PARTITIONS as u64;
     assert!((1..=17).contains(&entries_per_partition), "{entries_per_partition} entries");
+    Ok(())
+}
+
+#[test]
+fn a_pass_does_not_search_every_partition_for_an_addition() -> Outcome {
+    const PARTITIONS: i32 = 20;
+    let searches = Arc::new(AtomicUsize::new(0));
+    let counting_disk = || {
+        let counted = Arc::clone(&searches);
+        harness::hooked::hooked(Arc::new(CrashStorage::new(0)), move |_, path| {
+            counted.fetch_add(path.ends_with("redrive-partitions-added").into(), Ordering::SeqCst);
+            Ok(())
+        })
+    };
+
+    let store = Store::options().set("log.cleaner.threads", 0).storage(counting_disk()).open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(PARTITIONS).compacted())?;
+    commit(&store.producer("p")?, &orders, "value")?;
+    searches.store(0, Ordering::SeqCst);
+    orders.compact()?;
+    assert_eq!(searches.load(Ordering::SeqCst), 0);
+
+    let config = LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() };
+    let logs = Logs::open(DIR, LogsOptions::new(config).manual().storage(counting_disk()))?;
+    for number in 0..PARTITIONS {
+        let log = logs.log("orders", number)?;
+        let record = NewRecord { key: Some(b"key"), value: Some(b"value"), ..NewRecord::default() };
+        log.append_batch(BatchBuilder::new(Offset(0)).push(&record)?, 0, START_MS)?;
+        log.sync_and_publish()?;
+    }
+    for log in logs.all() {
+        logs.compact(&log)?;
+    }
+    // Partition 0 is never added.
+    assert_eq!(searches.load(Ordering::SeqCst), PARTITIONS as usize - 1);
     Ok(())
 }
 

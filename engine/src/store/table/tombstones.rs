@@ -37,26 +37,7 @@ pub(super) fn kept_tombstones(
         return Ok(KeptTombstones::None);
     }
 
-    // An open table has already read the additions. Without one, they are read from the partitions' directories.
-    let additions = match tables.first() {
-        Some(table) => table.partitions()?.ranking.additions.clone(),
-        None => Additions::default().with(partitions.values())?,
-    };
-
-    let Some(own) = partitions.remove(&number) else { return Ok(KeptTombstones::All) };
-    // The search cannot see the records after another partition's open transaction. If there was an addition since
-    // that transaction began, some of those records may be old values of keys that have since moved to this partition.
-    // Any tombstone could hide one, so keep them all.
-    let has_addition_after_open_transaction = |(other, partition): (&i32, &Partition)| {
-        let offsets = partition.offsets();
-        let additions_at_stable_offset = additions.count_before(*other, offsets.last_stable_offset);
-        let additions_at_log_end = additions.count_before(*other, offsets.log_end_offset);
-        additions_at_stable_offset < additions_at_log_end
-    };
-    if partitions.iter().any(has_addition_after_open_transaction) {
-        return Ok(KeptTombstones::All);
-    }
-
+    let Some(own) = partitions.get(&number).cloned() else { return Ok(KeptTombstones::All) };
     let snapshot_of = |partition: &Partition| -> Result<TableSnapshot> {
         partition.0.context.check()?;
         if let Some(table) = tables.first() {
@@ -73,9 +54,31 @@ pub(super) fn kept_tombstones(
         return Ok(KeptTombstones::All);
     }
     let mut expired = ExpiredTombstones::find(&snapshot, now_ms)?;
+    // Most passes end here, without a look at the other partitions.
     if expired.is_empty() {
         return Ok(KeptTombstones::None);
     }
+
+    // An open table has already read the additions. Without one, they are read from the partitions' directories.
+    let additions = match tables.first() {
+        Some(table) => table.partitions()?.ranking.additions.clone(),
+        None => Additions::default().with(partitions.values())?,
+    };
+    partitions.remove(&number);
+
+    // The search cannot see the records after another partition's open transaction. If there was an addition since
+    // that transaction began, some of those records may be old values of keys that have since moved to this partition.
+    // Any tombstone could hide one, so keep them all.
+    let has_addition_after_open_transaction = |(other, partition): (&i32, &Partition)| {
+        let offsets = partition.offsets();
+        let additions_at_stable_offset = additions.count_before(*other, offsets.last_stable_offset);
+        let additions_at_log_end = additions.count_before(*other, offsets.log_end_offset);
+        additions_at_stable_offset < additions_at_log_end
+    };
+    if partitions.iter().any(has_addition_after_open_transaction) {
+        return Ok(KeptTombstones::All);
+    }
+
     for partition in partitions.values() {
         expired.check_against(&snapshot_of(partition)?)?;
     }
