@@ -289,6 +289,16 @@ fn a_line_is_read_after_a_byte_order_mark_or_the_zeros_of_a_rotation() {
 }
 
 #[test]
+fn a_line_with_no_break_spaces_is_refused() {
+    let line = format!("[2026-11-30 19:30:50,000] INFO {}", expand(&finished(2, 1000)));
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("server.log"), format!("{line}\n{}\n", line.replace(' ', "\u{a0}"))).unwrap();
+
+    let run = profile(dir.path(), "--broker-log=server.log --max-window=30s").expect(3);
+    assert!(run.stderr.contains("line 2 has no-break spaces"), "{}", run.stderr);
+}
+
+#[test]
 fn a_coordinator_that_an_earlier_load_has_activated_is_reported_with_its_period() {
     let ignored = "<4.x> Ignored load completion from <partition> because context is in ACTIVE state.";
     let resigned = "<4.x> Scheduling unloading of metadata for <partition> with epoch OptionalInt[2]";

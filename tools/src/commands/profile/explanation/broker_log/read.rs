@@ -148,6 +148,7 @@ fn read_entries(path: &Path, pages: &mut Pages) -> io::Result<LogFile> {
     let mut json = JsonReader::new(outer_depth);
     let mut csv: Option<CsvReader> = None;
     lines::each_line(&mut lines::open(path)?, |line| {
+        refuse_pasted(line)?;
         let is_first = records.line == 0;
         records.line = line.number;
         if is_first && let Some(reader) = CsvReader::of_header(line.text) {
@@ -165,6 +166,18 @@ fn read_entries(path: &Path, pages: &mut Pages) -> io::Result<LogFile> {
     }
     records.end_to(0);
     records.entries.finish()
+}
+
+/// Refuses a coordinator's line whose words are separated by no-break spaces. Skipping it could leave a load without its end.
+fn refuse_pasted(line: lines::Line<'_>) -> io::Result<()> {
+    let is_pasted = line.text.chars().find(|c| c.is_whitespace()).is_some_and(|space| !space.is_ascii());
+    if is_pasted && ["oordinator", "Manager"].iter().any(|name| line.text.contains(name)) {
+        let number = line.number;
+        return Err(io::Error::other(format!(
+            "line {number} has no-break spaces, as pasted text does; replace them, or pass the broker's own file"
+        )));
+    }
+    Ok(())
 }
 
 /// Drops each start of an unnamed process after which a coordinator continues without a startup. That line is from
