@@ -20,15 +20,23 @@ impl Log {
     /// checkpoint file.
     ///
     /// # Errors
-    /// As [`sync`](Self::sync). If it must create or replace a file, also [`Error::Io`] for a full disk, and
-    /// [`Error::Poisoned`] or [`Error::Closed`] for such a log.
+    /// As [`sync`](Self::sync), and [`Error::Closed`] if a closed log has unpublished records. If it must create or replace a
+    /// file, also [`Error::Io`] for a full disk, and [`Error::Poisoned`] or [`Error::Closed`] for such a log.
     pub fn sync_and_publish(&self) -> Result<(), Error> {
         self.refuse_in_store("Log::sync_and_publish", "the ticket of each append")?;
         // Another thread may append during the sync, so read the end first.
         let end = self.log_end_offset();
         self.sync()?;
         self.record_no_replicas()?;
-        self.increment_high_watermark_unguarded(end)?;
+
+        let mut writer = self.lock();
+        // A close stores the high watermark that it finds, so the next open would hide records that are published after it.
+        if writer.active.is_none() && end > self.high_watermark() {
+            self.check_writable(&writer)?;
+        }
+        self.raise_high_watermark(&mut writer, end)?;
+        drop(writer);
+
         self.store_log_start()
     }
 
@@ -117,7 +125,10 @@ impl Log {
     /// Like [`increment_high_watermark`](Self::increment_high_watermark), also on a store's log.
     pub(crate) fn increment_high_watermark_unguarded(&self, offset: Offset) -> Result<Option<Offset>, Error> {
         check_offset(offset)?;
-        let mut writer = self.lock();
+        self.raise_high_watermark(&mut self.lock(), offset)
+    }
+
+    fn raise_high_watermark(&self, writer: &mut Writer, offset: Offset) -> Result<Option<Offset>, Error> {
         if offset > self.log_end_offset() {
             return Err(self.out_of_range(offset));
         }
@@ -126,7 +137,7 @@ impl Log {
         if offset <= before {
             return Ok(None);
         }
-        self.store_high_watermark(&mut writer, offset);
+        self.store_high_watermark(writer, offset);
         Ok(Some(before))
     }
 

@@ -57,7 +57,9 @@ pub(super) fn before_creation(
 ) -> Result<(), Error> {
     let is_new_topic = || {
         let partitions = TopicPartition::new(&*name.topic, 0)..=TopicPartition::new(&*name.topic, i32::MAX);
-        root.logs.read().range(partitions).next().is_none()
+        // A refused partition keeps its records, and so its topic's policy.
+        root.failed().range(partitions.clone()).next().is_none()
+            && root.logs.read().range(partitions).next().is_none()
     };
     // The creation reports an illegal name, which must not get into the file.
     if !has_policy(&name.topic) || !DirectoryName::is_legal(name) || !is_new_topic() {

@@ -16,6 +16,7 @@ use crate::log::{Damage, Opener};
 use crate::log_dir::LogDir;
 use crate::log_dir::files::layout::RECOVERY_POINTS;
 use crate::log_dir::files::settings_file;
+use crate::log_dir::view::Origin;
 use crate::types::{Offset, TopicPartition};
 
 /// No store has more partitions of a topic. It bounds the work for a damaged settings file.
@@ -81,7 +82,9 @@ struct Search<'a> {
 
 impl Search<'_> {
     fn run(&self, omissions: &mut Vec<Omission>) -> Result<(), Error> {
-        let is_store = self.dir.has_file(StoreFileKind::Settings.facts().name)?;
+        let has_settings = self.dir.has_file(StoreFileKind::Settings.facts().name)?;
+        // `Logs` does not update the partition count that a visiting store has left.
+        let is_store = has_settings && Origin::try_of(self.dir)? != Origin::Logs;
         if self.wants_all {
             // A store's settings decide, because its checkpoints can still name the partitions of a deleted topic.
             match if is_store { self.stored_count()? } else { None } {
@@ -89,7 +92,8 @@ impl Search<'_> {
                 None => self.add_absent_from_checkpoints(omissions)?,
             }
         }
-        if !is_store || self.loaded.is_empty() {
+        // A store may have crashed during a visit to a directory of `Logs`.
+        if !has_settings || self.loaded.is_empty() {
             return Ok(());
         }
 

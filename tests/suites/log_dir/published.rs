@@ -10,7 +10,7 @@ use redrive::internals::{Crash, crashed_copy};
 use redrive::io::Storage;
 use redrive::log::Log;
 use redrive::testing::{CrashFault, CrashStorage};
-use redrive::{Offset, Store};
+use redrive::{Error, Offset, Store};
 use redrive_tests::harness::faults::disk_with;
 
 use super::handle::{Outcome, open_on, put, values};
@@ -49,6 +49,22 @@ fn published_records_are_visible_after_any_crash() -> Outcome {
     for crash in CRASHES {
         assert_eq!(visible_in(&crashed_copy(&disk, crash))?, [b"12"], "{crash:?}");
     }
+    Ok(())
+}
+
+#[test]
+fn a_closed_log_refuses_to_publish_what_the_next_open_would_hide() -> Outcome {
+    let disk = disk_with("/logs", 0);
+    let logs = open_on(&disk)?;
+    let log = logs.log("stock", 0)?;
+    put(&log, "apples", b"12")?;
+    log.sync_and_publish()?;
+    put(&log, "pears", b"3")?;
+    logs.close()?;
+
+    assert!(matches!(log.sync_and_publish(), Err(Error::Closed { .. })));
+    drop(log);
+    assert_eq!(visible_in(&disk)?, [b"12"]);
     Ok(())
 }
 

@@ -381,3 +381,26 @@ fn an_open_with_unchanged_settings_writes_neither_them_nor_the_guard() -> Outcom
     }
     Ok(())
 }
+
+#[test]
+fn logs_need_adopt_for_the_topics_that_a_store_has_adopted_from_kafka() -> Outcome {
+    let adopted = ADOPTING_STORE.visit(&of_kafka()?)?;
+    logs(for_days(1)).assert_refused(&adopted, "LogsOptions::adopt");
+
+    let taken_over = adopting_logs(kept()).visit(&adopted)?;
+    assert!(has_order(&logs(kept()).visit(&taken_over)?));
+    Ok(())
+}
+
+#[test]
+fn asking_for_a_refused_log_keeps_the_policy_of_its_topic() -> Outcome {
+    let mut image = of_logs(for_days(3))?;
+    image.get_mut(Path::new("orders-0/00000000000000000000.log")).ok_or("no segment")?.clear();
+    let disk = restore(&image);
+
+    let logs = Logs::open(DIR, LogsOptions::new(kept()).skip_refused().storage(Arc::new(disk.clone())))?;
+    assert!(logs.log("orders", 0).is_err());
+    logs.close()?;
+    assert_eq!(text_of(&capture(&disk), SETTINGS), text_of(&image, SETTINGS));
+    Ok(())
+}

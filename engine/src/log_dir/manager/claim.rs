@@ -10,8 +10,8 @@
 //! | a single server's | refused | visits it | refused | owns it |
 //! | of a server with peers | refused | refused | refused | owns it |
 //!
-//! For `Logs`, a directory is a store's once a store has stored a topic in it. The commands make no claim, so they leave a
-//! directory to its owner.
+//! For `Logs`, a directory is a store's once a store has stored a topic in it, and Kafka's as long as only a store has adopted it.
+//! The commands make no claim, so they leave a directory to its owner.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -106,6 +106,7 @@ impl Claim {
         }
         if !adopts {
             refuse_kafka(dir, "LogsOptions")?;
+            refuse_adopted_by_store(dir)?;
             refuse_strays(dir)?;
         }
 
@@ -153,6 +154,18 @@ fn refuse_kafka(dir: &LogDir, options: &str) -> Result<(), Error> {
          redrive::replay or StoreOptions::read_only, or take it from Kafka for good with {options}::adopt"
     );
     Err(refusal(dir, &reason))
+}
+
+/// Such a directory has a broker's topics, and no policies with which the settings of `Logs` could be compared.
+fn refuse_adopted_by_store(dir: &LogDir) -> Result<(), Error> {
+    if !dir.is_only_run_by_store()? || !dir.comes_from_broker()? {
+        return Ok(());
+    }
+    Err(refusal(
+        dir,
+        "belongs to a Store that has adopted it from Kafka; open it with Store::open, or apply these settings to all its \
+         topics with LogsOptions::adopt",
+    ))
 }
 
 /// A single store would end transactions that the server's peers decide, and publish records that they lack.
