@@ -54,7 +54,7 @@ pub enum JournalStatus {
 /// 1. [`plan_for_store`](Self::plan_for_store).
 /// 2. [`check_repairable`](Self::check_repairable), unless it accepts a loss, and
 ///    [`check_policies`](Self::check_policies).
-/// 3. Its own checks of the [`repaired`](Self::repaired) directory, and [`take_refusal`](Self::take_refusal).
+/// 3. Its own checks of the [repaired](Self::take_repaired) directory, and [`take_refusal`](Self::take_refusal).
 /// 4. [`distrust_logs`](Self::distrust_logs), if step 3 has found a loss and the store accepts it.
 /// 5. [`apply`](Self::apply).
 /// 6. Crash recovery of each log, and then [`check_recovered`](Self::check_recovered).
@@ -78,6 +78,8 @@ pub(crate) struct JournalRecovery {
     findings: Findings,
     /// The repairs that are still to be made.
     repairs: Repairs,
+    /// The directory with those repairs made in memory.
+    repaired: Option<LogDir>,
     /// The threads that repair and sync the partitions.
     sync_threads: usize,
 }
@@ -207,13 +209,15 @@ impl JournalRecovery {
             was_clean: dir.is_clean_shutdown(),
             findings,
             repairs,
+            repaired,
             sync_threads: threads_for_syncs(threads),
         })
     }
 
-    /// The directory as it is after [`repair_files`](Self::repair_files), or `None` if that changes nothing.
-    pub(crate) fn repaired(&self, dir: &LogDir) -> Result<Option<LogDir>, Error> {
-        self.repairs.preview(dir)
+    /// Takes the view of the directory as it is after [`repair_files`](Self::repair_files). It is `None` if that changes
+    /// nothing.
+    pub(crate) fn take_repaired(&mut self) -> Option<LogDir> {
+        self.repaired.take()
     }
 
     /// Fails if a malformed checkpoint cannot be rebuilt. Only the first call returns that error.

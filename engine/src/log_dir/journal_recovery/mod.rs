@@ -16,6 +16,7 @@
 //! | `journal_recovery` | writes what the logs lack |
 //! | `lagging` | tells a replay whether its logs need the journal |
 //! | `policies` | checks the settings that delete records |
+//! | `preview` | shows the checks the small files as they will be after their repair |
 //! | `repairs`, `assigned_id` | replace the small files that are damaged, but no topic id that Kafka has assigned |
 //! | `witness` | tells an interrupted open from the work of another program |
 //!
@@ -29,6 +30,7 @@ mod comparison;
 mod journal_recovery;
 mod lagging;
 mod policies;
+mod preview;
 mod repairs;
 mod witness;
 

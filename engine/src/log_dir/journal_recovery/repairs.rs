@@ -27,6 +27,7 @@ use std::sync::Arc;
 use super::assigned_id::is_assigned;
 use super::comparison::Comparison;
 use super::policies::{describe_expirations, stored_topic_id, with_expirations};
+use super::preview::Preview;
 use super::witness::remove_durably;
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::cold::ColdCollect;
@@ -199,7 +200,11 @@ impl Repairs {
         }
         let overlay = Overlay::new(Arc::clone(dir.storage()));
         self.list.iter().try_for_each(|repair| repair.apply(&overlay))?;
-        dir.with_checkpoints_from(Arc::new(overlay)).map(Some)
+        let repaired = self.list.iter().flat_map(Repair::changed_files).collect();
+
+        let preview = Arc::new(Preview::new(Arc::clone(dir.storage()), overlay, repaired));
+        let has_changed = |partition: &PartitionDir| preview.has_changed(&partition.path);
+        dir.with_checkpoints_from(preview.clone(), has_changed).map(Some)
     }
 
     /// Replaces the files durably, in up to `threads` partitions at once. Safe to interrupt and repeat.
@@ -228,6 +233,12 @@ impl Repairs {
 impl Repair {
     fn directory(&self) -> &Path {
         self.path.parent().expect("a file has a directory")
+    }
+
+    fn changed_files(&self) -> impl Iterator<Item = PathBuf> {
+        let offset_index =
+            matches!(self.action, Action::RemoveIndexes).then(|| self.path.with_extension("index"));
+        offset_index.into_iter().chain([self.path.clone()])
     }
 
     fn announce(&self) {

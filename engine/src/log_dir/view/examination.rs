@@ -41,7 +41,7 @@ fn read_once<T: Clone, E>(
 
 impl LogDir {
     fn examined_files(&self, partition: &PartitionDir) -> Option<&ExaminedFiles> {
-        self.examined.as_ref()?.get(self.partitions().binary_search(partition).ok()?)
+        Some(&self.examined.as_ref()?[self.partitions().binary_search(partition).ok()?])
     }
 
     /// Lists a partition once, with the lengths of its `.log` files in any state.

@@ -120,7 +120,7 @@ pub struct LogDir {
     /// Whether a listing of the root has shown that no partition is a symlink.
     has_only_plain_partitions: bool,
     /// In an [examination](Self::for_examination), what has been read of each of the `partitions`.
-    pub(super) examined: Option<Arc<[ExaminedFiles]>>,
+    pub(super) examined: Option<Arc<[Arc<ExaminedFiles>]>>,
 }
 
 impl LogDir {
@@ -331,7 +331,7 @@ impl LogDir {
     /// This view for the holder of the directory's lock, who changes no file for as long as the view is in use. It
     /// [reads each thing once](super::examination). No broker can be running, so nothing excuses a loss.
     pub(crate) fn for_examination(&self) -> Self {
-        let examined = self.partitions.iter().map(|_| ExaminedFiles::default()).collect();
+        let examined = self.partitions.iter().map(|_| Arc::default()).collect();
         Self { is_held: false, examined: Some(examined), ..self.clone() }
     }
 
@@ -341,11 +341,19 @@ impl LogDir {
     }
 
     /// The same log directory and partitions, with its checkpoints read from another storage, such as an overlay with
-    /// repairs.
-    pub(crate) fn with_checkpoints_from(&self, storage: Arc<dyn Storage>) -> Result<Self, Error> {
+    /// repairs. An examination reads a partition again only if it `has_changed`.
+    pub(crate) fn with_checkpoints_from(
+        &self,
+        storage: Arc<dyn Storage>,
+        has_changed: impl Fn(&PartitionDir) -> bool,
+    ) -> Result<Self, Error> {
         let seen = Self::open_root(storage, &self.root, RootOwner::Detect)?;
-        let dir = Self { is_held: self.is_held, partitions: self.partitions.clone(), ..seen };
-        Ok(if self.examined.is_some() { dir.for_examination() } else { dir })
+        let pass_on = |(partition, files): (&PartitionDir, &Arc<ExaminedFiles>)| {
+            if has_changed(partition) { Arc::default() } else { Arc::clone(files) }
+        };
+        let examined =
+            self.examined.as_ref().map(|all| self.partitions.iter().zip(all.iter()).map(pass_on).collect());
+        Ok(Self { is_held: self.is_held, partitions: self.partitions.clone(), examined, ..seen })
     }
 
     /// Reads a small file whose content is optional. Returns `None` if it is missing, unreadable or malformed.

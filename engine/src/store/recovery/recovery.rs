@@ -422,7 +422,7 @@ fn prepare(
     let repairs = plan.repair_reasons();
 
     // The checks see the small files as they will be after their repair.
-    let repaired = plan.repaired(&unchanged)?;
+    let repaired = plan.take_repaired();
     let repaired = repaired.as_ref().unwrap_or(&unchanged);
     let mut open = admit_all(repaired, Opener::Store)?;
     let mut is_damaged = false;
