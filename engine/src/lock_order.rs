@@ -383,6 +383,12 @@ impl<K: Kind, T> Ordered<K, PoisoningMutex<T>> {
         debug_assert_may_take(K::LOCK);
         self.lock.lock().map(Self::held).map_err(|error| PoisonError::new(Self::held(error.into_inner())))
     }
+
+    /// Returns `None` if the lock is held or poisoned.
+    #[cfg_attr(debug_assertions, track_caller)]
+    pub(crate) fn try_lock(&self) -> Option<Held<std::sync::MutexGuard<'_, T>>> {
+        self.lock.try_lock().ok().map(Self::held)
+    }
 }
 
 impl<K: Kind, T> Ordered<K, ReentrantMutex<T>> {

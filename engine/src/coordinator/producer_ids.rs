@@ -77,21 +77,35 @@ impl ProducerIdFile {
         *left = left.start.max(next.0)..left.end.max(next.0);
     }
 
+    /// Whether the next id needs a new block, or must wait for one that another thread is reserving.
+    pub(crate) fn needs_block(&self) -> bool {
+        self.reserved.try_lock().is_none_or(|reserved| reserved.left.is_empty())
+    }
+
+    /// Reserves a block if none is left. Returns false if the ids are exhausted.
+    pub(crate) fn reserve(&self) -> Result<bool, Error> {
+        self.refill(&mut self.reserved.lock())
+    }
+
     /// Returns the next id, or `None` if the ids are exhausted. Reserves a new block first if necessary.
     pub(crate) fn try_next(&self) -> Result<Option<ProducerId>, Error> {
-        let Reserved { left, total } = &mut *self.reserved.lock();
+        let mut reserved = self.reserved.lock();
+        self.refill(&mut reserved)?;
+        Ok(reserved.left.next().map(ProducerId))
+    }
+
+    fn refill(&self, Reserved { left, total }: &mut Reserved) -> Result<bool, Error> {
         if left.is_empty() {
             // Each block is as large as all earlier ones together, so the number of syncs grows logarithmically.
             let block = (*total).clamp(BLOCK_MIN.get(), BLOCK_MAX);
-            let Some(end) = left.end.checked_add(block) else { return Ok(None) };
+            let Some(end) = left.end.checked_add(block) else { return Ok(false) };
             // Persist first, so that a crash skips ids instead of reusing them.
             replace_file(&*self.storage, &self.path, format!("{end}\n").as_bytes())
                 .map_err(Error::replace(&self.path))?;
             left.end = end;
             *total += block;
         }
-
-        Ok(left.next().map(ProducerId))
+        Ok(true)
     }
 }
 

@@ -254,12 +254,24 @@ impl Journal {
         debug_assert_may_take(Lock::JournalSpare);
 
         // Group commit may postpone the next flush for a long time, so bound the queue here.
-        if self.queue.lock().pending.frame.bytes().len() > QUEUE_BYTES_MAX.get() {
+        if self.is_queue_full() {
             self.flush()?;
         }
-        let is_overdue = self.used.load(Ordering::Relaxed) / 2 >= self.limit.load(Ordering::Relaxed);
         let is_forced = false;
-        if is_overdue { self.checkpoint(is_forced) } else { Ok(()) }
+        if self.is_switch_overdue() { self.checkpoint(is_forced) } else { Ok(()) }
+    }
+
+    /// Whether [`admit`](Self::admit) would wait for the disk.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.is_queue_full() || self.is_switch_overdue()
+    }
+
+    fn is_queue_full(&self) -> bool {
+        self.queue.lock().pending.frame.bytes().len() > QUEUE_BYTES_MAX.get()
+    }
+
+    fn is_switch_overdue(&self) -> bool {
+        self.used.load(Ordering::Relaxed) / 2 >= self.limit.load(Ordering::Relaxed)
     }
 
     /// Switches files, if that is due or `is_forced`, and syncs the logs that the previous file has appends for.

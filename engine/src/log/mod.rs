@@ -52,7 +52,7 @@
 // To read this directory, start with `log`, whose state is in `writer` (under the writer lock) and `core` (shared).
 // Writes are in `append`, `markers` and `roll`, and reads in `view`, `fetch` and `records`. `truncate`, `retention` and
 // `replace` remove data, and `manifest` records the segments that remain. `upkeep` serves the background jobs, `journaled`,
-// `facts` and `store_guard` serve a `Store`, `recovery` opens a log, and `inherited` has the syncs that it leaves for later.
+// `facts`, `foresight` and `store_guard` serve a `Store`, `recovery` opens a log, and `inherited` has the syncs that it leaves for later.
 
 mod abort_counts;
 mod addresses;
@@ -69,6 +69,7 @@ mod end_evidence;
 pub mod epochs;
 mod facts;
 mod fetch;
+mod foresight;
 mod inherited;
 mod journaled;
 pub(crate) mod leader_epoch_file;

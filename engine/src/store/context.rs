@@ -26,6 +26,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use super::blocking::BlockingCalls;
 use super::config::Settings;
 use super::config::options::StoreOptions;
 use super::directory_guard::DirectoryGuard;
@@ -60,6 +61,8 @@ pub(crate) struct Context {
     pub(crate) scheduler: Scheduler<Job>,
     /// Polls the store's own futures.
     pub(crate) executor: Executor,
+    /// Runs the steps of a broker's futures that may sync.
+    pub(crate) blocking: BlockingCalls,
     /// `None` in a replicated store, whose replication protocol has a log of its own, and in a read-only one.
     pub(crate) journal: Option<Arc<Journal>>,
     /// The state of the store's producers, by transactional id.
@@ -152,6 +155,7 @@ impl Context {
             core,
             process: Process::current(),
             executor: Executor::new(scheduler.clone()),
+            blocking: BlockingCalls::new(scheduler.clone()),
             stopped: Stopped { reason: Promise::new(), scheduler: scheduler.clone() },
             scheduler,
             journal: journal.map(Arc::new),

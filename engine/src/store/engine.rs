@@ -14,7 +14,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::broker::requests::Requests;
-use super::broker::services::{owner, services};
+use super::broker::services::{LocalProducerIds, owner, services};
 use super::commit::queue::CommitQueue;
 use super::config::options::StoreOptions;
 use super::config::{Settings, TopicConfig};
@@ -54,6 +54,8 @@ pub(crate) struct Engine {
     pub(crate) requests: Requests,
     pub(crate) commits: Arc<CommitQueue>,
     pub(crate) producer_ids: Arc<dyn ProducerIds>,
+    /// The same, unless the user supplies the ids.
+    pub(crate) local_ids: Option<Arc<LocalProducerIds>>,
     pub(crate) tables: Arc<Tables>,
     /// Shared by the calls that roll, compact or trim logs on a caller's thread. A close waits for them.
     pub(crate) maintaining: RwLock<()>,
@@ -133,7 +135,7 @@ impl Engine {
         let save = move || maintenance::save_log_starts(&*weak_catalog.upgrade().ok_or(StoreError::Closed)?);
         let _ = context.save_log_starts.set(Box::new(save));
 
-        let services = services(&catalog, &path, next_producer_id)?;
+        let (services, local_ids) = services(&catalog, &path, next_producer_id)?;
         let producer_ids = Arc::clone(&services.producer_ids);
         let owner = owner(Arc::clone(&catalog));
         let coordinator =
@@ -148,6 +150,7 @@ impl Engine {
             is_authorized: false,
             may_be_abandoned: false,
             arrived: None,
+            local_ids: None,
             retry_timeout: context.request_timeout(),
         };
         Ok(Self {
@@ -156,6 +159,7 @@ impl Engine {
             commits: Arc::new(CommitQueue::new(requests.clone())),
             requests,
             producer_ids,
+            local_ids,
             tables: Arc::default(),
             maintaining: RwLock::default(),
             closed: OnceLock::new(),
@@ -363,6 +367,7 @@ impl Engine {
         context.core.cleaner.stop();
         // Waits for the maintenance on callers' threads.
         drop(self.maintaining.write());
+        context.blocking.close();
         context.executor.close();
         context.scheduler.wait_for_retired();
     }

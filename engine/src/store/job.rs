@@ -12,6 +12,7 @@
 //! | lane | job | started by | work |
 //! |---|---|---|---|
 //! | `commit` | `Commit` | an async call, or a commit that finds a batch running | runs async commits and appends, and batches of commits |
+//! | `blocking` | `Blocking` | a `Broker`'s future whose next step may sync | runs that [step](super::blocking) |
 //! | `journal` | `SwitchJournal` | a full journal file | switches files and syncs their logs |
 //! | `serve` | `Serve`, `WakeRequests` | a request, a rising high watermark, a timeout | appends coordinator records, sends responses and markers |
 //! | `load` | `LoadIds` | an election | loads `__transaction_state`, a partition on each core |
@@ -29,6 +30,7 @@
 
 use std::sync::Arc;
 
+use super::blocking::BLOCKING_QUEUES;
 use super::config::Settings;
 use crate::logs::core::{CoreJob, CoreSettings};
 use crate::scheduler::Policy;
@@ -44,6 +46,8 @@ const LOADS_MAX: usize = 16;
 pub(crate) enum Job {
     /// Runs async commits and appends, and batches of waiting commits.
     Commit,
+    /// Runs the calls in one of the [blocking queues](super::blocking).
+    Blocking(usize),
     /// Switches journal files and syncs their logs.
     SwitchJournal,
     /// Appends the coordinator's records, and sends responses and markers.
@@ -103,6 +107,8 @@ impl Job {
         let coordinator = &settings.coordinator;
         match self {
             Self::Commit => Policy::new("commit", "commit", Queue),
+            // Not a `Queue` job, because the calls of one queue must run one after another.
+            Self::Blocking(_) => Policy::new("blocking calls", "blocking", Duty).on_threads(BLOCKING_QUEUES),
             Self::SwitchJournal => Policy::new("journal", "journal", Duty),
             Self::Serve => Policy::new("serve", "serve", Duty),
             Self::WakeRequests => Policy::new("waking requests", "serve", Duty),

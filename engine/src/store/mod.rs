@@ -24,6 +24,7 @@
 //! | CompleteCommit | `__transaction_state` | committed |
 
 mod backup;
+mod blocking;
 mod broker;
 mod commit;
 mod config;

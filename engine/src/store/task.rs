@@ -1,5 +1,6 @@
 //! Runs futures without an async runtime, and has the small tools for waiting that the store's futures use.
 
+use std::cell::Cell;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -11,13 +12,35 @@ use crate::machine::sync::{Event, Mutex, OnceLock};
 
 pub(crate) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// Blocks the calling thread until a future of this crate is ready.
+thread_local! {
+    static IS_IN_BLOCK_ON: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether this thread is waiting in [`block_on`], and so has nothing else to do.
+pub(super) fn is_in_block_on() -> bool {
+    IS_IN_BLOCK_ON.get()
+}
+
+/// Restores the earlier value of `IS_IN_BLOCK_ON`, also after a panic.
+struct BlockOnScope {
+    was_in_block_on: bool,
+}
+
+impl Drop for BlockOnScope {
+    fn drop(&mut self) {
+        IS_IN_BLOCK_ON.set(self.was_in_block_on);
+    }
+}
+
+/// Blocks the calling thread until a future of this crate is ready. That thread also makes the syncs which a
+/// [`Broker`](crate::Broker)'s future would otherwise leave to the store's threads.
 pub fn block_on<F: IntoFuture>(future: F) -> F::Output {
     block_for(future, Duration::MAX).expect("an unlimited wait does not time out")
 }
 
 /// Like [`block_on`], but returns `None` after `timeout`.
 pub(crate) fn block_for<F: IntoFuture>(future: F, timeout: Duration) -> Option<F::Output> {
+    let _scope = BlockOnScope { was_in_block_on: IS_IN_BLOCK_ON.replace(true) };
     let deadline = Instant::now().checked_add(timeout);
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut future = pin!(future.into_future());

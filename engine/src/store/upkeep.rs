@@ -88,6 +88,7 @@ impl Upkeep {
 
         match job {
             Job::Commit => context.executor.run(),
+            Job::Blocking(queue) => context.blocking.run_queue(*queue),
             Job::Core(job) => return self.run_core_job(job, occasion),
             Job::SwitchJournal => {
                 let journal = context.journal.as_ref().expect("only a journal schedules this job");

@@ -4,18 +4,30 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
+use futures_util::future::join_all;
+use redrive::batch::{BatchBuilder, EndTransactionMarker, TransactionMarker};
+use redrive::offsets_log::OffsetCommit;
 use redrive::store::{Ack, ProduceParams, ProducePartition};
 use redrive::testing::CrashStorage;
-use redrive::{Broker, Store, StoreOptions, TopicConfig, TransactionVersion, block_on};
+use redrive::types::ProducerId;
+use redrive::{
+    Broker, Durability, EndedTransaction, InitProducerIdRequest, NewRecord, Offset, Store, StoreError,
+    StoreOptions, TopicConfig, TopicPartition, TransactionVersion,
+};
 
 use super::hooked::hooked;
 use super::image::{kill, lose_power};
 use super::support::{
-    COMMIT, DIR, Outcome, assert_verifies, batch, clock, eventually, init, plain_batch, quiet,
+    COMMIT, DIR, Outcome, START_MS, assert_verifies, batch, clock, eventually, plain_batch, quiet,
 };
 
 const PARTITIONS: i32 = 20;
 const NO_PATHS: [PathBuf; 0] = [];
+
+/// Polls on the test's thread. Unlike `redrive::block_on`, a runtime does not tell the store that the thread may block.
+fn block_on<F: IntoFuture>(future: F) -> F::Output {
+    tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(future.into_future())
+}
 
 /// The paths that the test's own thread syncs.
 #[derive(Clone, Default)]
@@ -104,16 +116,134 @@ fn the_first_transaction_of_a_store_does_not_sync_in_a_poll() -> Outcome {
     let syncs = OwnSyncs::default();
     let store = open_with_orders(syncs.options(&disk))?;
     let broker = store.broker();
-    // This call reserves a block of producer ids, which is one of the documented exceptions.
-    let client = init(&broker, b"client")?;
 
     let synced = syncs.during(|| {
+        let client = block_on(broker.init_producer_id(Some(b"client"), &InitProducerIdRequest::new(60_000)))?;
         produce_and_wait(&broker, Some(b"client"), &batch(client, "key", "value"))?;
         block_on(broker.end_transaction(b"client", client, COMMIT, TransactionVersion::V2))?;
         Ok(())
     })?;
     assert_eq!(synced, NO_PATHS);
     eventually(|| broker.partition("orders", 0).is_ok_and(|one| one.offsets().last_stable_offset.0 == 2));
+    Ok(())
+}
+
+/// Requests that need syncs, other than those of group commit.
+const SYNCING_REQUESTS: [(&str, fn(&Broker) -> Outcome); 7] = [
+    ("small batches", |broker| {
+        (0..8).try_for_each(|_| produce_and_wait(broker, None, &plain_batch(&"x".repeat(300))?))
+    }),
+    ("a large batch and a small one", |broker| {
+        produce(broker, None, &plain_batch(&"x".repeat(70_000))?)?;
+        produce_and_wait(broker, None, &plain_batch("value")?)
+    }),
+    ("more than the journal queues", |broker| {
+        (0..4).try_for_each(|_| produce(broker, None, &plain_batch(&"x".repeat(60_000))?).map(drop))
+    }),
+    ("appends", |broker| {
+        let partition = broker.partition("orders", 0)?;
+        for offset in 0..8i64 {
+            let mut bytes = plain_batch(&"x".repeat(30_000))?;
+            block_on(block_on(broker.append(&partition, &mut bytes, None))?)?;
+            assert_eq!(bytes[..8], offset.to_be_bytes(), "the base offset");
+        }
+        Ok(())
+    }),
+    ("two blocks of producer ids", |broker| {
+        let request = InitProducerIdRequest::new(60_000);
+        let ids = Vec::from_iter((0..1001).map(|number| format!("client-{number}")));
+        let inits = ids.iter().map(|id| broker.init_producer_id(Some(id.as_bytes()), &request));
+        block_on(join_all(inits)).into_iter().try_for_each(|answer| answer.map(drop))?;
+        (0..1001).try_for_each(|_| Ok(block_on(broker.init_producer_id(None, &request)).map(drop)?))
+    }),
+    ("the first offsets, and their deletion", |broker| {
+        let commit = OffsetCommit { metadata: "x".repeat(4000), ..OffsetCommit::new(42, START_MS) };
+        let offsets = Vec::from_iter(
+            (0..PARTITIONS).map(|number| (TopicPartition::new("orders", number), commit.clone())),
+        );
+        block_on(broker.commit_offsets("billing", &offsets, None))?;
+        assert_eq!(block_on(broker.fetch_offsets("billing", None, true))?.len(), offsets.len());
+        block_on(broker.delete_topic_offsets("orders"))?;
+        assert_eq!(block_on(broker.fetch_offsets("billing", None, true))?, []);
+        Ok(())
+    }),
+    ("markers", |broker| {
+        let end = EndTransactionMarker { committed: false, coordinator_epoch: 0 };
+        let abort = |number| EndedTransaction {
+            marker: TransactionMarker { producer_id: ProducerId(number), producer_epoch: 0, end },
+            transaction_version: 0,
+            partitions: vec![TopicPartition::new("orders", 0), TopicPartition::new("orders", 1)],
+        };
+        for first in [0, 500, 1000] {
+            let aborts = Vec::from_iter((first..first + 500).map(abort));
+            assert_eq!(block_on(broker.write_markers(&aborts)), vec![[0, 0]; 500]);
+        }
+        Ok(())
+    }),
+];
+
+#[test]
+fn no_request_syncs_in_a_poll_in_any_mode() -> Outcome {
+    for durability in [Durability::default(), Durability::EachAppend, Durability::PageCache] {
+        for (name, request) in SYNCING_REQUESTS {
+            let disk = CrashStorage::new(0);
+            let syncs = OwnSyncs::default();
+            let store = syncs.options(&disk).durability(durability).open(DIR)?;
+            store.topic("orders", TopicConfig::partitions(PARTITIONS).set("segment.bytes", 100_000))?;
+
+            let synced =
+                syncs.during(|| request(&store.broker())).map_err(|error| format!("{name}: {error}"))?;
+            assert_eq!(synced, NO_PATHS, "{name}, with {durability:?}");
+            store.close()?;
+            assert_verifies(&disk, DIR)?;
+        }
+    }
+    Ok(())
+}
+
+/// An idempotent producer's batches, of which every third is large enough to need a sync of its own.
+fn batches_in_sequence(count: i32) -> Outcome<Vec<Vec<u8>>> {
+    let batch = |sequence| {
+        let value = vec![7; if sequence % 3 == 0 { 70_000 } else { 10 }];
+        let record = NewRecord { timestamp: START_MS, value: Some(&value), ..NewRecord::default() };
+        Ok(BatchBuilder::new(Offset(0)).producer(ProducerId(7), 0, sequence).push(&record)?.build()?)
+    };
+    (0..count).map(batch).collect()
+}
+
+/// Polls a request for each batch, in their order, before it waits for any. Returns their offsets.
+async fn produce_pipelined(broker: &Broker, batches: &[Vec<u8>]) -> Vec<Result<i64, StoreError>> {
+    let params = ProduceParams { version: 12, acks: -1, transactional_id: None };
+    let request = async |records: &Vec<u8>| {
+        let partitions = [ProducePartition { topic: "orders", partition: 0, records }];
+        Ok(broker.produce(&params, &partitions).await.remove(0)?.await?.first_offset.0)
+    };
+    join_all(batches.iter().map(request)).await
+}
+
+#[test]
+fn appends_keep_the_order_of_their_first_polls() -> Outcome {
+    let store = open_with_orders(quiet(&CrashStorage::new(0)))?;
+    let offsets = block_on(produce_pipelined(&store.broker(), &batches_in_sequence(24)?));
+    assert_eq!(offsets.into_iter().collect::<Result<Vec<_>, _>>()?, Vec::from_iter(0..24));
+    Ok(())
+}
+
+#[test]
+fn a_close_answers_the_appends_that_wait_for_a_thread() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let store = open_with_orders(quiet(&disk))?;
+    let (broker, batches) = (store.broker(), batches_in_sequence(24)?);
+    let (offsets, closed) = block_on(async {
+        tokio::join!(biased; produce_pipelined(&broker, &batches), async { store.close() })
+    });
+    closed?;
+
+    let acknowledged = offsets.iter().flatten().max().map_or(0, |last| last + 1);
+    assert!(offsets.iter().all(|offset| matches!(offset, Ok(_) | Err(StoreError::Closed))), "{offsets:?}");
+    assert_verifies(&disk, DIR)?;
+    let reopened = quiet(&disk).open(DIR)?;
+    assert!(reopened.broker().partition("orders", 0)?.offsets().log_end_offset.0 >= acknowledged);
     Ok(())
 }
 

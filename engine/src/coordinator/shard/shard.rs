@@ -24,7 +24,7 @@ use crate::coordinator::services::Notify;
 use crate::coordinator::state_machine::{
     AppendFailure, Completion, CoordinatorConfig, CoordinatorError, Expiry, InitProducerId,
     InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine,
-    TransactionVersion, is_valid_transition, known as require_known, transactional_id,
+    TransactionVersion, exhausted_epoch, is_valid_transition, known as require_known, transactional_id,
 };
 use crate::durability::Ticket;
 use crate::error::Error;
@@ -454,6 +454,15 @@ impl Shard {
                     transaction.end(producer, committed, client, fresh, now_ms)
                 });
             }
+        }
+    }
+
+    /// Whether a [`change`](Self::change) may take a new producer id.
+    pub(crate) fn may_take_producer_id(&self, id: &[u8], change: Change<'_>) -> bool {
+        match change {
+            Change::Init(_) => !matches!(self.describe(id), Ok(Some(known)) if !known.is_epoch_exhausted()),
+            Change::Add { .. } => false,
+            Change::End { producer, .. } => producer.producer_epoch >= exhausted_epoch(),
         }
     }
 

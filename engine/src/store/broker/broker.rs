@@ -1,9 +1,10 @@
 //! The interface for broker authors, with the requests that go to the transaction coordinator.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::markers::write_markers;
+use super::markers::{partition_that_may_sync, write_markers};
 use super::requests::Requests;
 use crate::cold::ColdSort;
 use crate::coordinator::{
@@ -59,7 +60,12 @@ impl Broker {
         let retry_timeout =
             Duration::from_millis(engine.context().settings.coordinator.states.hold_ms_max.into());
         Self {
-            requests: Requests { retry_timeout, may_be_abandoned: true, ..engine.requests.clone() },
+            requests: Requests {
+                retry_timeout,
+                may_be_abandoned: true,
+                local_ids: engine.local_ids.clone(),
+                ..engine.requests.clone()
+            },
             accepts_transactions: engine.context().options.keeps_open_transactions,
             engine,
         }
@@ -128,6 +134,9 @@ impl Broker {
             return crate::store::producer::holder::replace(&self.engine.context().holders, id, init).await;
         }
         self.engine.context().check()?;
+        if let Some(ids) = &self.requests.local_ids {
+            ids.reserve().await?;
+        }
         let fresh = self.engine.producer_ids.next().ok_or(CoordinatorError::CoordinatorLoadInProgress)?;
         Ok(ProducerIdAndEpoch::first(fresh))
     }
@@ -222,6 +231,12 @@ impl Broker {
     /// watermark instead.
     #[must_use = "a rejected marker leaves its transaction open; check each error code"]
     pub async fn write_markers(&self, transactions: &[EndedTransaction]) -> Vec<Vec<i16>> {
-        write_markers(self.engine.catalog(), transactions).await
+        let catalog = &self.requests.catalog;
+        let Some(partition) = partition_that_may_sync(catalog, transactions) else {
+            return write_markers(catalog, transactions).await;
+        };
+        let (catalog, transactions) = (Arc::clone(catalog), transactions.to_vec());
+        let written = partition.hand_over(move || write_markers(&catalog, &transactions)).await;
+        written.await
     }
 }

@@ -4,12 +4,13 @@
 //! of all others. A replicated store therefore answers REQUEST_TIMED_OUT after a short wait, and the coordinator repeats
 //! the marker. The partition's [pending markers](crate::store::topic::pending_markers) let that repetition find the first copy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::future::{pending, ready};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use crate::batch::marker::MARKER_LEN;
 use crate::durability::{Durability, Ticket};
 use crate::error::kafka;
 use crate::log::{MarkerRequest, MarkersAppended};
@@ -55,6 +56,23 @@ fn markers_by_partition(transactions: &[EndedTransaction]) -> BTreeMap<&TopicPar
         }
     }
     by_partition
+}
+
+/// A partition whose markers a future must [hand over](Partition::hand_over). It then hands over all, because they are
+/// appended together.
+pub(super) fn partition_that_may_sync(
+    catalog: &Catalog,
+    transactions: &[EndedTransaction],
+) -> Option<Partition> {
+    let mut counts: HashMap<&TopicPartition, usize> = HashMap::new();
+    for name in transactions.iter().flat_map(|ended| &ended.partitions) {
+        *counts.entry(name).or_default() += 1;
+    }
+    let now_ms = catalog.context.now_ms();
+    counts.into_iter().find_map(|(name, count)| {
+        let partition = catalog.partition(&name.topic, name.partition).ok()?;
+        partition.must_hand_over(count * MARKER_LEN, now_ms).then_some(partition)
+    })
 }
 
 /// Appends markers now, with one write per partition. After a [wait](wait_for_acknowledgements), the future returns an

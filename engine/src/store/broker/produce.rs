@@ -10,6 +10,7 @@ use crate::store::error::{Result, StoreError};
 use crate::store::topic::catalog::is_internal;
 use crate::store::topic::leader_writes::Ack;
 use crate::store::topic::partition::Partition;
+use crate::types::NO_TIMESTAMP;
 
 /// The first version of Produce whose batches may be compressed with zstd (KIP-110).
 const ZSTD_VERSION: i16 = 7;
@@ -111,9 +112,32 @@ impl Broker {
             self.verify_batches(id, TransactionVersion::of_produce(params.version), &mut batches).await;
         }
 
-        // The log assigns the offsets in place, so it gets a copy.
-        let append = |batch: CheckedBatch<'_>| batch.partition.append(&mut batch.bytes.to_vec(), batch.guard);
-        batches.into_iter().map(|batch| batch.and_then(append)).collect()
+        // Start all appends before waiting for any, so that they keep their order, and those that sync overlap.
+        let mut results = Vec::with_capacity(batches.len());
+        let mut handed_over = Vec::new();
+        for (index, batch) in batches.into_iter().enumerate() {
+            let CheckedBatch { partition, bytes, guard } = match batch {
+                Ok(batch) => batch,
+                Err(error) => {
+                    results.push(Err(error));
+                    continue;
+                }
+            };
+            // The log assigns the offsets in place, so it gets a copy.
+            let mut bytes = bytes.to_vec();
+            if must_hand_over(&partition, &bytes) {
+                let append = partition.clone().hand_over(move || partition.append(&mut bytes, guard));
+                handed_over.push((index, append));
+                // A placeholder, which the append's result replaces.
+                results.push(Err(StoreError::Closed));
+            } else {
+                results.push(partition.append(&mut bytes, guard));
+            }
+        }
+        for (index, append) in handed_over {
+            results[index] = append.await;
+        }
+        results
     }
 
     /// Appends a batch to one partition, and returns once it is written. For a client's request, use
@@ -136,7 +160,15 @@ impl Broker {
             // Only a transactional batch with a transactional id needs the coordinator.
             _ => None,
         };
-        partition.append(batch, guard)
+        if !must_hand_over(partition, batch) {
+            return partition.append(batch, guard);
+        }
+
+        let (target, mut copy) = (partition.clone(), batch.to_vec());
+        let (appended, copy) = partition.hand_over(move || (target.append(&mut copy, guard), copy)).await;
+        // The log has assigned the offsets in the copy.
+        batch.copy_from_slice(&copy);
+        appended
     }
 
     /// Checks one partition's batch by the rules that apply before the coordinator and the log check it.
@@ -203,4 +235,10 @@ impl Broker {
             }
         }
     }
+}
+
+fn must_hand_over(partition: &Partition, batch: &[u8]) -> bool {
+    // The log refuses a batch that does not parse.
+    let max_timestamp = BatchFrame::parse(batch).map_or(NO_TIMESTAMP, |(frame, _)| frame.max_timestamp());
+    partition.must_hand_over(batch.len(), max_timestamp)
 }

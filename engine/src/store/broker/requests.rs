@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use super::services::LocalProducerIds;
 use crate::coordinator::CoordinatorError::{
     ConcurrentTransactions, CoordinatorLoadInProgress, CoordinatorNotAvailable, NotCoordinator,
 };
@@ -36,6 +37,8 @@ pub(crate) struct Requests {
     pub(crate) may_be_abandoned: bool,
     /// The arrival of the only request that this handle is for, if that has arrived before its call.
     pub(crate) arrived: Option<Arrival>,
+    /// The store's own producer ids, if their blocks are to be reserved outside the caller's polls.
+    pub(crate) local_ids: Option<Arc<LocalProducerIds>>,
     /// How long a request is retried while its id is busy or loading.
     pub(crate) retry_timeout: Duration,
 }
@@ -83,7 +86,7 @@ impl Requests {
             Ok(_) if shard.is_outdated(id, arrival) => ready(Err(ConcurrentTransactions)),
             answer => ready(answer),
         };
-        self.retry_since(id, arrival, attempt).await
+        self.retry_since(id, arrival, None, attempt).await
     }
 
     pub(super) fn arrival(&self, id: &[u8], until: Boundary) -> Option<Arrival> {
@@ -100,7 +103,7 @@ impl Requests {
         let context = &self.catalog.context;
         let arrival = self.arrival(id, until);
         let arrival = arrival.as_ref();
-        self.retry_since(id, arrival, |shard| {
+        self.retry_since(id, arrival, Some(change), |shard| {
             let (reply, pending) = PendingAnswer::new();
             let started = Instant::now();
             shard.change(id, change, arrival, context.now_ms(), reply);
@@ -125,14 +128,16 @@ impl Requests {
     where
         F: Future<Output = Result<T, CoordinatorError>>,
     {
-        self.retry_since(id, None, attempt).await
+        self.retry_since(id, None, None, attempt).await
     }
 
-    /// Like [`retry`](Self::retry), but stops once a request with this `arrival` is outdated.
+    /// Like [`retry`](Self::retry), but stops once a request with this `arrival` is outdated. `change` is what
+    /// `attempt` asks for, if that may append.
     async fn retry_since<T, F>(
         &self,
         id: &[u8],
         arrival: Option<&Arrival>,
+        change: Option<Change<'_>>,
         attempt: impl Fn(&Shard) -> F,
     ) -> Result<T>
     where
@@ -150,7 +155,11 @@ impl Requests {
             } else {
                 self.coordinator.hold(&self.principal, Some(id))
             };
-            let result = match held.await {
+            let ready = match held.await {
+                Ok(shard) => self.reserve_id_for(&shard, id, change).await.map(|()| shard),
+                Err(error) => Err(error),
+            };
+            let result = match ready {
                 Ok(shard) => {
                     if listener.is_some() {
                         // This is a retry, probably because the high watermark has risen. The background job that shows
@@ -189,6 +198,21 @@ impl Requests {
             }
             listener =
                 Some(self.catalog.partition(TRANSACTION_STATE_TOPIC, state_partition)?.0.changed.listen());
+        }
+    }
+
+    /// Reserves a block of producer ids if `change` may need one. The shard would do that too, but inside the poll.
+    async fn reserve_id_for(
+        &self,
+        shard: &Shard,
+        id: &[u8],
+        change: Option<Change<'_>>,
+    ) -> Result<(), CoordinatorError> {
+        match (&self.local_ids, change) {
+            (Some(ids), Some(change)) if ids.needs_block() && shard.may_take_producer_id(id, change) => {
+                ids.reserve().await
+            }
+            _ => Ok(()),
         }
     }
 

@@ -12,8 +12,8 @@ use super::markers::write_markers;
 use crate::coordinator::markers::MarkerHost;
 use crate::coordinator::services::catch_panic;
 use crate::coordinator::{
-    CoordinatorObserver, MarkerResponse, MarkerSender, Owner, PartitionLeader, ProducerIdFile, ProducerIds,
-    Services, Shard,
+    CoordinatorError, CoordinatorObserver, MarkerResponse, MarkerSender, Owner, PartitionLeader,
+    ProducerIdFile, ProducerIds, Services, Shard,
 };
 use crate::error::Error;
 use crate::log_dir::EndedTransaction;
@@ -60,49 +60,72 @@ pub(crate) fn producer_id_file(options: &StoreOptions, directory: &Path) -> Resu
 }
 
 /// Builds the coordinator's services. The ids below `next_producer_id` are in use, whatever the file of producer ids
-/// says.
+/// says. It also returns the source of producer ids, if that is the store's own.
 pub(crate) fn services(
     catalog: &Arc<Catalog>,
     directory: &Path,
     next_producer_id: ProducerId,
-) -> Result<Services> {
+) -> Result<(Services, Option<Arc<LocalProducerIds>>)> {
     let context = &catalog.context;
     let options = catalog.context.options.clone();
     let local = Arc::new(LocalServices { catalog: Arc::clone(catalog) });
+    let mut local_ids = None;
     let producer_ids = match options.producer_ids {
         Some(producer_ids) => producer_ids,
         None => {
             let file = producer_id_file(&context.options, directory)?;
             file.skip_to(next_producer_id);
-            Arc::new(LocalProducerIds { file, context: Arc::clone(context) })
+            local_ids.insert(Arc::new(LocalProducerIds { file, context: Arc::clone(context) })).clone()
         }
     };
     let markers = options.markers.unwrap_or_else(|| local.clone());
-    Ok(Services {
+    let services = Services {
         authorizer: options.authorizer,
         clock: options.clock,
         observer: local,
         ..Services::new(markers, producer_ids)
-    })
+    };
+    Ok((services, local_ids))
 }
 
 /// Hands out producer ids from the store's file, and notes in the store's journal which ids are used.
-struct LocalProducerIds {
+pub(crate) struct LocalProducerIds {
     file: ProducerIdFile,
     context: Arc<Context>,
 }
 
+impl LocalProducerIds {
+    pub(super) fn needs_block(&self) -> bool {
+        self.file.needs_block()
+    }
+
+    /// Waits until an id can be handed out without a sync. Fails as a request does that finds no id.
+    pub(super) async fn reserve(self: &Arc<Self>) -> Result<(), CoordinatorError> {
+        // Other requests may have used up the new block before this one is polled again.
+        while self.needs_block() {
+            let ids = Arc::clone(self);
+            let reserve =
+                move || ids.context.check().is_ok() && ids.stop_on(ids.file.reserve()) == Some(true);
+            if !self.context.blocking.run(reserve).await {
+                return Err(CoordinatorError::CoordinatorLoadInProgress);
+            }
+        }
+        Ok(())
+    }
+
+    fn stop_on<T>(&self, result: Result<T, Error>) -> Option<T> {
+        match result {
+            Ok(value) => return Some(value),
+            Err(error) if error.is_transient() => {}
+            Err(error) => self.context.stopped.set(error.into()),
+        }
+        None
+    }
+}
+
 impl ProducerIds for LocalProducerIds {
     fn next(&self) -> Option<ProducerId> {
-        let id = match self.file.try_next() {
-            Ok(id) => id?,
-            Err(error) => {
-                if !error.is_transient() {
-                    self.context.stopped.set(error.into());
-                }
-                return None;
-            }
-        };
+        let id = self.stop_on(self.file.try_next())??;
         if let Some(journal) = &self.context.journal {
             journal.note_producer_id(ProducerId(id.0.saturating_add(1)));
         }

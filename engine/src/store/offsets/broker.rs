@@ -7,12 +7,17 @@ use super::group_partition::{GroupPartition, OffsetsTransaction};
 use super::groups::FetchedOffset;
 use super::registry::Offsets;
 use super::shard::OffsetsShard;
+use crate::batch::HEADER_LEN;
 use crate::coordinator::{CoordinatorError, PartitionSet, ProducerIdAndEpoch, TransactionVersion};
 use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit};
 use crate::store::broker::Broker;
 use crate::store::broker::verification::UnverifiedBatch;
 use crate::store::error::{Result, StoreError};
+use crate::store::topic::partition::Partition;
 use crate::types::TopicPartition;
+
+/// More than the size of an offset's record without its strings.
+const FIXED_BYTES_MAX: usize = 100;
 
 /// Committed offsets. These calls wait for as long as the group's partition loads, and check no group membership.
 ///
@@ -56,7 +61,20 @@ impl Broker {
         offsets: &[(TopicPartition, OffsetCommit)],
         transaction: Option<OffsetsTransaction>,
     ) -> Result<()> {
-        self.group_partition(group).await?.commit(group, offsets, transaction)?.await.map(drop)
+        let target = self.group_partition(group).await?;
+        let partition = target.partition().clone();
+        let record_bytes = |(name, commit): &(TopicPartition, OffsetCommit)| {
+            FIXED_BYTES_MAX + group.len() + name.topic.len() + commit.metadata.len()
+        };
+        let bytes = HEADER_LEN + offsets.iter().map(record_bytes).sum::<usize>();
+
+        let ack = if partition.must_hand_over(bytes, partition.0.context.now_ms()) {
+            let (group, offsets) = (group.to_owned(), offsets.to_vec());
+            partition.hand_over(move || target.commit(&group, &offsets, transaction)).await
+        } else {
+            target.commit(group, offsets, transaction)
+        };
+        ack?.await.map(drop)
     }
 
     /// Handles OffsetFetch, as [`GroupPartition::fetch`] does. It creates nothing.
@@ -102,8 +120,7 @@ impl Broker {
         group: &str,
         version: TransactionVersion,
     ) -> Result<()> {
-        self.requests.catalog.context.check_process()?;
-        let number = Offsets::partition_for_write(&self.requests.catalog, group)?.topic_partition().partition;
+        let number = self.partition_for_write(group).await?.topic_partition().partition;
         self.add_partitions(
             id,
             producer,
@@ -123,8 +140,7 @@ impl Broker {
         group: &str,
         version: TransactionVersion,
     ) -> Result<OffsetsTransaction> {
-        self.requests.catalog.context.check_process()?;
-        let partition = Offsets::partition_for_write(&self.requests.catalog, group)?;
+        let partition = self.partition_for_write(group).await?;
         partition.check_writable()?;
         let batch = UnverifiedBatch { partition: &partition, producer, base_sequence: 0 };
         let arrival =
@@ -139,7 +155,9 @@ impl Broker {
     pub async fn delete_topic_offsets(&self, topic: &str) -> Result<()> {
         for partition in self.group_partitions().await? {
             partition.acknowledged().await?;
-            if let Some(ack) = partition.delete_topic(topic)? {
+            let topic = topic.to_owned();
+            let deletion = self.requests.catalog.context.blocking.run(move || partition.delete_topic(&topic));
+            if let Some(ack) = deletion.await? {
                 ack.await?;
             }
         }
@@ -148,8 +166,7 @@ impl Broker {
 
     /// Returns the partition that holds a group, once it is loaded.
     pub async fn group_partition(&self, group: &str) -> Result<GroupPartition> {
-        self.requests.catalog.context.check_process()?;
-        let partition = Offsets::partition_for_write(&self.requests.catalog, group)?;
+        let partition = self.partition_for_write(group).await?;
         loaded(self.requests.offsets.shard(&partition)?).await
     }
 
@@ -168,6 +185,17 @@ impl Broker {
     pub fn are_offsets_loaded(&self) -> bool {
         let Some(topic) = self.requests.catalog.topic(CONSUMER_OFFSETS_TOPIC) else { return true };
         self.requests.offsets.all(&topic).iter().all(|followed| followed.is_current_now())
+    }
+
+    /// Like [`Offsets::partition_for_write`], but leaves the topic's creation to another thread.
+    async fn partition_for_write(&self, group: &str) -> Result<Partition> {
+        let catalog = &self.requests.catalog;
+        catalog.context.check_process()?;
+        if Offsets::is_prepared_for_writes(catalog) {
+            return Offsets::partition_for_read(catalog, group);
+        }
+        let (shared, group) = (Arc::clone(catalog), group.to_owned());
+        catalog.context.blocking.run(move || Offsets::partition_for_write(&shared, &group)).await
     }
 
     fn has_offsets_topic(&self) -> bool {

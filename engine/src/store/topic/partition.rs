@@ -69,6 +69,8 @@ pub(crate) struct Replica {
     pub(crate) following: OrderedMutex<Replication, Following>,
     /// How often a follower has raised its log start offset since it has checkpointed it.
     pub(crate) unsaved_starts: AtomicUsize,
+    /// The appends that were [handed over](crate::store::blocking) and have not ended.
+    pub(crate) handed_over: AtomicUsize,
     /// A copy of the topic's id.
     pub(crate) topic_id: Mutex<Option<Uuid>>,
     /// The first offsets of the [`Producer`](crate::store::Producer) commits that take several steps.
@@ -296,6 +298,7 @@ impl Partition {
             grown: Event::new(),
             following: OrderedMutex::default(),
             unsaved_starts: AtomicUsize::new(0),
+            handed_over: AtomicUsize::new(0),
             topic_id: Mutex::default(),
             committing: Mutex::default(),
             markings: Mutex::default(),

@@ -1,0 +1,115 @@
+//! Runs the steps of a [`Broker`](super::Broker)'s futures that may sync, so that no poll blocks a runtime's worker.
+//!
+//! Most appends only write to the page cache, and run in the poll itself. The others are *handed over* to a queue here.
+//! Each partition always uses the same queue, and while it has an append there, its later ones follow. So they keep the
+//! order of their first polls, on which a producer's sequence numbers rely.
+
+use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::Ordering;
+
+use super::job::Job;
+use super::task::{is_in_block_on, oneshot};
+use super::topic::partition::Partition;
+use crate::machine::sync::Mutex;
+use crate::scheduler::{Due, Scheduler};
+
+/// The number of queues, and so of the calls that can sync at once.
+pub(super) const BLOCKING_QUEUES: usize = 16;
+
+type Call = Box<dyn FnOnce() + Send>;
+
+/// The calls that wait for their [`Job::Blocking`]. A call must hold no handle that keeps the store open.
+pub(crate) struct BlockingCalls {
+    scheduler: Scheduler<Job>,
+    /// Each is `None` once the store has closed.
+    queues: [Mutex<Option<VecDeque<Call>>>; BLOCKING_QUEUES],
+}
+
+impl BlockingCalls {
+    pub(super) fn new(scheduler: Scheduler<Job>) -> Self {
+        Self { scheduler, queues: std::array::from_fn(|_| Mutex::new(Some(VecDeque::new()))) }
+    }
+
+    /// Runs a call that belongs to no partition. A thread that is blocked in any case runs it itself.
+    pub(crate) async fn run<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> T {
+        if is_in_block_on() { call() } else { self.start(0, call).await }
+    }
+
+    /// Queues a call, which runs even if the future is dropped. The future repeats its panic.
+    fn start<T, F>(&self, queue: usize, call: F) -> impl Future<Output = T> + use<T, F>
+    where
+        T: Send + 'static,
+        F: FnOnce() -> T + Send + 'static,
+    {
+        let (sender, receiver) = oneshot();
+        let call: Call = Box::new(move || sender.send(catch_unwind(AssertUnwindSafe(call))));
+
+        let mut calls = self.queues[queue].lock();
+        if let Some(open) = &mut *calls {
+            open.push_back(call);
+            drop(calls);
+            self.scheduler.schedule(&Job::Blocking(queue), Due::Now);
+        } else {
+            // The store has closed, so the call fails at once.
+            drop(calls);
+            call();
+        }
+        async { receiver.await.expect("every call runs").unwrap_or_else(|panic| resume_unwind(panic)) }
+    }
+
+    /// Runs the calls of a queue in order, until it is empty.
+    pub(super) fn run_queue(&self, queue: usize) {
+        let next = || self.queues[queue].lock().as_mut()?.pop_front();
+        while let Some(call) = next() {
+            call();
+        }
+    }
+
+    /// Runs the calls that are left on this thread. The store has stopped, so each fails at once.
+    pub(super) fn close(&self) {
+        for queue in &self.queues {
+            let left = queue.lock().take();
+            left.into_iter().flatten().for_each(|call| call());
+        }
+    }
+}
+
+impl Partition {
+    /// Whether a future must [hand over](Self::hand_over) an append of at most `bytes`, instead of running it in its poll.
+    pub(crate) fn must_hand_over(&self, bytes: usize, max_timestamp: i64) -> bool {
+        let context = &self.0.context;
+        // The child of a `fork` has no threads, and its append fails at once.
+        if context.check().is_err() {
+            return false;
+        }
+        if self.0.handed_over.load(Ordering::Acquire) > 0 {
+            return true;
+        }
+        // A thread that is blocked in any case would only lose time by waiting for another.
+        !is_in_block_on() && self.log().append_may_sync(bytes, max_timestamp, context.now_ms())
+    }
+
+    /// Queues an append to this partition now, behind those that were handed over before it.
+    pub(crate) fn hand_over<T, F>(&self, append: F) -> impl Future<Output = T> + use<T, F>
+    where
+        T: Send + 'static,
+        F: FnOnce() -> T + Send + 'static,
+    {
+        self.0.handed_over.fetch_add(1, Ordering::AcqRel);
+        let counted = HandedOver(self.clone());
+        self.0.context.blocking.start(self.0.serial % BLOCKING_QUEUES, move || {
+            let _counted = counted;
+            append()
+        })
+    }
+}
+
+/// Counts an append in its partition's `handed_over`, until it has ended.
+struct HandedOver(Partition);
+
+impl Drop for HandedOver {
+    fn drop(&mut self) {
+        self.0.0.handed_over.fetch_sub(1, Ordering::AcqRel);
+    }
+}
