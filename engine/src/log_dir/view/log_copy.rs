@@ -1,5 +1,6 @@
 //! Opens logs for reading without changing their files.
 
+use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::num::NonZero;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use crate::io::{FileCache, Overlay, Storage};
 use crate::log::{Log, LogConfig, LogListing, LogRecovery, LogState, RecoveryPoint, retry_if_changed};
 use crate::log_dir::files::OffsetCheckpoint;
 use crate::log_dir::files::layout::{CHECKPOINT_BYTES_MAX, HIGH_WATERMARKS};
-use crate::types::Offset;
+use crate::types::{Offset, TopicPartition};
 
 /// Commands open a log on each thread, so one log gets only this fraction of a process's open files.
 const OPEN_FILES_DIVISOR: usize = 8;
@@ -136,9 +137,21 @@ impl LogDir {
             Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(Error::io("read", path)(e)),
         };
-        // A broker treats a malformed checkpoint as empty.
-        let Ok(checkpoint) = OffsetCheckpoint::parse(&bytes) else { return Ok(None) };
-        let own = checkpoint.entries.iter().find(|(named, _)| *named == partition.topic_partition);
-        Ok(own.map(|(_, offset)| *offset))
+
+        let mut parsed = self.parsed_high_watermarks.lock();
+        if parsed.bytes != bytes {
+            // A broker treats a malformed checkpoint as empty.
+            let entries = OffsetCheckpoint::parse(&bytes).unwrap_or_default().entries.into_iter().collect();
+            *parsed = ParsedHighWatermarks { bytes, entries };
+        }
+        Ok(parsed.entries.get(&partition.topic_partition).copied())
     }
+}
+
+/// The checkpoint of high watermarks as it was last read. A running broker rewrites it, so each log reads it again. But it has a
+/// line for every partition, so parsing it for each would take quadratic time.
+#[derive(Debug, Default)]
+pub(super) struct ParsedHighWatermarks {
+    bytes: Vec<u8>,
+    entries: HashMap<TopicPartition, Offset>,
 }

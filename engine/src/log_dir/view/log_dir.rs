@@ -9,8 +9,11 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+
 use super::examination::ExaminedFiles;
 use super::foreign_directories::find_foreign;
+use super::log_copy::ParsedHighWatermarks;
 use super::notice::{Notice, NoticeKind};
 use super::segments::{NamedFile, segments};
 use crate::checkpoint::StoreFileKind;
@@ -121,6 +124,7 @@ pub struct LogDir {
     has_only_plain_partitions: bool,
     /// In an [examination](Self::for_examination), what has been read of each of the `partitions`.
     pub(super) examined: Option<Arc<[Arc<ExaminedFiles>]>>,
+    pub(super) parsed_high_watermarks: Arc<Mutex<ParsedHighWatermarks>>,
 }
 
 impl LogDir {
@@ -277,6 +281,7 @@ impl LogDir {
             meta_properties: None,
             has_only_plain_partitions: false,
             examined: None,
+            parsed_high_watermarks: Arc::default(),
         };
 
         dir.high_watermarks = dir.read_optional_checkpoint(HIGH_WATERMARKS);
@@ -325,6 +330,7 @@ impl LogDir {
             meta_properties: None,
             has_only_plain_partitions: false,
             examined: None,
+            parsed_high_watermarks: Arc::default(),
         }
     }
 
