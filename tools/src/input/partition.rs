@@ -138,7 +138,17 @@ impl Inputs {
         name: &TopicPartition,
         console: &mut Console,
     ) -> Result<(OpenPartition, Coverage), Failure> {
-        let replica = self.cluster()?.authoritative(name).map_err(Failure::of_log)?;
+        self.open_in(&self.cluster()?, name, console)
+    }
+
+    /// Like [`open_partition`](Self::open_partition), for a caller that opens many, and so keeps the [`cluster`](Self::cluster).
+    pub(crate) fn open_in(
+        &self,
+        cluster: &Cluster<'_>,
+        name: &TopicPartition,
+        console: &mut Console,
+    ) -> Result<(OpenPartition, Coverage), Failure> {
+        let replica = cluster.authoritative(name).map_err(Failure::of_log)?;
         warn_about_replicas(&replica.notices, console);
         let dir = replica.dir;
         if dir.is_held() && !self.has_warned_about_broker.get() {

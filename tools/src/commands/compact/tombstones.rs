@@ -59,6 +59,7 @@ impl TombstoneSearch<'_> {
 
         let mut found = BTreeMap::new();
         let mut too_large = BTreeSet::new();
+        let mut without_expired = Vec::new();
         // The tombstones get a quarter of the memory, and the indexes get the rest.
         let mut budget = memory::share(self.phases.threads) / 4;
         for partition in chosen {
@@ -66,6 +67,7 @@ impl TombstoneSearch<'_> {
             // A failed scan is ignored here. The load below meets the same error, and handles it.
             let bytes = self.expired_bytes(partition).ok();
             if bytes == Some(0) {
+                without_expired.push(number);
                 continue;
             }
             let Some(rest) = budget.checked_sub(bytes.unwrap_or(0)) else {
@@ -96,7 +98,9 @@ impl TombstoneSearch<'_> {
         }
 
         let checked = found.into_iter().map(|(number, expired)| (number, Kept::Needed(expired)));
-        Ok(checked.chain(too_large.into_iter().map(|number| (number, Kept::All))).collect())
+        // A partition without an entry would make the cleaner search the whole topic again.
+        let unchecked = too_large.into_iter().chain(without_expired).map(|number| (number, Kept::All));
+        Ok(checked.chain(unchecked).collect())
     }
 
     /// The memory that a partition's expired tombstones would take. This builds no index, and decodes only the batches

@@ -27,6 +27,7 @@ use base64::engine::general_purpose::STANDARD;
 use redrive::Error;
 use redrive::batch::Limits;
 use redrive::log::Log;
+use redrive::log_dir::Cluster;
 use redrive::producer_state::Isolation;
 use redrive::replay::{IoChoice, TableRecord, TableSettings, TableSnapshot};
 use redrive::types::TopicPartition;
@@ -189,9 +190,9 @@ pub(super) fn run(
             let inputs = Inputs::open(&request.input.directory, &TopicPartition::new(topic, 0), console)?;
             let partitions = TopicPartitions::find(&inputs.dirs, topic)?;
             // Refuses the directories of different clusters before any output.
-            inputs.cluster()?;
+            let cluster = inputs.cluster()?;
             printer.may_hide_key = partitions.count.is_none();
-            let written = printer.topic(&inputs, topic, &partitions, console);
+            let written = printer.topic(&inputs, &cluster, topic, &partitions, console);
             printer.raise(partitions.report(topic, console));
             flags.explain_dead_bytes(&inputs, topic, console);
             written
@@ -247,6 +248,7 @@ impl LatestPrinter<'_> {
     fn topic(
         &mut self,
         inputs: &Inputs,
+        cluster: &Cluster<'_>,
         topic: &str,
         partitions: &TopicPartitions,
         console: &mut Console,
@@ -272,7 +274,7 @@ impl LatestPrinter<'_> {
                 console.out.write_all(if is_document { b"," } else { b"\n" })?;
             }
             let name = TopicPartition::new(topic, number);
-            match inputs.open_partition(&name, console) {
+            match inputs.open_in(cluster, &name, console) {
                 Ok((partition, coverage)) => self.partition(&partition, coverage, console)?,
                 Err(failure) => self.refuse(&name, &failure, console)?,
             }
