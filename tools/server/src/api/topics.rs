@@ -1,6 +1,6 @@
 //! CreateTopics, CreatePartitions and DeleteTopics, and the creation of topics on first use.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
 use std::time::Duration;
 
@@ -133,14 +133,13 @@ pub(super) async fn delete_topics(context: &Context, request: DeleteTopicsReques
 
     // Deletions that are submitted together share their syncs.
     let deleted = context.node.delete_topics(&first_partitions).await.map_err(ApiError::from);
-    if deleted.is_ok() {
-        for partition in &first_partitions {
-            let topic = &partition.topic_partition().topic;
-            // A failure is harmless. The offsets that remain carry the deleted topic's id, so they are never returned,
-            // and they expire in time.
-            if let Err(error) = delete_offsets(context, topic).await {
-                tracing::warn!(topic, %error, "cannot delete the topic's offsets");
-            }
+    if deleted.is_ok() && !first_partitions.is_empty() {
+        let topics =
+            HashSet::from_iter(first_partitions.iter().map(|first| first.topic_partition().topic.as_str()));
+        // A failure is harmless. The offsets that remain carry the deleted topic's id, so they are never returned,
+        // and they expire in time.
+        if let Err(error) = delete_offsets(context, &topics).await {
+            tracing::warn!(?topics, %error, "cannot delete the topics' offsets");
         }
     }
 
@@ -151,14 +150,15 @@ pub(super) async fn delete_topics(context: &Context, request: DeleteTopicsReques
     DeleteTopicsResponse::default().with_responses(results.collect())
 }
 
-/// Deletes every group's offsets for a deleted topic, unless another client has already recreated it.
-async fn delete_offsets(context: &Context, topic: &str) -> Result<(), StoreError> {
+/// Deletes every group's offsets for the deleted topics, except those that another client has already recreated.
+async fn delete_offsets(context: &Context, topics: &HashSet<&str>) -> Result<(), StoreError> {
     for partition in context.broker.group_partitions().await? {
         partition.acknowledged().await?;
         // `is_deleted` runs under the partition's lock. If the topic is recreated after that check, a commit for the
         // new topic is therefore appended after the tombstones, and survives them.
-        let is_deleted =
-            |name: &TopicPartition| name.topic == topic && context.node.store().get_topic(topic).is_none();
+        let is_deleted = |name: &TopicPartition| {
+            topics.contains(name.topic.as_str()) && context.node.store().get_topic(&name.topic).is_none()
+        };
         let all_groups = None;
         if let Some(ack) = partition.delete_offsets(all_groups, is_deleted)? {
             ack.await?;
