@@ -70,6 +70,12 @@ impl Decided {
             }
         }
 
+        // The partitions of a store that has run for more than a few seconds have their files of leader epochs.
+        for number in 0..self.partitions {
+            let epochs = path.join(format!("{ORDERS}-{number}/leader-epoch-checkpoint"));
+            wait_until("the leader epochs", || epochs.exists())?;
+        }
+
         let broker = store.broker();
         run_concurrently(self.transactions, async |number| {
             let id = id_of(number);
