@@ -52,7 +52,7 @@
 // To read this directory, start with `log`, whose state is in `writer` (under the writer lock) and `core` (shared).
 // Writes are in `append`, `markers` and `roll`, and reads in `view`, `fetch` and `records`. `truncate`, `retention` and
 // `replace` remove data, and `manifest` records the segments that remain. `upkeep` serves the background jobs, `journaled`,
-// `facts`, `foresight` and `store_guard` serve a `Store`, `recovery` opens a log, and `inherited` has the syncs that it leaves for later.
+// `facts`, `foresight` and `store_guard` serve a `Store`, `recovery` opens a log, `close` ends it, and `inherited` has the syncs that it leaves for later.
 
 mod abort_counts;
 mod addresses;
@@ -60,6 +60,7 @@ pub(crate) mod append;
 mod append_error;
 mod changes;
 mod checkpoints;
+mod close;
 mod compaction_gate;
 mod compaction_marker;
 pub mod config;
@@ -103,11 +104,11 @@ mod writer;
 
 pub(crate) use addresses::Addresses;
 pub(crate) use changes::{LogChange, LogVersion};
+pub(crate) use close::create_owed_markers;
 pub(crate) use compaction_gate::KeptTombstones;
 pub(crate) use compaction_marker::{compacting_below, marker_path, raise_marker};
 pub(crate) use inherited::Inherited;
 pub(crate) use journaled::{BYPASS_BYTES_MIN, Verified};
-pub(crate) use log::create_owed_markers;
 pub(crate) use recovery::{
     Action, Damage, Keeps, LogPlan, LogState, Opener, RECOVERY_CHECKPOINT, resume_point, without_remedy,
 };
