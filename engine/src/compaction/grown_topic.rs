@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 
-use super::passes::BeforePass;
+use super::types::BeforePass;
 use crate::error::Error;
 use crate::io::storage::list_names;
 use crate::log::{KeptTombstones, Log};

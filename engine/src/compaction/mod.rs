@@ -64,8 +64,8 @@ mod unsaved_offsets;
 
 pub use cleaner::Cleaner;
 pub(crate) use grown_topic::keep_tombstones_of_grown_topics;
-pub(crate) use passes::BeforePass;
 pub use states::Uncleanable;
 pub(crate) use store_cleaner::{Interest, Step, StoreCleaner};
+pub(crate) use types::BeforePass;
 use types::Pace;
 pub use types::{CleanerConfig, CleanerMetrics, CleaningRange, CleaningReport, LogCleanerConfig};

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::choice::LogToClean;
 use super::states::{PartitionClaim, States};
-use super::types::{CleanerMetrics, LogCleanerConfig};
+use super::types::{BeforePass, CleanerMetrics, LogCleanerConfig};
 use super::unsaved_offsets::UnsavedOffsets;
 use super::{Cleaner, CleaningRange, CleaningReport};
 use crate::error::{Error, panic_message};
@@ -32,8 +32,6 @@ pub(super) type Clean<'c> =
 /// A method of [`Cleaner`] that runs one pass.
 pub(crate) type CleanMethod =
     fn(&mut Cleaner, &Log, CleaningRange, i64, Throttling<'_>) -> Result<CleaningReport, Error>;
-/// Called with the time of a pass, after its range is chosen and before it holds any lock of the log.
-pub(crate) type BeforePass = Box<dyn Fn(&Log, i64) + Send + Sync>;
 
 /// Runs the passes of one cleaner, and holds the state that they share.
 pub(super) struct PassRunner {

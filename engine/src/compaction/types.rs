@@ -5,7 +5,11 @@ use std::ops::ControlFlow;
 
 use super::states::Uncleanable;
 use crate::error::Error;
+use crate::log::Log;
 use crate::types::{Offset, TopicPartition};
+
+/// Called with the time of a pass, after its range is chosen and before it holds any lock of the log.
+pub(crate) type BeforePass = Box<dyn Fn(&Log, i64) + Send + Sync>;
 
 /// The offset range of a compaction pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

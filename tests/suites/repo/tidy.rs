@@ -53,7 +53,7 @@ pub(super) fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
 
 /// Whether a line contains this whole word.
 fn has_word(line: &str, word: &str) -> bool {
-    let is_part = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_');
+    let is_part = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_' || c == '-');
     line.match_indices(word).any(|(at, _)| {
         !is_part(line[..at].chars().next_back()) && !is_part(line[at + word.len()..].chars().next())
     })

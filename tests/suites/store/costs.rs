@@ -137,7 +137,7 @@ fn a_pass_does_not_search_every_partition_for_an_addition() -> Outcome {
     assert_eq!(searches.load(Ordering::SeqCst), 0);
 
     let config = LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() };
-    let logs = Logs::open(DIR, LogsOptions::new(config).manual().storage(counting_disk()))?;
+    let logs = Logs::open("/logs", LogsOptions::new(config).manual().storage(counting_disk()))?;
     for number in 0..PARTITIONS {
         let log = logs.log("orders", number)?;
         let record = NewRecord { key: Some(b"key"), value: Some(b"value"), ..NewRecord::default() };

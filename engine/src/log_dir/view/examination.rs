@@ -9,6 +9,7 @@ use std::io;
 use std::sync::OnceLock;
 
 use super::log_dir::{LogDir, PartitionDir, SMALL_FILE_BYTES_MAX};
+use super::remembered::ExaminedFiles;
 use crate::error::Error;
 use crate::io::Entry;
 use crate::io::storage::{list_names, read_small};
@@ -17,14 +18,6 @@ use crate::log_dir::files::{LeaderEpochCheckpoint, LeaderEpochEntry};
 
 /// Limit on repeated listings of a partition that a running broker keeps changing.
 const LISTINGS_MAX: usize = 20;
-
-/// What an examination has read of one partition.
-#[derive(Debug, Default)]
-pub(super) struct ExaminedFiles {
-    entries: OnceLock<Vec<Entry>>,
-    epochs: OnceLock<Vec<u8>>,
-    metadata: OnceLock<Vec<u8>>,
-}
 
 /// Returns the content of `slot`, which the first successful `read` fills. Without a slot, it reads each time.
 fn read_once<T: Clone, E>(

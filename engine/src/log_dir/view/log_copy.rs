@@ -1,18 +1,18 @@
 //! Opens logs for reading without changing their files.
 
-use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::num::NonZero;
 use std::sync::Arc;
 
 use super::log_dir::{LogDir, PartitionDir};
+use super::remembered::ParsedHighWatermarks;
 use crate::error::Error;
 use crate::io::storage::read_small;
 use crate::io::{FileCache, Overlay, Storage};
 use crate::log::{Log, LogConfig, LogListing, LogRecovery, LogState, RecoveryPoint, retry_if_changed};
 use crate::log_dir::files::OffsetCheckpoint;
 use crate::log_dir::files::layout::{CHECKPOINT_BYTES_MAX, HIGH_WATERMARKS};
-use crate::types::{Offset, TopicPartition};
+use crate::types::Offset;
 
 /// Commands open a log on each thread, so one log gets only this fraction of a process's open files.
 const OPEN_FILES_DIVISOR: usize = 8;
@@ -146,12 +146,4 @@ impl LogDir {
         }
         Ok(parsed.entries.get(&partition.topic_partition).copied())
     }
-}
-
-/// The checkpoint of high watermarks as it was last read. A running broker rewrites it, so each log reads it again. But it has a
-/// line for every partition, so parsing it for each would take quadratic time.
-#[derive(Debug, Default)]
-pub(super) struct ParsedHighWatermarks {
-    bytes: Vec<u8>,
-    entries: HashMap<TopicPartition, Offset>,
 }

@@ -11,10 +11,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::examination::ExaminedFiles;
 use super::foreign_directories::find_foreign;
-use super::log_copy::ParsedHighWatermarks;
 use super::notice::{Notice, NoticeKind};
+use super::remembered::{ExaminedFiles, ParsedHighWatermarks};
 use super::segments::{NamedFile, segments};
 use crate::checkpoint::StoreFileKind;
 use crate::cold::ColdSort;

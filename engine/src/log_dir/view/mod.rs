@@ -3,7 +3,7 @@
 //! Start with `log_dir`, which lists partitions with the help of `examination`, `segments`, `pinned_log` and `foreign_directories`.
 //! `log_copy` opens a log for reading, `completion` looks up its markers, `missing_segments` detects lost records, and
 //! `cluster` chooses among replicas. `notice` has the remarks about skipped files, and `raft_state` reads a server's
-//! state file. `origin` tells whose directory it is.
+//! state file. `origin` tells whose directory it is, and `remembered` has what a view keeps of its reads.
 
 mod cluster;
 mod completion;
@@ -16,6 +16,7 @@ mod notice;
 mod origin;
 mod pinned_log;
 mod raft_state;
+mod remembered;
 mod segments;
 
 pub use cluster::{Cluster, Replica};
