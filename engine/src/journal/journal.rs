@@ -29,6 +29,8 @@ const QUEUE_BYTES_MAX: Threshold<usize> = Threshold::new(1 << 20, &[300]);
 const TABLE_BYTES_MAX: u64 = 64 << 10;
 /// A quarter of the largest file that recovery reads.
 const GROWN_BYTES_MAX: u64 = 256 << 20;
+/// Usually more than an append adds to a frame besides its batches.
+const ENTRY_BYTES_GUESS: u64 = 1024;
 
 /// A segment as the journal sees it.
 pub(crate) trait SegmentSink: Debug + Send + Sync {
@@ -61,6 +63,8 @@ pub(crate) struct Journal {
     used: AtomicU64,
     /// The value of `used` at which the file is full, and a checkpoint is due.
     limit: AtomicU64,
+    /// The value of `used` beyond which the file grows, which takes a sync.
+    grows_at: AtomicU64,
     next_producer_id: AtomicI64,
     failure: OnceLock<Error>,
     on_due: OnceLock<OnDue>,
@@ -151,6 +155,7 @@ impl Journal {
             spare: OrderedMutex::default(),
             used: AtomicU64::new(0),
             limit: AtomicU64::new(file_bytes),
+            grows_at: AtomicU64::new(0),
             next_producer_id: AtomicI64::new(next_producer_id.0),
             failure: OnceLock::new(),
             on_due: OnceLock::new(),
@@ -257,21 +262,29 @@ impl Journal {
         if self.is_queue_full() {
             self.flush()?;
         }
+        let is_overdue = self.used.load(Ordering::Relaxed) / 2 >= self.limit.load(Ordering::Relaxed);
         let is_forced = false;
-        if self.is_switch_overdue() { self.checkpoint(is_forced) } else { Ok(()) }
+        if is_overdue { self.checkpoint(is_forced) } else { Ok(()) }
     }
 
-    /// Whether [`admit`](Self::admit) would wait for the disk.
-    pub(crate) fn is_behind(&self) -> bool {
-        self.is_queue_full() || self.is_switch_overdue()
+    /// Whether an append of `bytes` may wait for a sync: in [`admit`](Self::admit), or in the flush with which it ends if
+    /// frames are not synced.
+    pub(crate) fn append_may_sync(&self, bytes: usize) -> bool {
+        // Another thread's flush can make a due switch overdue at any moment.
+        if self.is_queue_full() || self.is_due() {
+            return true;
+        }
+        if self.is_synced {
+            return false;
+        }
+        let queue = self.queue.lock();
+        let frame_bytes = (queue.pending.frame.bytes().len() + bytes) as u64 + ENTRY_BYTES_GUESS;
+        let grows = self.used.load(Ordering::Relaxed) + frame_bytes > self.grows_at.load(Ordering::Relaxed);
+        queue.pending.needs_sync || grows
     }
 
     fn is_queue_full(&self) -> bool {
         self.queue.lock().pending.frame.bytes().len() > QUEUE_BYTES_MAX.get()
-    }
-
-    fn is_switch_overdue(&self) -> bool {
-        self.used.load(Ordering::Relaxed) / 2 >= self.limit.load(Ordering::Relaxed)
     }
 
     /// Switches files, if that is due or `is_forced`, and syncs the logs that the previous file has appends for.
@@ -392,6 +405,7 @@ impl Journal {
         writer.files.start(file, (origin, writer.next_number), table, self.next_producer_id())?;
         writer.next_number += 1;
         self.used.store(file.position, Ordering::Relaxed);
+        self.grows_at.store(file.grows_at(), Ordering::Relaxed);
         // A switch syncs each log that was written to, and must end before the next one is overdue. So the file grows with its
         // table of logs: by default to 64 times the table's size, from about 650 partitions on.
         let grown = (self.file_bytes / TABLE_BYTES_MAX).min(64) * file.position;
@@ -440,6 +454,7 @@ impl Journal {
             }
             frame.clear();
             self.used.store(file.position, Ordering::Relaxed);
+            self.grows_at.store(file.grows_at(), Ordering::Relaxed);
             if self.is_due()
                 && let Some(OnDue(callback)) = self.on_due.get()
             {

@@ -42,7 +42,7 @@ impl Log {
         if let Some(log) = self.core.journal.get() {
             let syncs_name = active.size() == 0 && self.core.storage.is_sync_required();
             let bypasses = bytes >= BYPASS_BYTES_MIN.get();
-            if syncs_name || bypasses || log.has_bypassed() || log.journal.is_behind() {
+            if syncs_name || bypasses || log.has_bypassed() || log.journal.append_may_sync(bytes) {
                 return true;
             }
         }

@@ -2,20 +2,18 @@
 //!
 //! Most appends only write to the page cache, and run in the poll itself. The others are *handed over* to a queue here.
 //! Each partition always uses the same queue, and while it has an append there, its later ones follow. So they keep the
-//! order of their first polls, on which a producer's sequence numbers rely.
+//! order of their first polls, on which a producer's sequence numbers rely. A request's markers use the queue of only one of
+//! their partitions, and so have no order in the others.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::Ordering;
 
-use super::job::Job;
+use super::job::{BLOCKING_QUEUES, Job};
 use super::task::{is_in_block_on, oneshot};
 use super::topic::partition::Partition;
 use crate::machine::sync::Mutex;
 use crate::scheduler::{Due, Scheduler};
-
-/// The number of queues, and so of the calls that can sync at once.
-pub(super) const BLOCKING_QUEUES: usize = 16;
 
 type Call = Box<dyn FnOnce() + Send>;
 

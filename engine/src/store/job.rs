@@ -30,13 +30,14 @@
 
 use std::sync::Arc;
 
-use super::blocking::BLOCKING_QUEUES;
 use super::config::Settings;
 use crate::logs::core::{CoreJob, CoreSettings};
 use crate::scheduler::Policy;
 use crate::scheduler::Role::{Cache, Duty, Queue};
 use crate::types::TopicPartition;
 
+/// The number of [blocking queues](super::blocking), and so of the calls that can sync at once.
+pub(super) const BLOCKING_QUEUES: usize = 16;
 /// One load can run while another waits for the disk.
 const LOADS_MIN: usize = 2;
 /// Each load in progress needs several times the memory of its result. Further cores work within the partitions.

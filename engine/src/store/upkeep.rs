@@ -47,7 +47,8 @@ impl Runner<Job> for Upkeep {
         let context = self.context();
         // A close runs some jobs for a last time after it has stopped the store.
         let may_work = || occasion == Occasion::Closing || context.check().is_ok();
-        let runs_after_stop = job.finishes_commits() || *job == Job::Stop;
+        // A blocking call fails at once in a stopped store, and its future waits for that result.
+        let runs_after_stop = job.finishes_commits() || matches!(job, Job::Stop | Job::Blocking(_));
         if !runs_after_stop && !may_work() {
             return Ok(None);
         }

@@ -1,6 +1,9 @@
 //! A `Broker`'s futures run on the caller's runtime, so a poll must leave syncs to the store's threads.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex};
 use std::thread;
 
@@ -15,7 +18,7 @@ use redrive::{
     StoreOptions, TopicConfig, TopicPartition, TransactionVersion,
 };
 
-use super::hooked::hooked;
+use super::hooked::{fail_if, hooked};
 use super::image::{kill, lose_power};
 use super::support::{
     COMMIT, DIR, Outcome, START_MS, assert_verifies, batch, clock, eventually, plain_batch, quiet,
@@ -128,8 +131,10 @@ fn the_first_transaction_of_a_store_does_not_sync_in_a_poll() -> Outcome {
     Ok(())
 }
 
+type Request = fn(&Broker) -> Outcome;
+
 /// Requests that need syncs, other than those of group commit.
-const SYNCING_REQUESTS: [(&str, fn(&Broker) -> Outcome); 7] = [
+const SYNCING_REQUESTS: [(&str, Request); 7] = [
     ("small batches", |broker| {
         (0..8).try_for_each(|_| produce_and_wait(broker, None, &plain_batch(&"x".repeat(300))?))
     }),
@@ -244,6 +249,23 @@ fn a_close_answers_the_appends_that_wait_for_a_thread() -> Outcome {
     assert_verifies(&disk, DIR)?;
     let reopened = quiet(&disk).open(DIR)?;
     assert!(reopened.broker().partition("orders", 0)?.offsets().log_end_offset.0 >= acknowledged);
+    Ok(())
+}
+
+#[test]
+fn a_failure_answers_the_appends_that_wait_for_a_thread() -> Outcome {
+    let is_failing = Arc::new(AtomicBool::new(false));
+    let fails = Arc::clone(&is_failing);
+    let hook = move |call: &str, _: &Path| {
+        fail_if(call.starts_with("sync_") && fails.load(SeqCst), ErrorKind::Other)
+    };
+    let store = open_with_orders(hooked(&CrashStorage::new(0), hook).clock(clock()))?;
+    let (broker, batches) = (store.broker(), batches_in_sequence(24)?);
+
+    is_failing.store(true, SeqCst);
+    assert!(block_on(produce_pipelined(&broker, &batches)).iter().all(Result::is_err));
+    // This call would create `__consumer_offsets`.
+    assert!(block_on(broker.group_partition("billing")).is_err());
     Ok(())
 }
 

@@ -235,7 +235,8 @@ impl Broker {
         let Some(partition) = partition_that_may_sync(catalog, transactions) else {
             return write_markers(catalog, transactions).await;
         };
-        let (catalog, transactions) = (Arc::clone(catalog), transactions.to_vec());
+        let catalog = Arc::clone(catalog);
+        let transactions = transactions.to_vec();
         let written = partition.hand_over(move || write_markers(&catalog, &transactions)).await;
         written.await
     }

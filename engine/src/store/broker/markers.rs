@@ -4,7 +4,7 @@
 //! of all others. A replicated store therefore answers REQUEST_TIMED_OUT after a short wait, and the coordinator repeats
 //! the marker. The partition's [pending markers](crate::store::topic::pending_markers) let that repetition find the first copy.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashSet};
 use std::future::{pending, ready};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -64,15 +64,14 @@ pub(super) fn partition_that_may_sync(
     catalog: &Catalog,
     transactions: &[EndedTransaction],
 ) -> Option<Partition> {
-    let mut counts: HashMap<&TopicPartition, usize> = HashMap::new();
-    for name in transactions.iter().flat_map(|ended| &ended.partitions) {
-        *counts.entry(name).or_default() += 1;
-    }
+    let names = || transactions.iter().flat_map(|ended| &ended.partitions);
+    // All markers share a frame of the journal, and each partition adds an entry of less than a marker's size.
+    let bytes = 2 * MARKER_LEN * names().count();
     let now_ms = catalog.context.now_ms();
-    counts.into_iter().find_map(|(name, count)| {
-        let partition = catalog.partition(&name.topic, name.partition).ok()?;
-        partition.must_hand_over(count * MARKER_LEN, now_ms).then_some(partition)
-    })
+    HashSet::<_>::from_iter(names())
+        .into_iter()
+        .filter_map(|name| catalog.partition(&name.topic, name.partition).ok())
+        .find(|partition| partition.must_hand_over(bytes, now_ms))
 }
 
 /// Appends markers now, with one write per partition. After a [wait](wait_for_acknowledgements), the future returns an

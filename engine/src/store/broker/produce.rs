@@ -10,7 +10,6 @@ use crate::store::error::{Result, StoreError};
 use crate::store::topic::catalog::is_internal;
 use crate::store::topic::leader_writes::Ack;
 use crate::store::topic::partition::Partition;
-use crate::types::NO_TIMESTAMP;
 
 /// The first version of Produce whose batches may be compressed with zstd (KIP-110).
 const ZSTD_VERSION: i16 = 7;
@@ -164,7 +163,8 @@ impl Broker {
             return partition.append(batch, guard);
         }
 
-        let (target, mut copy) = (partition.clone(), batch.to_vec());
+        let target = partition.clone();
+        let mut copy = batch.to_vec();
         let (appended, copy) = partition.hand_over(move || (target.append(&mut copy, guard), copy)).await;
         // The log has assigned the offsets in the copy.
         batch.copy_from_slice(&copy);
@@ -238,7 +238,12 @@ impl Broker {
 }
 
 fn must_hand_over(partition: &Partition, batch: &[u8]) -> bool {
-    // The log refuses a batch that does not parse.
-    let max_timestamp = BatchFrame::parse(batch).map_or(NO_TIMESTAMP, |(frame, _)| frame.max_timestamp());
-    partition.must_hand_over(batch.len(), max_timestamp)
+    // The log refuses a batch that does not parse, without a sync.
+    let Ok((frame, _)) = BatchFrame::parse(batch) else { return false };
+
+    // A batch that the log converts to another codec can have any size that the topic allows.
+    let config = partition.0.config.load();
+    let is_converted = frame.compression().is_ok_and(|codec| config.compression_type.target(codec) != codec);
+    let bytes = if is_converted { config.max_message_bytes as usize } else { batch.len() };
+    partition.must_hand_over(bytes, frame.max_timestamp())
 }

@@ -69,7 +69,8 @@ impl Broker {
         let bytes = HEADER_LEN + offsets.iter().map(record_bytes).sum::<usize>();
 
         let ack = if partition.must_hand_over(bytes, partition.0.context.now_ms()) {
-            let (group, offsets) = (group.to_owned(), offsets.to_vec());
+            let group = group.to_owned();
+            let offsets = offsets.to_vec();
             partition.hand_over(move || target.commit(&group, &offsets, transaction)).await
         } else {
             target.commit(group, offsets, transaction)
@@ -120,14 +121,17 @@ impl Broker {
         group: &str,
         version: TransactionVersion,
     ) -> Result<()> {
+        // The request arrives now, even if it then waits for the topic's creation.
+        let arrived = self.with_arrival(id);
         let number = self.partition_for_write(group).await?.topic_partition().partition;
-        self.add_partitions(
-            id,
-            producer,
-            &PartitionSet::from_iter([(CONSUMER_OFFSETS_TOPIC, number)]),
-            version,
-        )
-        .await
+        arrived
+            .add_partitions(
+                id,
+                producer,
+                &PartitionSet::from_iter([(CONSUMER_OFFSETS_TOPIC, number)]),
+                version,
+            )
+            .await
     }
 
     /// Starts a TxnOffsetCommit. Version 2 adds the group's partition to the transaction. Older versions get
@@ -140,12 +144,14 @@ impl Broker {
         group: &str,
         version: TransactionVersion,
     ) -> Result<OffsetsTransaction> {
+        // The request arrives now, even if it then waits for the topic's creation.
+        let arrived = self.with_arrival(id);
         let partition = self.partition_for_write(group).await?;
         partition.check_writable()?;
         let batch = UnverifiedBatch { partition: &partition, producer, base_sequence: 0 };
         let arrival =
             (version != TransactionVersion::V2).then(|| (partition.role(), partition.log().log_end_offset()));
-        let guard = self.verify(id, version, &[batch]).await.remove(0)?;
+        let guard = arrived.verify(id, version, &[batch]).await.remove(0)?;
         let transaction = OffsetsTransaction { producer, guard, arrival };
         transaction.check_is_current(&partition)?;
         Ok(transaction)
@@ -191,10 +197,11 @@ impl Broker {
     async fn partition_for_write(&self, group: &str) -> Result<Partition> {
         let catalog = &self.requests.catalog;
         catalog.context.check_process()?;
-        if Offsets::is_prepared_for_writes(catalog) {
-            return Offsets::partition_for_read(catalog, group);
+        if !Offsets::needs_creation(catalog) {
+            return Offsets::partition_for_write(catalog, group);
         }
-        let (shared, group) = (Arc::clone(catalog), group.to_owned());
+        let shared = Arc::clone(catalog);
+        let group = group.to_owned();
         catalog.context.blocking.run(move || Offsets::partition_for_write(&shared, &group)).await
     }
 

@@ -49,16 +49,16 @@ impl Offsets {
     /// Returns the partition that holds a group. Unless the store is replicated, it creates the topic if that is
     /// missing.
     pub(crate) fn partition_for_write(catalog: &Catalog, group: &str) -> Result<Partition> {
-        if !Self::is_prepared_for_writes(catalog) {
+        if !catalog.context.options.is_replicated {
             prepare_for_writes(catalog)?;
         }
         Self::partition_for_read(catalog, group)
     }
 
-    /// Whether [`partition_for_write`](Self::partition_for_write) has nothing to create or to wait for.
-    pub(super) fn is_prepared_for_writes(catalog: &Catalog) -> bool {
-        let is_fixed = |topic: Arc<TopicState>| topic.is_count_fixed.load(Ordering::Acquire);
-        catalog.context.options.is_replicated || catalog.topic(CONSUMER_OFFSETS_TOPIC).is_some_and(is_fixed)
+    /// Whether [`partition_for_write`](Self::partition_for_write) would create the topic, or finish its creation.
+    pub(super) fn needs_creation(catalog: &Catalog) -> bool {
+        !catalog.context.options.is_replicated
+            && catalog.topic(CONSUMER_OFFSETS_TOPIC).is_none_or(|topic| is_unfinished(&topic))
     }
 
     /// Returns the partition that holds a group. It fails if the topic is missing.
@@ -235,9 +235,8 @@ fn partition_count(topic: Option<&TopicState>) -> i32 {
 /// Creates the topic if it is missing. Then forbids changes of its partition count, because more partitions would
 /// change the partition that each group is hashed to.
 fn prepare_for_writes(catalog: &Catalog) -> Result<()> {
-    // An older release could crash after it had created the partitions, and before it had stored their properties.
-    let is_unfinished = |topic: &TopicState| topic.config.read().properties.is_empty() && topic.is_empty();
     let topic = match catalog.topic(CONSUMER_OFFSETS_TOPIC) {
+        Some(topic) if topic.is_count_fixed.load(Ordering::Acquire) => return Ok(()),
         Some(topic) if !is_unfinished(&topic) => topic,
         found => {
             // Leave `segment.bytes` unset, so that the topic is compacted as soon as most of it is superseded.
@@ -251,4 +250,9 @@ fn prepare_for_writes(catalog: &Catalog) -> Result<()> {
     let _directory = catalog.directory()?;
     topic.is_count_fixed.store(true, Ordering::Release);
     Ok(())
+}
+
+/// An older release could crash after it had created the partitions, and before it had stored their properties.
+fn is_unfinished(topic: &TopicState) -> bool {
+    topic.config.read().properties.is_empty() && topic.is_empty()
 }
