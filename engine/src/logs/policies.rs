@@ -73,10 +73,8 @@ pub(super) fn before_creation(
         // The file was removed while the directory is open.
         RecordedOwner::Store | RecordedOwner::Replica => TopicPolicies::new(),
     };
-    let policy = TopicPolicy::of(config);
-    if policies.insert(name.topic.clone(), policy) == Some(policy) {
-        return Ok(());
-    }
+    // The file is written even if it has this policy. An earlier attempt may have replaced it, and then failed to sync it.
+    policies.insert(name.topic.clone(), TopicPolicy::of(config));
     RecordedOwner::Logs(policies).write(&*root.storage, root.path())
 }
 

@@ -54,6 +54,10 @@ const REGRESSIONS: &[(&str, &str)] = &[
         "manual-page-cache/checkpoint/replace-other/Sync/ok",
     ),
     ("a callback waits for the lock of a deletion", "manual-group/replace/roll/end/ok"),
+    (
+        "a policy whose sync has failed passes for durable",
+        "logs-page-cache/new-topic/new-topic/SyncDirectory/Io",
+    ),
     ("a pass writes to a closed log", "manual-each-append/compact/close-log/Create/ok"),
     ("a job counts a closed log as its failure", "manual-each-append/expire/close-log/Rename/ok"),
     ("a roll syncs the directory of a deleted log", "logs-page-cache/compact/replace/Sync/ok"),
