@@ -628,3 +628,26 @@ fn a_deletion_after_the_journal_has_failed_does_not_hide_a_lost_compacted_segmen
     assert!(matches!(&refused, Err(error) if error.to_string().contains("table-0")), "{refused:?}");
     Ok(())
 }
+
+#[test]
+fn a_directory_that_a_deletion_has_to_leave_is_no_loss_after_a_kill() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let is_mount_point = |call, path: &Path| {
+        fail_if(
+            ["rename", "remove_dir"].contains(&call) && path.ends_with("orders-1"),
+            ErrorKind::ResourceBusy,
+        )
+    };
+    let options = || hooked(&disk, is_mount_point).clock(clock());
+    // The close checkpoints each recovery point.
+    prepare(options())?.close()?;
+
+    let store = options().open(DIR)?;
+    store.delete_topic("orders")?;
+    kill(&disk, &store);
+
+    let store = options().open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(3))?;
+    assert_eq!(values(&orders, 1), [""; 0]);
+    Ok(store.close()?)
+}

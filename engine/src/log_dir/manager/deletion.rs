@@ -9,7 +9,7 @@ use parking_lot::ReentrantMutexGuard;
 use super::directories::{is_immovable, remove_in_place, unlink_tree};
 use super::log_manager::{LogManager, PendingRemoval};
 use crate::error::Error;
-use crate::io::storage::list_names;
+use crate::io::storage::{exists, list_names};
 use crate::io::{EntryKind, Freeing};
 use crate::log::Log;
 use crate::log::owner::LogOwner;
@@ -37,15 +37,23 @@ impl LogManager {
     }
 
     /// Deletes partitions in the given order, and with `freeing` unlinks their files at once. Their checkpoint
-    /// entries stay until the next checkpoint, so the cost does not depend on the number of other partitions.
+    /// entries stay until the next checkpoint, so the cost does not depend on the number of other partitions. The exception
+    /// is a partition whose directory is still in use.
     pub(crate) fn delete_all(
         &self,
         partitions: &[TopicPartition],
         freeing: Option<&Freeing>,
         now_ms: i64,
     ) -> Result<(), Error> {
+        let mut has_left_directory = false;
         for partition in partitions {
             self.delete_log(partition, &|| Ok(()), freeing, now_ms)?;
+            let path = self.path.join(partition.to_string());
+            has_left_directory |= exists(&*self.storage, &path).map_err(Error::io("open", &path))?;
+        }
+        // With its old entries, such an emptied directory would pass for a log that has lost its records.
+        if has_left_directory {
+            self.checkpoint()?;
         }
         self.checkpoints.forget_cleaner_offsets(partitions)
     }
