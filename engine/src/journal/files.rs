@@ -246,9 +246,10 @@ impl JournalFile {
         // Each frame records the file's length, so that recovery can detect a truncated file. Grow the file while there
         // is still some space left. A frame in the old space then records the new length before the new space is used,
         // so even a truncation to the old length is detected.
-        if end > self.grows_at() {
+        let headroom = BYTES_MIN.get() / 2;
+        if end + headroom > self.len {
             let growth = self.len.min(GROWTH_MAX) / 2;
-            let len = (end + headroom() + growth).next_multiple_of(BYTES_MIN.get());
+            let len = (end + headroom + growth).next_multiple_of(BYTES_MIN.get());
             match self.grow(len) {
                 // On a full disk, use up the headroom instead. That lets a topic still be deleted.
                 Err(error) if error.is_disk_full() && end + LAST_FRAME_BYTES <= self.len => {}
@@ -314,11 +315,6 @@ impl JournalFile {
         self.write(position, &byte)
     }
 
-    /// A frame that ends after this position makes the file grow.
-    pub(super) fn grows_at(&self) -> u64 {
-        self.len.saturating_sub(headroom())
-    }
-
     fn grow(&mut self, len: u64) -> Result<(), Error> {
         if len > self.len {
             self.write_zeros(self.len..len)?;
@@ -338,9 +334,4 @@ impl JournalFile {
     fn write(&self, position: u64, bytes: &[u8]) -> Result<(), Error> {
         self.file.write_at(position, bytes).map_err(|error| Error::io("write to", &self.path)(error))
     }
-}
-
-/// The space that is still left when a file grows.
-fn headroom() -> u64 {
-    BYTES_MIN.get() / 2
 }

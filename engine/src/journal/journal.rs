@@ -29,8 +29,6 @@ const QUEUE_BYTES_MAX: Threshold<usize> = Threshold::new(1 << 20, &[300]);
 const TABLE_BYTES_MAX: u64 = 64 << 10;
 /// A quarter of the largest file that recovery reads.
 const GROWN_BYTES_MAX: u64 = 256 << 20;
-/// Usually more than an append adds to a frame besides its batches.
-const ENTRY_BYTES_GUESS: u64 = 1024;
 
 /// A segment as the journal sees it.
 pub(crate) trait SegmentSink: Debug + Send + Sync {
@@ -63,8 +61,6 @@ pub(crate) struct Journal {
     used: AtomicU64,
     /// The value of `used` at which the file is full, and a checkpoint is due.
     limit: AtomicU64,
-    /// The value of `used` beyond which the file grows, which takes a sync.
-    grows_at: AtomicU64,
     next_producer_id: AtomicI64,
     failure: OnceLock<Error>,
     on_due: OnceLock<OnDue>,
@@ -155,7 +151,6 @@ impl Journal {
             spare: OrderedMutex::default(),
             used: AtomicU64::new(0),
             limit: AtomicU64::new(file_bytes),
-            grows_at: AtomicU64::new(0),
             next_producer_id: AtomicI64::new(next_producer_id.0),
             failure: OnceLock::new(),
             on_due: OnceLock::new(),
@@ -267,20 +262,10 @@ impl Journal {
         if is_overdue { self.checkpoint(is_forced) } else { Ok(()) }
     }
 
-    /// Whether an append of `bytes` may wait for a sync: in [`admit`](Self::admit), or in the flush with which it ends if
-    /// frames are not synced.
-    pub(crate) fn append_may_sync(&self, bytes: usize) -> bool {
+    /// Whether [`admit`](Self::admit) may wait for the disk.
+    pub(crate) fn is_behind(&self) -> bool {
         // Another thread's flush can make a due switch overdue at any moment.
-        if self.is_queue_full() || self.is_due() {
-            return true;
-        }
-        if self.is_synced {
-            return false;
-        }
-        let queue = self.queue.lock();
-        let frame_bytes = (queue.pending.frame.bytes().len() + bytes) as u64 + ENTRY_BYTES_GUESS;
-        let grows = self.used.load(Ordering::Relaxed) + frame_bytes > self.grows_at.load(Ordering::Relaxed);
-        queue.pending.needs_sync || grows
+        self.is_queue_full() || self.is_due()
     }
 
     fn is_queue_full(&self) -> bool {
@@ -405,7 +390,6 @@ impl Journal {
         writer.files.start(file, (origin, writer.next_number), table, self.next_producer_id())?;
         writer.next_number += 1;
         self.used.store(file.position, Ordering::Relaxed);
-        self.grows_at.store(file.grows_at(), Ordering::Relaxed);
         // A switch syncs each log that was written to, and must end before the next one is overdue. So the file grows with its
         // table of logs: by default to 64 times the table's size, from about 650 partitions on.
         let grown = (self.file_bytes / TABLE_BYTES_MAX).min(64) * file.position;
@@ -454,7 +438,6 @@ impl Journal {
             }
             frame.clear();
             self.used.store(file.position, Ordering::Relaxed);
-            self.grows_at.store(file.grows_at(), Ordering::Relaxed);
             if self.is_due()
                 && let Some(OnDue(callback)) = self.on_due.get()
             {

@@ -6,7 +6,6 @@ use super::journaled::BYPASS_BYTES_MIN;
 use super::log::Log;
 use super::writer::Writer;
 use crate::batch::TimestampType;
-use crate::durability::Durability;
 use crate::segment::writer::Incoming;
 use crate::types::Offset;
 
@@ -32,8 +31,12 @@ impl Log {
 
     /// Has a condition for each sync in [`write`](Self::write), and in the steps before and after it.
     fn write_may_sync(&self, writer: &mut Writer, bytes: usize, max_timestamp: i64, now_ms: i64) -> bool {
+        // Besides `EachAppend`, this covers `PageCache` with a journal, whose flush syncs whenever its file grows.
+        if self.core.syncs_each_append() {
+            return true;
+        }
         let writes_epochs = writer.are_epochs_dirty || !writer.defers_epochs;
-        if writer.has_inherited_changes || writes_epochs || self.durability() == Durability::EachAppend {
+        if writer.has_inherited_changes || writes_epochs {
             return true;
         }
         // A closed log refuses the append.
@@ -42,7 +45,7 @@ impl Log {
         if let Some(log) = self.core.journal.get() {
             let syncs_name = active.size() == 0 && self.core.storage.is_sync_required();
             let bypasses = bytes >= BYPASS_BYTES_MIN.get();
-            if syncs_name || bypasses || log.has_bypassed() || log.journal.append_may_sync(bytes) {
+            if syncs_name || bypasses || log.has_bypassed() || log.journal.is_behind() {
                 return true;
             }
         }

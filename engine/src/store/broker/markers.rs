@@ -65,8 +65,8 @@ pub(super) fn partition_that_may_sync(
     transactions: &[EndedTransaction],
 ) -> Option<Partition> {
     let names = || transactions.iter().flat_map(|ended| &ended.partitions);
-    // All markers share a frame of the journal, and each partition adds an entry of less than a marker's size.
-    let bytes = 2 * MARKER_LEN * names().count();
+    // At worst, all markers are for one partition.
+    let bytes = MARKER_LEN * names().count();
     let now_ms = catalog.context.now_ms();
     HashSet::<_>::from_iter(names())
         .into_iter()
