@@ -7,6 +7,7 @@ use std::path::Path;
 
 use nix::sys::statvfs::statvfs;
 
+use super::interrupted::Interrupted;
 use crate::io::{Entry, EntryKind, StorageFile};
 use crate::log_dir::LogDir;
 use crate::segment::{SegmentFileName, SegmentFileState};
@@ -21,12 +22,15 @@ const FREE_BYTES_MIN: Threshold<u128> = Threshold::new(4 << 30, &[0, 0]);
 pub(crate) type Leftovers = Vec<Box<dyn StorageFile>>;
 
 /// Opens the large files that recovery is going to unlink. Errors are ignored, because they only cost time.
-pub(super) fn hold(dir: &LogDir) -> Leftovers {
+///
+/// It skips the partitions of `interrupted` changes, because NFS cannot remove a directory that has an open file.
+pub(super) fn hold(dir: &LogDir, interrupted: &Interrupted) -> Leftovers {
     if free_bytes(dir.root()) < FREE_BYTES_MIN.get() {
         return Vec::new();
     }
     let storage = dir.storage();
-    let paths = dir.partitions().iter().flat_map(|partition| {
+    let remaining = dir.partitions().iter().filter(|partition| !interrupted.has(&partition.topic_partition));
+    let paths = remaining.flat_map(|partition| {
         let entries = dir.list_log_lengths(partition).unwrap_or_default();
         let large = entries.iter().filter(|entry| is_large_leftover(entry));
         Vec::from_iter(large.map(|entry| partition.path.join(&entry.name)))

@@ -400,7 +400,7 @@ fn prepare(
     if options.is_replicated {
         let mut open = admit_all(&unchanged, Opener::Replica)?;
         keep_durable_records(&mut open, &options.durable_ends)?;
-        let leftovers = leftovers::hold(&unchanged);
+        let leftovers = leftovers::hold(&unchanged, &interrupted);
         phases.finish("check");
 
         JournalRecovery::take_over_replica(dir, &interrupted.partitions, options.accepts_data_loss)?;
@@ -446,7 +446,7 @@ fn prepare(
         }
         Err(error) => return Err(error),
     };
-    let leftovers = leftovers::hold(&unchanged);
+    let leftovers = leftovers::hold(&unchanged, &interrupted);
     if unused_from.is_none() {
         plan.distrust_logs(dir)?;
         topics::create_missing(dir, file)?;
