@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
-use redrive::inspect::verify::{Finding, Severity, Verify};
+use redrive::inspect::verify::{Finding, FindingKind, Severity, Verify};
 use redrive_tests::models::partition::{Invariant, violated};
 use redrive_tests::workload::found;
 
@@ -91,6 +91,10 @@ fn concerns_deleted_batches(runner: &Runner<'_>, finding: &Finding) -> bool {
     let Some((tracked, offset)) = tracked.zip(finding.offset) else { return false };
 
     let deleted = tracked.workload.model.deleted;
+    // A rebuild from the log start forgets a transaction that has only deleted batches. An older snapshot can bring it back.
+    if let FindingKind::ProducerNotInLog { last_offset: Some(last), .. } = finding.kind {
+        return last.0 < deleted;
+    }
     match finding.kind.name() {
         // Deleted batches can reappear without their leader epochs.
         "epoch-mismatch" => offset.0 < deleted,
