@@ -86,7 +86,7 @@ impl CoreSettings {
                 maintain("producer expiration").every(self.producer_expiration_interval_ms)
             }
             LogWork::CheckpointLog => self.flush_policy("recovery checkpoint"),
-            LogWork::WriteEpochs => maintain("writing leader epochs").every(FLUSH_INTERVAL_MS),
+            LogWork::WriteEpochs => maintain("writing leader epochs"),
         }
     }
 
