@@ -58,6 +58,7 @@ const REGRESSIONS: &[(&str, &str)] = &[
         "a policy whose sync has failed passes for durable",
         "logs-page-cache/new-topic/new-topic/SyncDirectory/Io",
     ),
+    ("a deletion in place leaves only an old segment", "manual-overlay/checkpoint/replace/44/FailedSync"),
     ("a pass writes to a closed log", "manual-each-append/compact/close-log/Create/ok"),
     ("a job counts a closed log as its failure", "manual-each-append/expire/close-log/Rename/ok"),
     ("a roll syncs the directory of a deleted log", "logs-page-cache/compact/replace/Sync/ok"),

@@ -123,6 +123,9 @@ pub(super) fn remove_in_place(storage: &dyn Storage, path: &Path) -> Result<(), 
     for entry in entries {
         let file = path.join(&entry.name);
         if file.extension().is_some_and(|extension| extension == "log") {
+            // The earlier removals must be durable, so that a power loss leaves the newest segments. Others could have a
+            // hole, or end below the log start offset.
+            storage.sync_directory(path).map_err(Error::sync(path))?;
             remove_if_there(storage, &file).map_err(Error::io("remove", &file))?;
         }
     }
