@@ -1,4 +1,4 @@
-//! The scenarios of `bench all`, one per file or directory. `queries` is a short example, and `replay` the main one.
+//! The scenarios of `bench all`, one per file or directory. `updates` is a short example, and `replay` the main one.
 //!
 //! A module that is not in `registry!` is a helper that several scenarios share. To add a scenario, declare its module
 //! and list it there.
@@ -36,35 +36,27 @@ mod kafka_model;
 mod krabka;
 mod large_replay;
 pub(crate) mod lived_in;
-mod many_cores;
 pub(crate) mod markers;
-mod mirror;
 mod nodes;
 mod noise;
 mod offsets;
 mod offsets_logs;
 mod offsets_model;
-mod profile;
-mod queries;
 #[cfg(feature = "peers")]
 mod raft_engine_peer;
 mod readme_model;
-mod reopen;
 pub(crate) mod replay;
 mod restart;
-mod scaling;
 mod server;
 mod sides;
 mod skew;
 mod small;
 mod standby;
 mod steady;
-mod store_scaling;
 mod syncs;
 mod table;
 pub(crate) mod table_logs;
 mod truncation;
-mod turnover;
 mod updates;
 mod ycsb;
 
@@ -121,10 +113,7 @@ registry! {
     updates,
     offsets,
     skew,
-    scaling,
-    many_cores,
     checkpoints,
-    queries,
     as_used,
     append,
     durable,
@@ -143,17 +132,12 @@ registry! {
     idle,
     cold_get,
     cold_scan,
-    store_scaling,
     restart,
-    reopen,
-    turnover,
     standby,
     cluster,
     failover,
     server,
-    mirror,
     krabka,
-    profile,
     kafka_model,
     readme_model,
     offsets_model,

@@ -1,5 +1,5 @@
-//! Writes the compacted topic that the `table` and `reopen` scenarios and the table's hot path read. Each key and value
-//! is computed from a record's number.
+//! Writes the compacted topic that the `table` scenario and the table's hot path read. Each key and value is computed
+//! from a record's number.
 
 use std::io::Write;
 use std::ops::Range;

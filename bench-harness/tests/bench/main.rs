@@ -159,16 +159,13 @@ fn a_headline_run_has_every_restart_and_failover_of_both_shapes() {
 #[test]
 fn raft_engine_is_measured_with_the_peers_feature_and_skipped_without() {
     let dir = scratch_dir();
-    let (code, output) = smoke(dir.path(), &["--only=commits,reopen"]);
+    let (code, output) = smoke(dir.path(), &["--only=commits"]);
     assert_eq!(code, Some(0), "{output}");
-    for (scenario, ratios) in [("commits", 4), ("reopen", 2)] {
-        let results = Results::read(&dir.path().join(format!("out/{scenario}.json"))).expect("a result");
-        let measured =
-            results.ratios.iter().filter(|ratio| ratio.baseline.starts_with("raft-engine")).count();
-        let is_skipped = results.skipped.keys().any(|peer| peer.contains("raft-engine"));
-        let expected = if cfg!(feature = "peers") { (ratios, false) } else { (0, true) };
-        assert_eq!((measured, is_skipped), expected, "{scenario}");
-    }
+
+    let results = Results::read(&dir.path().join("out/commits.json")).expect("a result");
+    let measured = results.ratios.iter().filter(|ratio| ratio.baseline.starts_with("raft-engine")).count();
+    let is_skipped = results.skipped.keys().any(|peer| peer.contains("raft-engine"));
+    assert_eq!((measured, is_skipped), if cfg!(feature = "peers") { (4, false) } else { (0, true) });
 }
 
 /// Publishes the results in `repository/out`, and returns these tables of the docs.
@@ -411,17 +408,18 @@ fn a_failed_scenario_loses_no_result() {
 }
 
 #[test]
+#[cfg(not(feature = "krabka"))]
 fn a_scenario_that_only_skips_its_peer_keeps_the_earlier_result() {
     let dir = scratch_dir();
-    let path = dir.path().join("out/mirror.json");
-    let mut earlier = Results::read(in_harness("tests/fixtures/mirror.json").as_ref()).expect("a result");
-    earlier.size = "smoke".into();
+    let path = dir.path().join("out/krabka.json");
+    let mut earlier = Results::read(in_harness("tests/fixtures/format-2.json").as_ref()).expect("a result");
+    earlier.scenario = "krabka".into();
     fs::create_dir(dir.path().join("out")).expect("a directory");
     earlier.write(&path).expect("a copy");
     let bytes = fs::read(&path).expect("the copy");
 
-    let (code, output) = smoke(dir.path(), &["--only=mirror"]);
-    assert!(code == Some(0) && output.contains("Skipped Kafka") && output.contains("keeping"), "{output}");
+    let (code, output) = smoke(dir.path(), &["--only=krabka"]);
+    assert!(code == Some(0) && output.contains("Skipped krabka") && output.contains("keeping"), "{output}");
     assert_eq!(fs::read(path).expect("the copy"), bytes);
 }
 
@@ -626,7 +624,7 @@ fn the_targets_flag_shows_a_missed_target_without_failing() {
 #[test]
 fn a_range_that_includes_one_is_no_clear_difference_in_text_targets_and_html() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut results = Results::read(Path::new(&in_harness("tests/fixtures/profile.json"))).expect("a result");
+    let mut results = Results::read(Path::new(&in_harness("results/truncation.json"))).expect("a result");
     results.ratios.truncate(1);
     let ratio = results.ratios[0].required(10.0).clone();
     results.cases.retain(|case| [&ratio.case, &ratio.baseline].contains(&&case.name));
@@ -634,7 +632,7 @@ fn a_range_that_includes_one_is_no_clear_difference_in_text_targets_and_html() {
         case.invalid.clear();
         case.samples = if case.name == ratio.case { vec![0.5, 3.0, 4.0] } else { vec![1.0; 3] };
     }
-    results.write(&dir.path().join("profile.json")).expect("written");
+    results.write(&dir.path().join("truncation.json")).expect("written");
     let stdout = text(&bench(&["report", "--targets", &dir.path().to_string_lossy()]).stdout);
     let (table, targets) = stdout.split_once("== targets").expect("targets");
     let html = fs::read_to_string(dir.path().join("report.html")).expect("a report");

@@ -84,7 +84,7 @@ enum Command {
         /// The job, as JSON
         job: String,
     },
-    /// Run the CLI of this build, for `queries`
+    /// Run the CLI of this build, for the scenarios that time whole commands
     #[command(hide = true)]
     Redrive {
         #[arg(last = true)]
