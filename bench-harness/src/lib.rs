@@ -10,7 +10,7 @@
 //! | [`hot`] | flamegraphs and the instruction count gate |
 //! | [`data`], [`page_cache`], [`cores`], [`facts`] | datasets and the environment |
 //! | [`job`], [`answer`], [`mod@read`], `broker` | one load in a fresh process, its digest and its baselines |
-//! | [`dataset`], [`summary`] | support for the Criterion benches |
+//! | [`dataset`] | support for the Criterion benches |
 
 #![deny(unsafe_code)]
 
@@ -37,4 +37,3 @@ pub mod scenarios;
 mod statistics;
 mod storage_reads;
 pub mod suite;
-pub mod summary;
