@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::mem;
-use std::sync::Mutex;
+use std::sync::{LazyLock, Mutex};
 use std::thread;
 use std::time::Duration;
 
@@ -43,10 +43,12 @@ pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {
 
 /// Counts a run, and returns the kind of its job.
 pub(crate) fn note_run(job: &str) -> Option<&'static str> {
+    static KINDS: LazyLock<Vec<&str>> = LazyLock::new(|| kinds().collect());
+
     let job = job.strip_prefix("Core(").and_then(|job| job.strip_suffix(')')).unwrap_or(job);
     *lock(&RUNS).entry(job.to_owned()).or_default() += 1;
     let name = job.strip_prefix("Partition(").and_then(|rest| rest.split(',').next()).unwrap_or(job);
-    kinds().find(|kind| *kind == name)
+    KINDS.iter().copied().find(|kind| *kind == name)
 }
 
 pub(crate) fn take_runs() -> BTreeMap<String, u64> {
