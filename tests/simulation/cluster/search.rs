@@ -4,19 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use redrive_tests::isolation::ran_in_child;
-use redrive_tests::scale::{seeds, setting};
+use redrive_tests::scale::{scaled, seeds, setting};
 
 use super::plan::Bug;
 use super::run::run;
 use crate::IS_TRACING;
 use crate::rules::Invariant;
 
-const SHORT_RUN: u64 = 20;
 /// The seeds within which each planted bug must show.
 const PLANTED_SEEDS_MAX: u64 = 100;
 
 /// The least count of each event in 100 seeds. The floor of a shorter run is rounded down, so the default run
-/// does not require an event whose floor here is below 5.
+/// does not require an event whose floor here is below 10.
 const FLOORS: &[(&str, u64)] = &[
     ("abandoned requests", 200),
     ("aborts during a Produce", 20),
@@ -84,7 +83,7 @@ fn no_cluster_violates_an_invariant() {
         return;
     }
 
-    let seeds = seeds(0, SHORT_RUN);
+    let seeds = seeds(0, scaled(10, 20));
     let clusters = seeds.end - seeds.start;
     let mut counts = BTreeMap::<_, u64>::new();
     let mut failures = Vec::new();

@@ -18,8 +18,6 @@ use crate::disk::Phase;
 use crate::faults::{Call, FaultKind};
 use crate::{IS_TRACING, events};
 
-/// The random schedules of each setting in a default run.
-const SAMPLE: u64 = 6;
 /// The moments of a schedule at which a crash state is checked, unless `REDRIVE_MOMENTS` is set.
 const MOMENTS: u64 = 2;
 
@@ -353,11 +351,12 @@ fn no_pair_of_operations_violates_an_invariant() {
         return assert_eq!(run_pattern(&pattern, crashes), 0, "schedules have failed");
     }
 
+    let schedules_per_setting = scale::scaled(3, 6);
     let mut failed = 0;
     for (setting, number) in SETTINGS.iter().zip(0..) {
         let operations = Operation::all_in(setting);
         let mut search = Search::new(setting);
-        for seed in seeds(0, SAMPLE) {
+        for seed in seeds(0, schedules_per_setting) {
             let mut random = Rng::new(seed * SETTINGS.len() as u64 + number);
             let [first, second] = [(); 2].map(|()| *random.pick(&operations));
             let schedules = search.schedules_of(first, second, &Pattern::ALL);

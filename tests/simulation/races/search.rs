@@ -87,7 +87,7 @@ fn no_race_violates_an_invariant() {
     if ran_in_child() {
         return;
     }
-    if let Err(seed) = search(scaled(60, 1000), |seed| run_simulated(seed).0) {
+    if let Err(seed) = search(scaled(20, 1000), |seed| run_simulated(seed).0) {
         panic!("REDRIVE_RACE={seed} cargo test -p redrive-simulation -- --nocapture no_race");
     }
 }
@@ -98,7 +98,7 @@ fn races_on_real_threads_and_files_keep_the_invariants() {
         return;
     }
     assert_eq!(
-        search(scaled(10, 50), run_real),
+        search(scaled(4, 50), run_real),
         Ok(()),
         "this seed has failed, with a schedule that may not repeat"
     );

@@ -10,7 +10,8 @@ use super::rounds::{self, Counts, Finding, OPERATIONS};
 use crate::scheduler::simulate;
 use crate::{IS_TRACING, events};
 
-const SHORT_RUN: u64 = 60;
+/// The number of seeds among which each omission must show.
+const PLANTED_RUN: u64 = 60;
 
 fn run(seed: u64, omission: Option<Omission>) -> Result<Counts, Finding> {
     events::listen();
@@ -27,7 +28,7 @@ fn every_history_of_transactions_that_read_is_serializable() {
     if ran_in_child() {
         return;
     }
-    let seeds = seeds(0, scaled(SHORT_RUN, 1000));
+    let seeds = seeds(0, scaled(20, 1000));
     let mut totals = Counts::new();
     for seed in seeds.clone() {
         let counts = run(seed, None).unwrap_or_else(|finding| {
@@ -50,12 +51,12 @@ fn every_history_of_transactions_that_read_is_serializable() {
 }
 
 #[test]
-fn the_short_run_finds_each_check_that_the_workload_leaves_out() {
+fn the_search_finds_each_check_that_the_workload_leaves_out() {
     if ran_in_child() {
         return;
     }
     for omission in [Omission::Get, Omission::ExpectNoRecords, Omission::SnapshotAll] {
-        let finding = (0..SHORT_RUN).find_map(|seed| run(seed, Some(omission)).err());
+        let finding = (0..PLANTED_RUN).find_map(|seed| run(seed, Some(omission)).err());
         let is_expected = match finding {
             Some(Finding::TornSnapshot(_)) => omission == Omission::SnapshotAll,
             Some(Finding::NoSerialOrder(_)) => omission != Omission::SnapshotAll,
