@@ -221,8 +221,9 @@ fn sweep(config: TopicConfig, fill: impl FnOnce(&Store, &Topic) -> Outcome) -> O
     let mut wrong = Vec::new();
     for is_store in [false, true] {
         let read = if is_store { read_store } else { read_log };
-        // A store is slower to open, so by default it takes a share of the flips, which differs between the batches.
-        let stride = if is_store { scaled(23, 1) } else { 1 };
+        // A short run takes a share of the flips, which differs between the batches. For a log, three batches in a row
+        // cover every bit. A store is slower to open, so its share is smaller.
+        let stride = scaled(if is_store { 47 } else { 3 }, 1);
         let expected = read(&image, &state);
         assert!(expected.len() > 10, "{expected:?}");
         assert!(expected.values().all(Option::is_some), "{expected:?}");
@@ -254,7 +255,7 @@ fn sweep(config: TopicConfig, fill: impl FnOnce(&Store, &Topic) -> Outcome) -> O
 
         // A store checks the end of each log when it opens, which may be all of a small one.
         assert!(
-            is_store || opened > headers.len() * HEADER_BITS / 2,
+            is_store || opened > headers.len() * HEADER_BITS / stride / 2,
             "only {opened} flips have reached a reader"
         );
     }

@@ -331,7 +331,7 @@ fn random_damage_to_the_logs_of_closed_and_killed_stores_costs_only_the_reported
         let before = committed(&restore(&intact))?;
         assert_eq!(check_salvage(&intact, &intact, &before)?, SalvageReport::default());
 
-        for _ in 0..25 {
+        for _ in 0..scaled(8, 25) {
             let mut damaged = intact.clone();
             // Each log is damaged with a chance of a half.
             for directory in ["events-0", "table-0", "__transaction_state-0", "__consumer_offsets-0"] {
@@ -363,12 +363,15 @@ fn a_store_works_again_after_damage_to_any_other_file_or_the_loss_of_a_partition
         let files = BTreeMap::from_iter(
             intact.keys().filter(|path| !is_segment(path)).map(|path| (kind(path), path)),
         );
-        for path in files.into_values() {
-            for bytes in [None, Some(b"\0garbage".to_vec())] {
+        let versions = [None, Some(b"\0garbage".to_vec())];
+        for (number, path) in files.into_values().enumerate() {
+            // A short run takes one version for each ending, in rotation. A full run takes both.
+            let turn = (number + usize::from(ending == Ending::Killed)) % versions.len();
+            for bytes in scaled(&versions[turn..=turn], &versions[..]) {
                 println!("{path:?} is {bytes:?}; {ending:?}");
                 let mut damaged = intact.clone();
                 damaged.remove(path);
-                damaged.extend(bytes.map(|bytes| (path.clone(), bytes)));
+                damaged.extend(bytes.clone().map(|bytes| (path.clone(), bytes)));
                 let report = check_salvage(&intact, &damaged, &before)?;
                 assert!(report.logs.values().all(|log| log.lost_offsets.is_empty()), "{report:?}");
             }
@@ -590,7 +593,7 @@ fn a_salvage_that_is_interrupted_at_any_step_has_the_same_result_when_it_is_run_
         assert_eq!(expected_losses.len(), 2);
 
         Sweep::of(&[POWER_LOSS, KILL, IO_ERROR, FULL_DISK])
-            .one_in(scaled(8, 1), 4 * u64::from(ending == Ending::Killed))
+            .one_in(scaled(16, 1), 8 * u64::from(ending == Ending::Killed))
             .until_unreached(|case| {
                 let disk = durable_copy(&image).expect("a copy");
                 let fault = case.inject(&disk);
