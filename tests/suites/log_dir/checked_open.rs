@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use redrive::internals::{LogManager, RecoverOptions, discard_manifest, recover_store};
+use redrive::internals::{Crash, LogManager, RecoverOptions, crashed_copy, discard_manifest, recover_store};
 use redrive::io::{FileSystem, Storage};
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::log_dir::{LogDir, MissingRecords};
@@ -239,11 +239,17 @@ fn a_salvage_without_a_journal_reports_a_lost_middle_segment() {
 /// `kept_below`. Every remaining batch must still have its leader epoch.
 fn sweep_truncation(kept_below: i64, truncate: impl Fn(&Log) -> Result<(), Error>) {
     let path = Path::new(LOG_DIR);
+    let seeds = scaled(1, 8);
+    let written = Vec::from_iter((0..seeds).map(|seed| {
+        let disk = disk_with(LOG_DIR, seed);
+        write_log(&(Arc::new(disk.clone()) as Arc<dyn Storage>), path);
+        disk
+    }));
+
     let mut faults = 0;
-    Sweep::of(&[KILL, POWER_LOSS, IO_ERROR]).seeds(scaled(1, 8)).until_unreached(|case| {
-        let disk = disk_with(LOG_DIR, case.seed);
+    Sweep::of(&[KILL, POWER_LOSS, IO_ERROR]).seeds(seeds).until_unreached(|case| {
+        let disk = crashed_copy(&written[case.seed as usize], Crash::Kill);
         let storage: Arc<dyn Storage> = Arc::new(disk.clone());
-        write_log(&storage, path);
         let manager = open_checked(&storage, path);
 
         let fault = case.inject(&disk);
