@@ -17,6 +17,7 @@ use redrive_tests::harness::handle::{ManualLogs, options};
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{Fixture, NOW, every_batch, request, transactional};
 use redrive_tests::logs::Rng;
+use redrive_tests::scale::scaled;
 
 use super::support::partition;
 use crate::support::{ABORT, COMMIT, from_producer};
@@ -269,7 +270,7 @@ fn an_acknowledged_transaction_has_ended_on_all_its_partitions_after_a_crash() {
     let mut crashes = 0;
     let mut acknowledged = 0;
     let modes = [Durability::EachAppend, Durability::Group(GroupCommit::default()), Durability::OnFlush];
-    for seed in 0..6 {
+    for seed in 0..scaled(2, 6) {
         for (number, durability) in modes.into_iter().enumerate() {
             Sweep::of(&[POWER_LOSS]).until_unreached(|case| {
                 let storage = disk_with("/d", seed);
@@ -294,7 +295,8 @@ fn an_acknowledged_transaction_has_ended_on_all_its_partitions_after_a_crash() {
             });
         }
     }
-    assert!(crashes > 500 && acknowledged > 1000, "{crashes} crashes, {acknowledged} transactions");
+    assert!(crashes > scaled(160, 500), "{crashes} crashes");
+    assert!(acknowledged > scaled(330, 1000), "{acknowledged} transactions");
 }
 
 #[test]
