@@ -79,7 +79,8 @@ pub(super) fn with_examples(command: clap::Command) -> clap::Command {
         name => examples_of(name).collect(),
     };
     let examples = format!("Examples:\n  redrive {}", lines.join("\n  redrive "));
-    let statuses = command.get_after_help().map(|text| format!("\n\n{text}")).unwrap_or_default();
+    // Unlike `Display`, `ansi` does not search the text for escape codes, which would slow every start.
+    let statuses = command.get_after_help().map(|text| format!("\n\n{}", text.ansi())).unwrap_or_default();
     command.after_long_help(format!("{examples}{statuses}")).after_help(examples)
 }
 
