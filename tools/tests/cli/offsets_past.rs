@@ -5,6 +5,7 @@ use std::fs;
 use std::ops::Range;
 
 use redrive_tests::logs::{BatchSpec, Rng};
+use redrive_tests::scale::scaled;
 use serde_json::{Value, json};
 
 use crate::common::{Run, assert_contains, command, finish};
@@ -395,7 +396,8 @@ fn an_answer_without_a_warning_is_right_however_far_compaction_has_come() {
     let compactions = [Compaction::Finished, Compaction::ResumedCopy, Compaction::Unfinished];
     let mut exact = 0;
     let mut wrong = 0;
-    for (seed, compaction) in (0..180).zip(compactions.into_iter().cycle()) {
+    let seeds = scaled(72, 180);
+    for (seed, compaction) in (0..seeds).zip(compactions.into_iter().cycle()) {
         // An unfinished pass hides a loss only if one group is busy while another is idle.
         let names: &[_] = if compaction == Compaction::Unfinished {
             &["a", "a", "a", "b", "c", "d"]
@@ -417,12 +419,12 @@ fn an_answer_without_a_warning_is_right_however_far_compaction_has_come() {
         } else {
             let reason = if time_ms == 0 { "before the log's first record" } else { "compaction" };
             assert!(run.stderr.contains(reason), "seed {seed}: {}", run.stderr);
-            wrong += usize::from(run.text() != expected);
+            wrong += u64::from(run.text() != expected);
         }
     }
 
     // Both outcomes must be common: a warning on every answer would otherwise pass.
-    assert!(exact >= 60 && wrong >= 15, "{exact} exact, {wrong} wrong with a warning");
+    assert!(exact >= seeds / 3 && wrong >= seeds / 12, "{exact} exact, {wrong} wrong with a warning");
 }
 
 #[test]

@@ -563,9 +563,9 @@ fn copy_with_many_partitions() -> (TempDir, PathBuf) {
 
 #[test]
 fn a_killed_recovery_can_be_rerun_with_the_same_result() {
-    /// The kills of a sweep are spread evenly over the duration of a recovery.
-    const KILLS_PER_SWEEP: u32 = 8;
     const MAX_SWEEPS: u32 = 6;
+    // The kills of a sweep are spread evenly over the duration of a recovery.
+    let kills_per_sweep = scaled(4, 8);
 
     let (_whole, root) = copy_with_many_partitions();
     let begun = SystemTime::now();
@@ -576,9 +576,9 @@ fn a_killed_recovery_can_be_rerun_with_the_same_result() {
 
     // On a busy machine all kills of a sweep may miss. Each further sweep halves the delays.
     let mut interrupted = 0;
-    for round in 0..MAX_SWEEPS * KILLS_PER_SWEEP {
-        let sweep = round / KILLS_PER_SWEEP;
-        let step = round % KILLS_PER_SWEEP;
+    for round in 0..MAX_SWEEPS * kills_per_sweep {
+        let sweep = round / kills_per_sweep;
+        let step = round % kills_per_sweep;
         if sweep > 0 && interrupted > 0 {
             break;
         }
@@ -592,7 +592,7 @@ fn a_killed_recovery_can_be_rerun_with_the_same_result() {
         while !root.join(".lock").exists() && child.try_wait().expect("a child").is_none() {
             thread::sleep(Duration::from_micros(200));
         }
-        thread::sleep(took * step / ((KILLS_PER_SWEEP + 1) << sweep));
+        thread::sleep(took * step / ((kills_per_sweep + 1) << sweep));
         child.kill().expect("killed or exited");
         child.wait().expect("a child");
 

@@ -44,7 +44,10 @@ fn real_directories_have_errors_only_if_a_transaction_hangs() {
     let mut checked = 0;
     for case in corpus::cases() {
         let dirs: Vec<_> = case.data_dirs.iter().map(|dir| &**dir).collect();
-        for some in [&dirs[..1], &dirs[..], &dirs[dirs.len() - 1..]] {
+        let mut choices = vec![&dirs[..1], &dirs[..], &dirs[dirs.len() - 1..]];
+        // A case with one broker has only one choice.
+        choices.dedup();
+        for some in choices {
             let run = verify(some, &[]);
 
             // Skipped markers show only with both brokers: one has the coordinator, and the other the data.
@@ -52,10 +55,10 @@ fn real_directories_have_errors_only_if_a_transaction_hangs() {
                 case.name == "data-hanging" || case.name == "txn-state-markers-skipped" && some.len() == 2;
             let errors: Vec<_> = found(&run).into_iter().filter(|line| line["severity"] == "error").collect();
             assert_eq!(errors.is_empty(), !is_wrong, "{} {errors:?}", case.name);
-            checked += 1;
         }
+        checked += 1;
     }
-    assert!(checked > 80, "{checked}");
+    assert!(checked > 26, "{checked} cases");
 }
 
 #[test]
