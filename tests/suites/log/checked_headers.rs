@@ -11,14 +11,9 @@ use redrive_tests::harness::log::{
 };
 use redrive_tests::logs::Rng;
 
-use crate::support::{AT_LEAST_ONE, LENGTH_FIELD};
+use crate::support::{AT_LEAST_ONE, LENGTH_FIELD, batch_bytes};
 
 const BATCHES: i64 = 60;
-
-/// The size of each batch that [`append`] writes.
-fn batch_bytes() -> i64 {
-    range(0, 0).encode().len() as i64
-}
 
 fn append(log: &Log, offsets: std::ops::Range<i64>) {
     for offset in offsets {

@@ -15,7 +15,7 @@ use redrive_tests::harness::log::{
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
 
-use crate::support::{AT_LEAST_ONE, CRASH, NO_TIMESTAMP, from_producer};
+use crate::support::{AT_LEAST_ONE, CRASH, NO_TIMESTAMP, batch_bytes, from_producer};
 
 const RETENTION_MS: i64 = 10_000;
 /// The age of a record that has just expired.
@@ -24,11 +24,6 @@ const EXPIRED: i64 = RETENTION_MS + 1;
 /// The age of a record that was just written.
 const FRESH: i64 = 0;
 const NO_LIMIT: i64 = -1;
-
-/// The size of each batch in these tests.
-fn batch_bytes() -> i64 {
-    range(0, 0).encode().len() as i64
-}
 
 /// Five batches per segment, and no limit on age or size.
 fn unlimited(cleanup_policy: CleanupPolicy) -> LogConfig {

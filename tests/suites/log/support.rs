@@ -18,7 +18,9 @@ use redrive::log::{Log, LogConfig, ReadUpTo};
 use redrive::segment::index::AbortedTransaction;
 use redrive::testing::{Fault, MemoryStorage};
 use redrive::types::{Offset, TopicPartition};
-use redrive_tests::harness::log::{self as harness, Fixture, NOW, every_batch, fill, produced, request};
+use redrive_tests::harness::log::{
+    self as harness, Fixture, NOW, every_batch, fill, produced, range, request,
+};
 use redrive_tests::logs::BatchSpec;
 
 // How a log stopped: the values of `LogState::clean_shutdown`.
@@ -266,4 +268,9 @@ pub(crate) fn write_closed_log(dir: &Fixture, bases: &[i64], end: i64) {
 
     assert_eq!(harness::bases(&log), bases);
     log.close().expect("closed");
+}
+
+/// The size of a batch of [`range`] with one record.
+pub(crate) fn batch_bytes() -> i64 {
+    range(0, 0).encode().len() as i64
 }

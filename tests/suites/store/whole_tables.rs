@@ -8,7 +8,6 @@ use std::thread;
 
 use redrive::TransactionVersion::V2;
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
-use redrive::store::TableIter;
 use redrive::{EndedTransaction, Result, StoreError, TopicPartition, block_on};
 use redrive_tests::scale::scaled;
 
@@ -17,10 +16,7 @@ use super::shop::{JournalSyncs, Shop};
 use super::support::{
     COMMIT, Outcome, append_as_client, batch, eventually, in_memory, init, poll_once, text,
 };
-
-fn entries(records: TableIter) -> Result<Vec<String>> {
-    records.map(|record| record.map(|one| format!("{}={}", text(one.key()), text(one.value())))).collect()
-}
+use super::tables::show;
 
 #[test]
 fn no_pass_shows_half_of_a_concurrent_transfer() -> Outcome {
@@ -65,12 +61,12 @@ fn a_commit_that_an_open_transaction_hides_in_one_partition_is_shown_whole() -> 
 
     // A lookup stops at the open transaction in the partition of `x`, before and after a pass over the whole table.
     assert_eq!(shop.values(), ["10", "25"]);
-    assert_eq!(entries(shop.table.iter()?)?, ["x=5", "d=1", "y=25"]);
+    assert_eq!(show(shop.table.iter()?)?, ["x=5", "d=1", "y=25"]);
     assert_eq!(shop.table.len()?, 3);
     assert_eq!(shop.values(), ["10", "25"]);
 
     shop.end_as_client(client, COMMIT)?;
-    assert_eq!(entries(shop.table.iter()?)?, ["b=open", "x=5", "d=1", "y=25"]);
+    assert_eq!(show(shop.table.iter()?)?, ["b=open", "x=5", "d=1", "y=25"]);
     Ok(())
 }
 
@@ -83,11 +79,11 @@ fn a_snapshot_does_not_wait_for_the_sync_of_a_commit() -> Outcome {
 
     let gate = syncs.gate.lock().expect("a gate");
     let commit = syncs.after_next(|| txn.commit_async());
-    assert_eq!(entries(shop.table.iter()?)?, ["x=10", "y=20"]);
+    assert_eq!(show(shop.table.iter()?)?, ["x=10", "y=20"]);
 
     drop(gate);
     block_on(commit)?;
-    assert_eq!(entries(shop.table.iter()?)?, ["x=9", "y=21"]);
+    assert_eq!(show(shop.table.iter()?)?, ["x=9", "y=21"]);
     Ok(())
 }
 
@@ -105,7 +101,7 @@ fn a_snapshot_has_a_moved_key_once_and_outlives_its_topic() -> Outcome {
     shop.store.delete_topic("stock")?;
     shop.store.close()?;
 
-    assert_eq!(entries(snapshot.iter())?, ["y=20", "x=11"]);
+    assert_eq!(show(snapshot.iter())?, ["y=20", "x=11"]);
     assert_eq!(snapshot.len()?, 2);
     assert!(!snapshot.is_empty()?);
     assert_eq!(text(snapshot.get("x")?.as_deref()), "11");
@@ -131,7 +127,7 @@ fn a_commit_that_stops_the_store_between_two_partitions_is_not_shown_in_part() -
     assert!(thread::spawn(move || txn.commit()).join().is_err());
 
     assert_eq!(shop.values(), ["9", "20"]);
-    let result = shop.table.iter().and_then(entries);
+    let result = shop.table.iter().and_then(show);
     assert!(matches!(result, Err(StoreError::Background { .. })), "{result:?}");
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::common::{
     COMPLETE_ABORT, COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, assert_contains, batches,
-    command, finish, listing, redrive, value, write_log,
+    command, finish, listing, plain, redrive, value, write_log,
 };
 use redrive_tests::corpus::{self, Case, MapEntry};
 use redrive_tests::logs::TransactionValue;
@@ -15,11 +15,6 @@ use serde_json::{Value, json};
 
 fn first_dir(case: &Case) -> &Path {
     &case.data_dirs[0]
-}
-
-/// The log directory of the corpus's plain case: 5,000 ids in 50 partitions.
-fn plain() -> String {
-    corpus::plain_data_dir().to_string_lossy().into_owned()
 }
 
 fn ids(rows: &[Value]) -> Vec<&str> {

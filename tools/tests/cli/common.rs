@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
+use redrive_tests::corpus;
 use redrive_tests::logs::{
     BatchSpec, RecordSpec, SegmentFile, TRANSACTIONAL, TopicPartitions, TransactionValue, encode_key,
     write_partition,
@@ -113,6 +114,11 @@ pub(crate) fn finish_within(limit: Duration, command: &mut Command) -> Run {
     let _ = done.send(());
     assert!(!watch.join().expect("the watch ends"), "{command:?} hangs");
     Run { code: status.code(), stdout, stderr: String::from_utf8_lossy(&stderr).into_owned() }
+}
+
+/// The log directory of the corpus's plain case: 5,000 ids in 50 partitions.
+pub(crate) fn plain() -> String {
+    corpus::plain_data_dir().to_string_lossy().into_owned()
 }
 
 /// Waits until a condition holds.

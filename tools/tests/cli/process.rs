@@ -15,13 +15,9 @@ use redrive_tests::corpus;
 use serde_json::json;
 
 use crate::common::{
-    ONGOING, assert_contains, batches, command, finish, handles_interrupt, hold, redrive, value, wait_for,
-    write_log,
+    ONGOING, assert_contains, batches, command, finish, handles_interrupt, hold, plain, redrive, value,
+    wait_for, write_log,
 };
-
-fn plain() -> String {
-    corpus::plain_data_dir().to_string_lossy().into_owned()
-}
 
 #[test]
 fn a_closed_pipe_ends_quietly() {

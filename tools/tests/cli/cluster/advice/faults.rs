@@ -1,12 +1,13 @@
 //! Faults that the leaders' records do not show: a follower that is not compacted, and the effects of retention and timeouts.
 
 use std::thread;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{ProduceRequest, TopicName};
 use redrive_kafka::{Cluster, Controllers, Kafka};
 use redrive_tests::logs::BatchSpec;
+use redrive_tools::text::now_ms;
 use redrive_wire::{Client, Connection, Producer, Protocol};
 use serde_json::Value;
 
@@ -19,10 +20,6 @@ use crate::retention::assert_says;
 
 pub(super) const GATE: &str = "probe @ --wait-for in-sync --stable-for 1s";
 pub(super) const CONFIGURE: &str = "kafka-configs.sh --bootstrap-server HOST:PORT --alter --topic";
-
-pub(super) fn now_ms() -> i64 {
-    UNIX_EPOCH.elapsed().unwrap().as_millis() as i64
-}
 
 pub(super) fn client(trial: &Trial) -> Client {
     Client::new(&addresses(&trial.session.bootstrap))

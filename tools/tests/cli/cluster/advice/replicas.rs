@@ -4,9 +4,10 @@ use std::fs::File;
 
 use kafka_protocol::messages::ListGroupsRequest;
 use redrive_kafka::Process;
+use redrive_tools::text::now_ms;
 use redrive_wire::{Producer, Protocol};
 
-use super::faults::{CONFIGURE, GATE, client, commands, delete_start, eventually, now_ms, start_with};
+use super::faults::{CONFIGURE, GATE, client, commands, delete_start, eventually, start_with};
 use super::{LIMIT, LIVE, Trial};
 use crate::cluster::kafka::{commit_offsets, fetch_offsets};
 use crate::cluster::protocol::NO_ERROR;

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io::Write;
-use std::time::UNIX_EPOCH;
 
 use kafka_protocol::messages::offset_commit_request::{
     OffsetCommitRequestPartition, OffsetCommitRequestTopic,
@@ -12,6 +11,7 @@ use kafka_protocol::messages::{GroupId, OffsetCommitRequest, OffsetFetchRequest,
 use kafka_protocol::protocol::Request;
 use nix::sys::signal::Signal;
 use redrive_kafka::{Cluster, Controllers, Kafka, QUIET};
+use redrive_tools::text::now_ms;
 use redrive_wire::{Client, Connection, Producer, Protocol};
 
 use super::{KILLED, LIMIT, PARTITIONS, assert_window_agrees};
@@ -21,10 +21,6 @@ use crate::common::wait_for;
 use crate::offsets_log::{OffsetsLog, key};
 
 const TOPIC: &str = "__consumer_offsets";
-
-pub(super) fn now_ms() -> i64 {
-    UNIX_EPOCH.elapsed().unwrap().as_millis() as i64
-}
 
 /// Sends a request to each broker that is up.
 fn ask_all<R: Request>(cluster: &Cluster, request: &R, version: i16) -> Vec<R::Response> {

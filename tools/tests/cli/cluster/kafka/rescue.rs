@@ -11,9 +11,10 @@ use std::{env, thread};
 use redrive::offsets_log::partition_for;
 use redrive_kafka::{Cluster, Controllers, Kafka, QUIET};
 use redrive_tests::logs::{BatchSpec, RecordSpec, SegmentFile, write_partition};
+use redrive_tools::text::now_ms;
 use redrive_wire::{Client, Producer, Protocol};
 
-use super::groups::{commit_offsets, fetch_offsets, now_ms};
+use super::groups::{commit_offsets, fetch_offsets};
 use crate::cluster::protocol::NO_ERROR;
 use crate::cluster::session::{Session, addresses};
 use crate::common::{Run, finish, wait_for};
