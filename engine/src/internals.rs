@@ -11,7 +11,6 @@ pub use crate::batch::mutable::MutableBatch;
 pub use crate::checkpoint::{AfterDamage, Checkpoint, FileFacts, StoreFileKind};
 pub use crate::cold::{ColdCollect, ColdSort};
 pub use crate::compaction::choice::LogToClean;
-pub use crate::compaction::types::LivePosition;
 pub use crate::coordinator::loading::{
     Election, HeldRequest, PartitionLoad, StandbyConfig, StateManagerConfig,
 };
@@ -67,6 +66,7 @@ pub use crate::producer_state::transactions::CompletedTransaction;
 pub use crate::producer_state::verification::VerificationStateEntry;
 pub use crate::replay::transactions::batches::floor::check_crcs;
 pub use crate::replay::transactions::loaded::walk::{LogWalk, SharedWalk, WalkBuffers, WalkedRecord};
+pub use crate::replay::transactions::query::LivePosition;
 pub use crate::segment::config::SegmentConfig;
 pub use crate::segment::index::live::{IndexRefusal, LiveOffsetIndex, LiveTimeIndex};
 pub use crate::segment::recover::{Recovered, RecoveryError};

@@ -139,6 +139,8 @@ pub(crate) mod machine;
 
 mod lock_order;
 
+mod clock;
+
 pub(crate) mod hash;
 
 pub mod io;

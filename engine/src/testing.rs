@@ -16,6 +16,6 @@
 //! # Ok::<(), std::io::Error>(())
 //! ```
 
-pub use crate::coordinator::services::ManualClock;
+pub use crate::clock::ManualClock;
 pub use crate::io::crash::{CrashFault, CrashStorage};
 pub use crate::io::memory::{Fault, MemoryStorage, Operation};

@@ -29,9 +29,6 @@ pub(crate) type Throttling<'p> = &'p dyn Fn(u64) -> ControlFlow<()>;
 /// [`Cleaner::clean`], or a test's substitute.
 pub(super) type Clean<'c> =
     dyn FnMut(&Log, CleaningRange, i64, Throttling<'_>) -> Result<CleaningReport, Error> + 'c;
-/// A method of [`Cleaner`] that runs one pass.
-pub(crate) type CleanMethod =
-    fn(&mut Cleaner, &Log, CleaningRange, i64, Throttling<'_>) -> Result<CleaningReport, Error>;
 
 /// Runs the passes of one cleaner, and holds the state that they share.
 pub(super) struct PassRunner {

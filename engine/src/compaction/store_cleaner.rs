@@ -24,7 +24,7 @@ use std::sync::atomic::Ordering;
 use super::Pace;
 use super::choice::next_lag_ms;
 use super::dead_data::{BYTES_MIN, DeadData, Forecast};
-use super::passes::{Chosen, CleanMethod, PassRunner, catch_panic, cleanable_range};
+use super::passes::{Chosen, PassRunner, catch_panic, cleanable_range};
 use super::states::PartitionClaim;
 use super::types::BeforePass;
 use super::types::{CleanerMetrics, LogCleanerConfig};
@@ -51,8 +51,6 @@ const CRASHED_MINIMUMS: u64 = 4;
 
 pub(crate) struct StoreCleaner {
     passes: PassRunner,
-    /// Runs one pass.
-    method: CleanMethod,
     dead_data: DeadData,
     /// Whether [`after_crash`](Self::after_crash) has yet to run.
     awaits_crash_handling: AtomicBool,
@@ -126,12 +124,10 @@ impl StoreCleaner {
     pub(crate) fn new(
         config: LogCleanerConfig,
         clock: Box<dyn Fn() -> i64 + Send + Sync>,
-        method: CleanMethod,
     ) -> Result<Self, Error> {
         let passes = PassRunner::new(config, clock)?;
         Ok(Self {
             passes,
-            method,
             dead_data: DeadData::default(),
             awaits_crash_handling: AtomicBool::new(false),
             have_shares_shrunk: AtomicBool::new(false),
@@ -288,7 +284,7 @@ impl StoreCleaner {
         let report = self.passes.clean(chosen, &mut |log, range, now_ms, pace| {
             started_ms.set(now_ms);
             let mut cleaner = self.passes.new_cleaner()?.with_threads(threads);
-            match (self.method)(&mut cleaner, log, range, now_ms, pace) {
+            match cleaner.clean_fastest(log, range, now_ms, pace) {
                 // The topic's policy has changed since the log was chosen, which is no failure.
                 Err(Error::Config { .. }) if !log.config().cleanup_policy.compact => Err(Error::Cancelled),
                 result => result,

@@ -99,17 +99,6 @@ pub struct CleanerMetrics {
     pub uncleanable_bytes: u64,
 }
 
-/// The position of a live record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct LivePosition {
-    /// Base offset of its segment.
-    pub base_offset: Offset,
-    /// Byte position of its batch in the segment.
-    pub position: u32,
-    /// Its zero-based index in the batch.
-    pub index: u32,
-}
-
 /// The result of a compaction pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

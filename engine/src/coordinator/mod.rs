@@ -39,7 +39,6 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod indexed_compaction;
 pub(crate) mod loading;
 mod maintenance;
 pub(crate) mod markers;
@@ -52,13 +51,14 @@ mod standby;
 pub(crate) mod state_machine;
 pub(crate) mod transaction_coordinator;
 
+pub use crate::clock::{Clock, SystemClock};
 pub(crate) use loading::{Attempt, StandbyConfig, StandbyTask};
 pub use loading::{Durations, OpenWindow, StandbyStatus, TransactionStateManager, Windows};
 pub use markers::{MarkerResponse, MarkerSender, Ownership, PartitionLeader};
 pub use pattern::IdPattern;
 pub use producer_id_manager::{BlockResponse, ProducerIdBlocks, ProducerIdManager};
 pub use producer_ids::{ProducerIdFile, ProducerIds};
-pub use services::{Authorizer, Clock, CoordinatorObserver, SystemClock};
+pub use services::{Authorizer, CoordinatorObserver};
 pub(crate) use shard::{Arrival, Boundary, Change, Leadership, OrderedTransaction, PendingAnswer, Shard};
 pub use shard::{ListedTransaction, TransactionFilter};
 pub use state_machine::{

@@ -7,7 +7,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::producer_ids::ProducerIds;
-use super::services::{Clock, catch_panic, has_passed};
+use super::services::{catch_panic, has_passed};
+use crate::clock::Clock;
 use crate::machine::sync::Mutex;
 use crate::types::ProducerId;
 

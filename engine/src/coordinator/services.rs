@@ -1,55 +1,13 @@
-//! Interfaces that the embedding broker implements for the coordinator: time, authorization and events.
+//! Interfaces that the embedding broker implements for the coordinator: authorization and events.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::error::{Error, panic_message};
-use crate::machine::sync::AtomicI64;
-
-/// A source of wall-clock time.
-pub trait Clock: Send + Sync {
-    /// Returns the Unix time in ms.
-    fn now_ms(&self) -> i64;
-}
 
 /// Whether `wait_ms` has elapsed. A clock set back by that much also counts, so that no wait is unbounded.
 pub(super) fn has_passed(since_ms: i64, wait_ms: i64, now_ms: i64) -> bool {
     now_ms.saturating_sub(since_ms).saturating_abs() >= wait_ms
-}
-
-/// The system's wall clock.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SystemClock;
-
-impl Clock for SystemClock {
-    fn now_ms(&self) -> i64 {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
-    }
-}
-
-/// A clock for tests that moves only when it is advanced.
-#[derive(Debug)]
-pub struct ManualClock(AtomicI64);
-
-impl ManualClock {
-    /// Creates a clock at a Unix time in ms.
-    pub const fn new(now_ms: i64) -> Self {
-        Self(AtomicI64::new(now_ms))
-    }
-
-    /// Advances the clock by `ms`.
-    pub fn advance(&self, ms: i64) {
-        self.0.fetch_add(ms, Ordering::Relaxed);
-    }
-}
-
-impl Clock for ManualClock {
-    fn now_ms(&self) -> i64 {
-        self.0.load(Ordering::Relaxed)
-    }
 }
 
 /// Tells the coordinator's owner that work is due. It may be called under the coordinator's locks.

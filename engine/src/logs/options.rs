@@ -8,8 +8,8 @@ use std::{fmt, thread};
 
 use super::core::CoreSettings;
 use super::policies;
+use crate::clock::{Clock, SystemClock};
 use crate::compaction::{Cleaner, LogCleanerConfig};
-use crate::coordinator::{Clock, SystemClock};
 use crate::durability::{Durability, GroupCommit};
 use crate::error::{Error, MissingRecords};
 use crate::io::{FileSystem, Storage};

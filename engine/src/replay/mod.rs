@@ -22,13 +22,15 @@
 // Read `replay`, `plan` with its `job`s, `execute` with its `scheduler`, and `report`, in that order. They serve both
 // logs through `log_kind`, which `transactions` and `offsets` implement. The scan, the hash table and the tables are
 // lower modules of the crate.
+mod completeness;
 mod execute;
 mod fallback;
 mod job;
 mod log_kind;
 mod observer;
 mod offsets;
-mod omissions;
+mod omission;
+mod open_log_load;
 mod plan;
 mod replay;
 mod report;
@@ -57,7 +59,8 @@ pub use offsets::{
     CommittedOffset, Group, LoadedOffsets, OffsetCounts, OffsetMap, OffsetsPartition, OpenTransaction,
     PendingOffset,
 };
-pub use omissions::Omission;
+pub use omission::Omission;
+pub(crate) use open_log_load::{OpenLogLoad, has_only_grown};
 pub(crate) use replay::load_offsets_on;
 pub use replay::{Replay, load_offsets, replay};
 pub use settings::Order;

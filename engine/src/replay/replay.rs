@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::completeness;
 use super::execute::{Callbacks, LoadAttempt, execute};
 use super::fallback::Announced;
 use super::log_kind::LogKind;
 use super::observer::Observer;
 use super::offsets::{LoadedOffsets, OffsetMap, OffsetsLog};
-use super::omissions;
 use super::plan::Plan;
 use super::report::Report;
 use super::settings::{LiveBytesCount, LoadSettings, Order};
@@ -489,9 +489,9 @@ impl Replay {
 
             let plan = Plan::new(&settings, topic, cpu, &directories, started, cancel)?;
             // Look for omissions first, so that the observer gets no map that lacks its newest records.
-            let mut omissions = if settings.finds_omissions { omissions::find(&plan) } else { Vec::new() };
+            let mut omissions = if settings.finds_omissions { completeness::find(&plan) } else { Vec::new() };
             if !settings.skips_refused {
-                omissions::refuse(std::mem::take(&mut omissions))?;
+                completeness::refuse(std::mem::take(&mut omissions))?;
             }
 
             let fallback = match execute(kind, &plan, &mut callbacks, cancel, preparing)? {

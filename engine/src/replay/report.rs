@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::execute::Executed;
 use super::log_kind::LogKind;
 use super::offsets::{LoadedOffsets, OffsetsPartition};
-use super::omissions::Omission;
+use super::omission::Omission;
 use super::plan::Plan;
 use super::transactions::loaded::replayed_partition::{Identity, Loaded, ReplayedPartition};
 use crate::error::Error;

@@ -47,7 +47,7 @@ impl StoreLifetime {
         let log = root.create(&TopicPartition::new("t", 0), None, config.clone(), now_ms).expect("a log");
         log.set_reclaim(Reclaim { compacts_dead_data: true, ..Reclaim::default() });
         let config = LogCleanerConfig { io_max_bytes_per_second: 1e8, ..LogCleanerConfig::default() };
-        let cleaner = StoreCleaner::new(config, Box::new(move || now_ms), Cleaner::clean);
+        let cleaner = StoreCleaner::new(config, Box::new(move || now_ms));
         let cleaner = cleaner.expect("a cleaner");
         cleaner.start(Arc::clone(&root), Box::new(|_, _| {}));
         Self { root, log, cleaner }

@@ -312,7 +312,7 @@ impl FollowedLog {
         let replay = self.replay().threads(NonZero::<usize>::MIN);
         let index = self.load(&replay, until, resume, &mut (), &self.cancel)?;
         let prepared = Some(Arc::new(index.find_prepared(&self.log, earlier.as_ref())?));
-        self.state.lock().index = Some(LoadedLog { prepared, ..index });
+        self.state.lock().index = Some(LoadedLog { derived: prepared, ..index });
         Ok(())
     }
 

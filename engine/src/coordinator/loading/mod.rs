@@ -28,7 +28,6 @@ pub use election::{Election, StateManagerConfig};
 pub(crate) use followed_log::{Attempt, FollowedLog, StandbyTask};
 pub use followed_log::{StandbyConfig, StandbyStatus};
 pub use held::HeldRequest;
-pub(super) use loaded_log::LoadedLog;
 pub use metrics::{Durations, OpenWindow, Windows};
 pub use partition_load::PartitionLoad;
 pub use state_manager::TransactionStateManager;

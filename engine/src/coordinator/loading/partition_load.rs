@@ -10,13 +10,13 @@ use std::{fmt, thread};
 
 use super::election::{LedPartition, LoadState};
 use super::followed_log::{ANY_LAG, FollowedLog};
-use super::loaded_log::{LoadedLog, has_only_grown};
+use super::loaded_log::LoadedLog;
 use super::state_manager::{LedPartitions, TransactionStateManager};
 use crate::coordinator::shard::{Leadership, Shard, TakeOvers};
 use crate::coordinator::state_machine::CoordinatorError;
 use crate::error::{Error, Reason};
 use crate::log::Log;
-use crate::replay::{Cancel, Observer, Progress, Replay};
+use crate::replay::{Cancel, Observer, Progress, Replay, has_only_grown};
 
 impl TransactionStateManager {
     /// Claims the next load. The order is fewest failures, most requests since the election, then the
@@ -228,7 +228,7 @@ impl PartitionLoad<'_> {
             )?);
             if followed.is_some() {
                 // The index may list the prepared transactions already, which spares the shard a search for them.
-                shard.shorten_take_over(loaded.prepared.clone());
+                shard.shorten_take_over(loaded.derived.clone());
             }
             self.check_epochs(leadership.epoch)?;
 

@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
-use super::producer_state::observe;
+use super::producer_replay::observe;
 use crate::checkpoint::{BlockSource, Checkpoint, Damage};
 use crate::cold::ColdSort;
 use crate::error::{Error, Reason};

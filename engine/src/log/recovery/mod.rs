@@ -17,6 +17,7 @@ mod log_state;
 mod open;
 mod opener;
 mod overlap;
+mod producer_replay;
 mod producer_state;
 mod recovery_checkpoint;
 mod report;
@@ -30,10 +31,9 @@ pub(super) use cleaned_transactions::{
 };
 pub use log_state::LogState;
 pub(crate) use opener::{Action, Damage, Keeps, LogPlan, Opener, without_remedy};
-pub use producer_state::ProducerReport;
-pub(super) use producer_state::{
-    Extent, check_transaction_indexes, producers_at, rebuild_producers, remove_stray_snapshots,
-};
+pub use producer_replay::ProducerReport;
+pub(super) use producer_replay::{Extent, check_transaction_indexes, producers_at};
+pub(super) use producer_state::{rebuild_producers, remove_stray_snapshots};
 pub(super) use recovery_checkpoint::{CheckpointFile, RecoveryCheckpoint, WrittenFile};
 pub(crate) use recovery_checkpoint::{FILE as RECOVERY_CHECKPOINT, resume_point};
 pub use report::{LogRecovery, RecoveryReason, SegmentRecovery};

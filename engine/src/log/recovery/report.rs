@@ -1,6 +1,6 @@
 //! The report that opening a log returns: which files were repaired or removed, and whether records were lost.
 
-use super::producer_state::ProducerReport;
+use super::producer_replay::ProducerReport;
 use crate::segment::{NeedsRecovery, SegmentFileKind, Truncation};
 use crate::types::Offset;
 

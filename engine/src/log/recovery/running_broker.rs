@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use super::cleaned_transactions::drop_compacted_transactions;
-use super::producer_state::{Extent, load, replay};
+use super::producer_replay::{Extent, load, replay};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::log::state_files::{list_snapshots, snapshot_path};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::garbage::Garbage;
 use super::job::{CoreJob, LogWork, OwnerJob};
 use super::settings::CoreSettings;
-use crate::compaction::{BeforePass, Cleaner, StoreCleaner};
+use crate::compaction::{BeforePass, StoreCleaner};
 use crate::durability::Syncer;
 use crate::error::Error;
 use crate::io::{FileCache, Freeing};
@@ -54,7 +54,7 @@ impl<J: OwnerJob> LogsCore<J> {
 
         let clock = Arc::clone(&settings.clock);
         let now_ms = Box::new(move || clock.now_ms());
-        let cleaner = StoreCleaner::new(settings.cleaner.clone(), now_ms, Cleaner::clean_fastest)?;
+        let cleaner = StoreCleaner::new(settings.cleaner.clone(), now_ms)?;
 
         Ok(Self {
             opened: Instant::now(),

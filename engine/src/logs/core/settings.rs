@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::job::{CoreJob, LogWork};
+use crate::clock::Clock;
 use crate::compaction::LogCleanerConfig;
-use crate::coordinator::Clock;
 use crate::scheduler::Role::{Cache, Duty, Queue};
 use crate::scheduler::{Policy, WallClock};
 

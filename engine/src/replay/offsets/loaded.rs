@@ -14,7 +14,7 @@ use crate::machine::cpu::CpuPath;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::replay::job::PartitionJob;
 use crate::replay::log_kind::{LogKind, OutcomeSummary};
-use crate::replay::omissions::Omission;
+use crate::replay::omission::Omission;
 use crate::scan::stats::PartitionStats;
 use crate::scan::{Finished, IoUsed, LoadContext, ScanStart};
 use crate::types::TopicPartition;

@@ -23,5 +23,5 @@ pub(crate) mod batches;
 mod fill;
 mod index;
 pub(crate) mod loaded;
-pub(super) mod query;
+pub(crate) mod query;
 pub(crate) mod resume;

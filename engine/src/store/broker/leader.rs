@@ -10,7 +10,7 @@ use crate::log::{LogOffsets, LogView, ReadUpTo};
 use crate::store::error::{Result, StoreError};
 use crate::store::task::{unless, until};
 use crate::store::topic::partition::{Partition, Role};
-use crate::store::topic::wait::first_ready;
+use crate::store::topic::wait_set::first_ready;
 use crate::types::Offset;
 
 impl Broker {

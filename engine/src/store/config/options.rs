@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use super::config::Properties;
 use super::verification_sender::VerificationSender;
-use crate::coordinator::{Authorizer, Clock, CoordinatorObserver, MarkerSender, ProducerIds, SystemClock};
+use crate::clock::{Clock, SystemClock};
+use crate::coordinator::{Authorizer, CoordinatorObserver, MarkerSender, ProducerIds};
 use crate::durability::{Durability, GroupCommit};
 use crate::io::{FileSystem, Storage};
 use crate::log_dir::StoreRole;

@@ -26,6 +26,7 @@ pub(super) mod policies;
 pub(super) mod read_only;
 mod recovery;
 pub(super) mod reserve;
+pub(crate) mod salvaging;
 mod topics;
 mod transactions;
 

@@ -27,5 +27,4 @@ mod survey;
 mod transactions;
 
 pub use report::{SalvageReport, SalvagedLog};
-pub(super) use salvage::refuse_unfinished;
 pub use salvage::{can_salvage, check_stored_partitions, recover_store, refuse_damaged, salvage};

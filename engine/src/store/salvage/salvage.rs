@@ -24,7 +24,6 @@ use super::transactions::end_doubtful;
 use crate::checkpoint::StoreFileKind;
 use crate::error::Error;
 use crate::inspect::Origin;
-use crate::io::storage::file_exists;
 use crate::io::{Overlay, Storage};
 use crate::journal::{Contents, Expected, JournalFiles, StoredJournal};
 use crate::log::LogRecovery;
@@ -36,34 +35,13 @@ use crate::log_dir::{
 };
 use crate::store::config::file::ConfigFile;
 use crate::store::error::Result;
+use crate::store::recovery::salvaging::{is_unfinished, refuse_unfinished, salvaging_path};
 use crate::store::recovery::{
     Interrupted, RecoverOptions, RepairReasons, StoreRecovery, check_store_recovery, missing_partition_error,
     missing_partitions, recover_and_close, refuse_strays,
 };
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
-
-/// The path of `redrive-salvaging`.
-fn salvaging_path(root: &Path) -> PathBuf {
-    root.join(StoreFileKind::Salvaging.facts().name)
-}
-
-fn is_unfinished(storage: &dyn Storage, root: &Path) -> Result<bool, Error> {
-    let path = salvaging_path(root);
-    file_exists(storage, &path).map_err(Error::io("read", path))
-}
-
-/// Fails for a directory whose salvage was interrupted, because some of its segments may be replaced and others not.
-pub(crate) fn refuse_unfinished(storage: &dyn Storage, root: &Path) -> Result<(), Error> {
-    if !is_unfinished(storage, root)? {
-        return Ok(());
-    }
-    let reason = format!(
-        "the recovery of {} was interrupted; run `redrive recover --in-place --accept-data-loss` on it again",
-        root.display()
-    );
-    Err(Error::Config { reason })
-}
 
 /// Whether a directory belongs to a store without replicas. A replica must be truncated instead, so that it fetches the
 /// rest.

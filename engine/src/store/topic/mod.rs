@@ -13,6 +13,7 @@ pub(super) mod catalog;
 mod clock;
 mod deletion;
 mod follower_writes;
+mod hand_over;
 pub(super) mod leader_writes;
 pub(super) mod moment;
 pub(super) mod partition;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::partition::Partition;
 use super::topic::Topic;
-use super::wait_set::WaitSet;
+use super::wait_set::first_ready;
 use crate::read_committed::Isolation::ReadCommitted;
 use crate::store::error::Result;
 use crate::store::store::Store;
@@ -67,22 +67,4 @@ impl Store {
 fn has_record(partition: &Partition, offset: Offset) -> bool {
     let log = partition.log();
     log.last_stable_offset() > offset && matches!(log.records(offset, ReadCommitted).next(), Ok(Some(_)))
-}
-
-/// Returns the indexes of the waits that succeed first.
-pub(crate) async fn first_ready(waits: Vec<impl Future<Output = Result<()>>>) -> Result<Vec<usize>> {
-    let mut ready = Vec::new();
-    let mut failure = None;
-    for (index, result) in WaitSet::new(waits).finished().await {
-        match result {
-            Ok(()) => ready.push(index),
-            Err(error) => failure = Some(error),
-        }
-    }
-
-    // A stopped store stays readable, so its remaining records come before its error.
-    match failure {
-        Some(error) if ready.is_empty() => Err(error),
-        _ => Ok(ready),
-    }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
 use crate::machine::sync::Mutex;
+use crate::store::error::Result;
 
 /// Numbered waits, each with its own waker.
 pub(crate) struct WaitSet<F> {
@@ -76,5 +77,23 @@ impl Wake for WakeOne {
         let task = woken.task.take();
         drop(woken);
         task.into_iter().for_each(Waker::wake);
+    }
+}
+
+/// Returns the indexes of the waits that succeed first.
+pub(crate) async fn first_ready(waits: Vec<impl Future<Output = Result<()>>>) -> Result<Vec<usize>> {
+    let mut ready = Vec::new();
+    let mut failure = None;
+    for (index, result) in WaitSet::new(waits).finished().await {
+        match result {
+            Ok(()) => ready.push(index),
+            Err(error) => failure = Some(error),
+        }
+    }
+
+    // A stopped store stays readable, so its remaining records come before its error.
+    match failure {
+        Some(error) if ready.is_empty() => Err(error),
+        _ => Ok(ready),
     }
 }

@@ -16,7 +16,7 @@ use super::{Cut, LogLoader, SegmentOutcome};
 use crate::error::Error;
 use crate::log::recovery::cleaned_transactions::drop_compacted_transactions;
 use crate::log::recovery::opener::Opener;
-use crate::log::recovery::producer_state::{self, Extent};
+use crate::log::recovery::producer_replay::{self, Extent};
 use crate::log::recovery::report::{RecoveryReason, SegmentRecovery};
 use crate::log::state_files::write_producers;
 use crate::producer_state::ProducerStateManager;
@@ -241,7 +241,7 @@ impl LogLoader {
             // The later segments are searched for transactions that compaction has removed. That is worth its cost
             // only for an unclean segment, whose producer state is written to snapshots.
             let segments = if is_unclean { &self.segments } else { &self.segments[..number] };
-            producer_state::producers_at(
+            producer_replay::producers_at(
                 &*self.storage,
                 &self.directory,
                 &self.snapshots,
@@ -283,7 +283,7 @@ impl LogLoader {
             if epoch >= 0 && epochs.latest_epoch().is_none_or(|latest| epoch > latest) {
                 *epochs_changed |= epochs.assign(epoch, frame.base_offset()).unwrap_or(false);
             }
-            let ended = producer_state::observe(producers, frame, &path, position)?;
+            let ended = producer_replay::observe(producers, frame, &path, position)?;
             Ok(ended.and_then(|ended| ended.aborted()))
         })
     }

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use super::partition_map::PartitionMap;
 use super::pending;
-use crate::compaction::types::LivePosition;
 use crate::error::Error;
 use crate::io::{Cache, Storage};
 use crate::log_dir::Notice;
 use crate::machine::cpu::CpuPath;
-use crate::replay::omissions::Omission;
+use crate::replay::omission::Omission;
+use crate::replay::transactions::query::LivePosition;
 use crate::replay::transactions::query::{LogAccess, TransactionEntry};
 use crate::replay::transactions::resume::base_checkpoint;
 use crate::scan::checkpoint::{CheckpointStatus, Checkpoints};

@@ -8,9 +8,9 @@ use std::sync::{Arc, OnceLock};
 
 use super::entry::{TransactionEntry, canonical};
 use super::live::LiveRecords;
+use super::position::LivePosition;
 use super::records::{EntryVisitor, REPLACED, ReadCursor, RecordReader};
 use crate::batch::{FramePrefix, Record};
-use crate::compaction::types::LivePosition;
 use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::machine::cpu::CpuKind;

@@ -8,6 +8,7 @@ mod dense;
 mod entry;
 mod layer;
 mod live;
+mod position;
 mod records;
 mod sorted;
 
@@ -15,6 +16,7 @@ pub(crate) use entry::{EntryQueue, canonical};
 pub use entry::{EntryRef, TransactionEntry};
 pub(in crate::replay) use layer::{IdLayer, InLayer, id_of};
 pub(in crate::replay) use live::{LiveRange, LiveRecords};
+pub use position::LivePosition;
 pub(in crate::replay) use records::{LogAccess, REPLACED, ReadCursor, RecordReader};
 pub use sorted::SortedEntries;
 pub(in crate::replay) use sorted::{callers_threads, map_on_callers_pool};

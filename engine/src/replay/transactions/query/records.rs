@@ -12,10 +12,10 @@ use std::sync::{Arc, OnceLock};
 
 use super::dense::visit_dense;
 use super::entry::{EntryRef, TransactionEntry};
+use super::position::LivePosition;
 use crate::batch::{
     BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record, RecordsError, single_record,
 };
-use crate::compaction::types::LivePosition;
 use crate::error::Error;
 use crate::io::{Cache, Region, Storage, StorageFile};
 use crate::log::{Addresses, LogListing};

@@ -7,11 +7,11 @@
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
-use super::loading::LoadedLog;
-use crate::compaction::{Cleaner, CleaningRange, CleaningReport};
+use super::cleaner::Cleaner;
+use super::types::{CleaningRange, CleaningReport};
 use crate::error::Error;
 use crate::log::Log;
-use crate::replay::{Cancel, Replay};
+use crate::replay::{Cancel, OpenLogLoad, Replay};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::Offset;
 
@@ -75,7 +75,9 @@ impl Cleaner {
         // Replay only up to `end`. The index that serves requests has newer records, which may still be truncated and
         // so must not supersede older ones.
         let replay_to_end = || replay.clone().of_log(log, Some(end));
-        let Ok(index) = LoadedLog::new(log, &replay_to_end, &mut (), &Cancel::new()) else { return Ok(None) };
+        let Ok(index) = <OpenLogLoad>::new(log, &replay_to_end, &mut (), &Cancel::new()) else {
+            return Ok(None);
+        };
         let Ok(live) = index.outcome.live_positions() else { return Ok(None) };
 
         let covers_whole_stable_segments = index.end() == end

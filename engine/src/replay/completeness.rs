@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use super::job::LogOrigin;
 use super::log_kind::LogKind;
+use super::omission::Omission;
 use super::plan::Plan;
 use crate::checkpoint::StoreFileKind;
 use crate::error::{Error, MissingRecords};
@@ -21,23 +22,6 @@ use crate::types::{Offset, TopicPartition};
 
 /// No store has more partitions of a topic. It bounds the work for a damaged settings file.
 const PARTITIONS_MAX: i32 = 100_000;
-
-/// Records that a load lacks although it has refused no partition for them. Their partition is absent, or they may be
-/// only in a crashed store's journal or a crashed server's Raft log.
-#[derive(Debug)]
-#[non_exhaustive]
-pub struct Omission {
-    /// The partitions that may lack records.
-    pub partitions: Vec<TopicPartition>,
-    /// The reason and its remedy.
-    pub cause: Error,
-}
-
-impl Omission {
-    fn of(partition: TopicPartition, cause: Error) -> Self {
-        Self { partitions: vec![partition], cause }
-    }
-}
 
 /// The omissions of a planned load. A check that cannot be made counts as one.
 pub(super) fn find(plan: &Plan<'_, impl LogKind>) -> Vec<Omission> {
