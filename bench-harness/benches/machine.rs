@@ -5,21 +5,13 @@ use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 
-#[path = "../../engine/src/machine/crc.rs"]
+#[path = "../../engine/src/sys/machine/crc.rs"]
 #[expect(dead_code, reason = "the engine uses the rest")]
 mod crc;
 
 #[cfg(target_arch = "x86_64")]
-#[path = "../../engine/src/machine/clmul.rs"]
+#[path = "../../engine/src/sys/machine/clmul.rs"]
 mod clmul;
-
-/// The path under which the kernels import their multiplication.
-#[cfg(target_arch = "x86_64")]
-mod machine {
-    pub(crate) mod clmul {
-        pub(crate) use crate::clmul::multiply_lanes;
-    }
-}
 
 use crc::Crc;
 

@@ -5,11 +5,6 @@ mod methods;
 
 pub use coordinator_steps::{StateManagerSteps, SteppedCoordinator};
 
-pub use crate::batch::coordinator::CoordinatorBatches;
-pub use crate::batch::marker::{MARKER_LEN, MarkerBatches};
-pub use crate::batch::mutable::MutableBatch;
-pub use crate::checkpoint::{AfterDamage, Checkpoint, FileFacts, StoreFileKind};
-pub use crate::cold::{ColdCollect, ColdSort};
 pub use crate::compaction::choice::LogToClean;
 pub use crate::coordinator::loading::{
     Election, HeldRequest, PartitionLoad, StandbyConfig, StateManagerConfig,
@@ -20,19 +15,38 @@ pub use crate::coordinator::shard::{
 };
 pub use crate::coordinator::state_machine::{exhausted_epoch, is_valid_transition, known, transactional_id};
 pub use crate::coordinator::transaction_coordinator::{Services, TransactionCoordinatorConfig};
+pub use crate::format::batch::coordinator::CoordinatorBatches;
+pub use crate::format::batch::marker::{MARKER_LEN, MarkerBatches};
+pub use crate::format::batch::mutable::MutableBatch;
+pub use crate::format::offsets_log::load_check::{LoadCheck, LoadEffect, LoadFailure};
+pub use crate::format::offsets_log::schema::{Message, Token, Visitor};
+pub use crate::format::offsets_log::tables::{group_record, kraft_record};
+pub use crate::format::transaction_log::outline::ValueOutline;
+pub use crate::format::transaction_log::partitioner::java_string_hash;
+pub use crate::format::transaction_log::value::status_code;
 pub use crate::inspect::assignment::topic_ids_in;
 pub use crate::inspect::batches::{BatchRange, PrefetchingRecords};
 pub use crate::inspect::server_nodes::is_replicated_by_servers;
 pub use crate::inspect::truncations::truncations;
-pub use crate::io::crash::Sabotage;
-pub use crate::io::crash::copy::{Crash, content_hash, crashed_copy, unsynced_names};
-pub use crate::io::storage::{ReplaceError, read_full_at, read_small, remove_if_there, replace_file};
-pub use crate::journal::parse_journal;
-pub use crate::lock_order::call_user;
 pub use crate::log::append::CoordinatorRecord;
+pub use crate::log::journal::parse_journal;
 pub use crate::log::manifest_file::discard_manifest;
 pub use crate::log::owner::LogOwner;
+pub use crate::log::producer_state::append::{AppendAnalysis, DuplicateBatch};
+pub use crate::log::producer_state::entry::CachedBatch;
+pub use crate::log::producer_state::reload::{
+    Reload, ReplayRange, gets_snapshot_on_rebuild, stray_snapshots,
+};
+pub use crate::log::producer_state::rules::ProducerAppendOrigin;
+pub use crate::log::producer_state::transactions::CompletedTransaction;
+pub use crate::log::producer_state::verification::VerificationStateEntry;
 pub use crate::log::recovery::LogState;
+pub use crate::log::segment::config::SegmentConfig;
+pub use crate::log::segment::index::live::{IndexRefusal, LiveOffsetIndex, LiveTimeIndex};
+pub use crate::log::segment::recover::{Recovered, RecoveryError};
+pub use crate::log::segment::segment::{BatchPosition, Segment, SegmentRead, TimestampOffset};
+pub use crate::log::segment::torn_tail::has_intact_batch;
+pub use crate::log::segment::writer::{BatchFacts, Incoming, RollReason, SegmentAppendError, SegmentWriter};
 pub use crate::log::validate::follower::{FollowerAppend, FollowerScan, StoredBatch};
 pub use crate::log::validate::leader::{LeaderAppend, LogValidator, ValidatedBatch};
 pub use crate::log_dir::changed_files::{ChangeTracker, FileChange};
@@ -43,36 +57,11 @@ pub use crate::log_dir::manager::{
     LockedDirectory, LogDirRecovery, LogManager, OpenOptions, open_for_recovery, open_like_kafka,
 };
 pub use crate::logs::recover_logs;
-pub use crate::machine::acl::has_acl;
-pub use crate::machine::lease::{FileUsers, is_open_elsewhere};
-pub use crate::machine::mapping::evict_file;
-pub use crate::machine::memory::{free_container_memory, memory_limit};
-pub use crate::machine::memory_bound::{
-    BoundedAllocator, bound_memory, lift_memory_bound, memory_headroom, refuse_if_bounded,
-};
-pub use crate::machine::residency::{exact_residency, has_seccomp_filter};
-pub use crate::machine::signals::{exit_on_bus_error, is_signal_ignored};
-pub use crate::machine::sync::set_preemption_hook;
-pub use crate::machine::uring::probe as probe_uring;
-pub use crate::offsets_log::load_check::{LoadCheck, LoadEffect, LoadFailure};
-pub use crate::offsets_log::schema::{Message, Token, Visitor};
-pub use crate::offsets_log::tables::{group_record, kraft_record};
-pub use crate::pool::{parallel_map, pool};
-pub use crate::producer_state::append::{AppendAnalysis, DuplicateBatch};
-pub use crate::producer_state::entry::CachedBatch;
-pub use crate::producer_state::reload::{Reload, ReplayRange, gets_snapshot_on_rebuild, stray_snapshots};
-pub use crate::producer_state::rules::ProducerAppendOrigin;
-pub use crate::producer_state::transactions::CompletedTransaction;
-pub use crate::producer_state::verification::VerificationStateEntry;
 pub use crate::replay::transactions::batches::floor::check_crcs;
 pub use crate::replay::transactions::loaded::walk::{LogWalk, SharedWalk, WalkBuffers, WalkedRecord};
 pub use crate::replay::transactions::query::LivePosition;
-pub use crate::segment::config::SegmentConfig;
-pub use crate::segment::index::live::{IndexRefusal, LiveOffsetIndex, LiveTimeIndex};
-pub use crate::segment::recover::{Recovered, RecoveryError};
-pub use crate::segment::segment::{BatchPosition, Segment, SegmentRead, TimestampOffset};
-pub use crate::segment::torn_tail::has_intact_batch;
-pub use crate::segment::writer::{BatchFacts, Incoming, RollReason, SegmentAppendError, SegmentWriter};
+pub use crate::runtime::checkpoint::{AfterDamage, Checkpoint, FileFacts, StoreFileKind};
+pub use crate::runtime::pool::{parallel_map, pool};
 pub use crate::store::config_file::stored_topics;
 pub use crate::store::partitioner::partition_for as partition_for_key;
 pub use crate::store::recovery::{RecoverOptions, RecoveredLog, StoreRecovery, check_store_recovery};
@@ -80,14 +69,27 @@ pub use crate::store::salvage::{
     SalvageReport, SalvagedLog, can_salvage, check_stored_partitions, recover_store, refuse_damaged, salvage,
 };
 pub use crate::store::tombstones::ExpiredTombstones;
-pub use crate::threshold::vary_thresholds;
-pub use crate::transaction_log::outline::ValueOutline;
-pub use crate::transaction_log::partitioner::java_string_hash;
-pub use crate::transaction_log::value::status_code;
+pub use crate::sys::cold::{ColdCollect, ColdSort};
+pub use crate::sys::io::crash::Sabotage;
+pub use crate::sys::io::crash::copy::{Crash, content_hash, crashed_copy, unsynced_names};
+pub use crate::sys::io::storage::{ReplaceError, read_full_at, read_small, remove_if_there, replace_file};
+pub use crate::sys::lock_order::call_user;
+pub use crate::sys::machine::acl::has_acl;
+pub use crate::sys::machine::lease::{FileUsers, is_open_elsewhere};
+pub use crate::sys::machine::mapping::evict_file;
+pub use crate::sys::machine::memory::{free_container_memory, memory_limit};
+pub use crate::sys::machine::memory_bound::{
+    BoundedAllocator, bound_memory, lift_memory_bound, memory_headroom, refuse_if_bounded,
+};
+pub use crate::sys::machine::residency::{exact_residency, has_seccomp_filter};
+pub use crate::sys::machine::signals::{exit_on_bus_error, is_signal_ignored};
+pub use crate::sys::machine::sync::set_preemption_hook;
+pub use crate::sys::machine::uring::probe as probe_uring;
+pub use crate::sys::threshold::vary_thresholds;
 
 /// Recovers one partition by Kafka's rules, as a [`LogCopy`](crate::log_dir::LogCopy) does. The tests of those rules use it.
 pub fn recover_partition(
-    storage: std::sync::Arc<dyn crate::io::Storage>,
+    storage: std::sync::Arc<dyn crate::sys::io::Storage>,
     directory: &std::path::Path,
     topic_partition: crate::TopicPartition,
     config: crate::log::LogConfig,
@@ -109,7 +111,7 @@ pub fn clean_fastest(
 /// Returns an [`Error::Unsupported`](crate::Error::Unsupported) for a limit or a missing codec.
 pub fn unsupported(
     path: std::path::PathBuf,
-    offset: crate::types::Offset,
+    offset: crate::format::types::Offset,
     position: u64,
     reason: String,
 ) -> crate::Error {

@@ -128,82 +128,51 @@
 #[cfg(not(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"))))]
 compile_error!("redrive runs on Linux on x86-64 and aarch64 only");
 
-// Modules are declared bottom-up: each may use only those declared before it.
-pub mod types;
+// The layers, from the bottom up. Each may use only those declared before it. The blank lines keep rustfmt from sorting them.
+mod sys;
 
-pub(crate) mod cold;
+mod format;
 
-mod threshold;
-
-pub(crate) mod machine;
-
-mod lock_order;
-
-mod clock;
-
-pub(crate) mod hash;
-
-pub mod io;
-
-pub mod batch;
-
-pub mod transaction_log;
-
-pub mod offsets_log;
-
-pub mod error;
-
-mod throttle;
-
-mod checkpoint;
-
-mod pool;
-
-mod scheduler;
-
-mod state_record;
-
-mod producer_hash;
+mod runtime;
 
 mod read_committed;
-
-pub mod producer_state;
-
-pub mod durability;
-
-mod journal;
-
-pub mod segment;
 
 pub mod log;
 
 pub mod log_dir;
 
+pub mod replay;
+
 pub mod compaction;
 
-mod pieces;
-
-mod key_index;
-
-mod scan;
-
-mod table;
-
-pub mod replay;
+mod logs;
 
 pub mod coordinator;
 
 #[doc(hidden)]
 pub mod inspect;
 
-mod logs;
-
 pub mod store;
+
+// The rest only exports what the layers define.
+pub mod producer_state {
+    #![doc = include_str!("log/producer_state/overview.md")]
+    pub use crate::log::producer_state::*;
+}
+
+pub mod segment {
+    #![doc = include_str!("log/segment/overview.md")]
+    pub use crate::log::segment::*;
+}
 
 pub mod testing;
 
 #[doc(hidden)]
 pub mod internals;
+
+pub use self::format::{batch, error, offsets_log, transaction_log, types};
+pub use self::runtime::durability;
+pub use self::sys::io;
 
 // Without `inline`, the front page would list bare `pub use` lines instead of each type with its summary.
 #[doc(inline)]

@@ -16,6 +16,6 @@
 //! # Ok::<(), std::io::Error>(())
 //! ```
 
-pub use crate::clock::ManualClock;
-pub use crate::io::crash::{CrashFault, CrashStorage};
-pub use crate::io::memory::{Fault, MemoryStorage, Operation};
+pub use crate::sys::clock::ManualClock;
+pub use crate::sys::io::crash::{CrashFault, CrashStorage};
+pub use crate::sys::io::memory::{Fault, MemoryStorage, Operation};

@@ -39,7 +39,7 @@ mod faults;
 mod generator;
 mod history;
 mod history_search;
-#[path = "../../engine/src/machine/interpose.rs"]
+#[path = "../../engine/src/sys/machine/interpose.rs"]
 mod interpose;
 mod jobs;
 mod logs;

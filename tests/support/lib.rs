@@ -23,7 +23,7 @@ pub mod corpus;
 pub mod files;
 pub mod harness;
 pub mod isolation;
-#[path = "../../engine/src/machine/kernel_probe.rs"]
+#[path = "../../engine/src/sys/machine/kernel_probe.rs"]
 pub mod kernel_probe;
 pub mod logs;
 pub mod models;
@@ -31,7 +31,7 @@ pub use redrive_naive as naive;
 pub mod rows;
 pub mod scale;
 pub mod seccomp;
-#[path = "../../engine/src/machine/thread_probe.rs"]
+#[path = "../../engine/src/sys/machine/thread_probe.rs"]
 pub mod thread_probe;
 pub mod vectors;
 pub mod workload;

@@ -9,11 +9,11 @@ use std::path::PathBuf;
 
 use super::cleaner::Cleaner;
 use super::types::{CleaningRange, CleaningReport};
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::Offset;
 use crate::log::Log;
 use crate::replay::{Cancel, OpenLogLoad, Replay};
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::Offset;
 
 impl Cleaner {
     /// Runs a pass with the faster method. That is [`Cleaner::clean_indexed`] if nearly all of the log is dirty and most of

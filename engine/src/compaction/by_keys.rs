@@ -17,12 +17,12 @@ use super::scanner::{Scanned, Scanner};
 use super::sweep::{Liveness, SegmentSweep};
 use super::transactions::{BatchRole, CleanedTransactions};
 use super::{CleaningRange, CleaningReport, Pace};
-use crate::error::Error;
-use crate::hash::IdHasher;
+use crate::format::error::Error;
+use crate::log::producer_state::AbortedTransaction;
+use crate::log::segment::Frame;
+use crate::log::segment::segment::Segment;
 use crate::log::{LogConfig, LogView};
-use crate::producer_state::AbortedTransaction;
-use crate::segment::Frame;
-use crate::segment::segment::Segment;
+use crate::sys::hash::IdHasher;
 
 /// Decides which records are live from the keys of the dirty range.
 pub(super) struct ByKeys<'a> {

@@ -10,13 +10,13 @@ use super::records::{Decompressed, RecordReader, single_with_value};
 use super::sweep::{Liveness, SegmentSweep};
 use super::transactions::BatchRole;
 use super::{CleaningReport, Pace};
-use crate::batch::BatchFrame;
-use crate::error::{Error, Reason};
-use crate::machine::prefetch::prefetch_ahead;
+use crate::format::batch::BatchFrame;
+use crate::format::error::{Error, Reason};
+use crate::format::types::Offset;
+use crate::log::segment::segment::Segment;
+use crate::log::segment::{Frame, FrameAt, SegmentFileKind};
 use crate::replay::transactions::query::LivePosition;
-use crate::segment::segment::Segment;
-use crate::segment::{Frame, FrameAt, SegmentFileKind};
-use crate::types::Offset;
+use crate::sys::machine::prefetch::prefetch_ahead;
 
 /// Prefetch distance in records.
 const AHEAD: usize = 16;

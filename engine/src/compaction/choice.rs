@@ -10,9 +10,9 @@
 //! `min.compaction.lag.ms`, and *undecided* if it has offsets from the last stable offset on.
 
 use super::CleaningRange;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::{LogConfig, LogOffsets, LogView};
-use crate::types::Offset;
 
 /// The cleanable range of a log, and its statistics.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -20,15 +20,15 @@ use super::repeats;
 use super::sum::Sum;
 use super::sweep::{Liveness, SegmentSweep};
 use super::{CleanerConfig, CleaningRange, CleaningReport, Pace};
-use crate::error::{Error, Reason};
-use crate::hash::IdHasher;
+use crate::format::error::{Error, Reason};
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::Offset;
+use crate::log::segment::segment::Segment;
 use crate::log::{KeptTombstones, Log, LogConfig, LogView};
-use crate::machine::cpu::CpuKind;
 use crate::replay::transactions::query::LivePosition;
-use crate::segment::segment::Segment;
-use crate::threshold::Threshold;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::Offset;
+use crate::sys::hash::IdHasher;
+use crate::sys::machine::cpu::CpuKind;
+use crate::sys::threshold::Threshold;
 
 #[cfg(test)]
 mod tests;

@@ -24,13 +24,13 @@ use parking_lot::{MappedMutexGuard, MutexGuard};
 use super::estimate::{CleanerState, Estimate, bytes_below};
 use super::live_sample::LiveSample;
 use super::{CleaningRange, CleaningReport, Pace};
-use crate::cold::ColdSort;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::{Log, LogView};
-use crate::machine::sync::{Mutex, OnceLock};
-use crate::scheduler::{Occasion, Payoff};
-use crate::threshold::Threshold;
-use crate::types::{Offset, TopicPartition};
+use crate::runtime::scheduler::{Occasion, Payoff};
+use crate::sys::cold::ColdSort;
+use crate::sys::machine::sync::{Mutex, OnceLock};
+use crate::sys::threshold::Threshold;
 
 /// No pass runs for fewer dead bytes, and a smaller log is not even read.
 pub(super) const BYTES_MIN: Threshold<u64> = Threshold::new(1 << 20, &[1, 64, 512]);

@@ -11,12 +11,12 @@ use super::record_flags::{RecordFlags, ScannedRecord};
 use super::scanner::{Scanned, Scanner};
 use super::transactions::{BatchRole, CleanedTransactions};
 use super::{CleaningRange, Pace};
-use crate::error::Error;
-use crate::hash::IdHasher;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::LogView;
-use crate::segment::SegmentWalk;
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::log::segment::SegmentWalk;
+use crate::sys::hash::IdHasher;
+use crate::sys::threshold::Threshold;
 
 /// A part ends once it has this many records. They take 2 MiB.
 const PART_RECORDS_MAX: Threshold<usize> = Threshold::new(1 << 16, &[3]);

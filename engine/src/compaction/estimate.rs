@@ -19,12 +19,12 @@ use bytes::{Buf, BufMut};
 
 use super::Pace;
 use super::live_sample::LiveSample;
-use crate::checkpoint::Checkpoint;
-use crate::error::Error;
-use crate::io::storage::read_small;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::{Log, LogView};
-use crate::machine::crc::crc32c;
-use crate::types::Offset;
+use crate::runtime::checkpoint::Checkpoint;
+use crate::sys::io::storage::read_small;
+use crate::sys::machine::crc::crc32c;
 
 const MAGIC: &[u8] = Checkpoint::CleanerEstimate.format().magic;
 const VERSION: u32 = Checkpoint::CleanerEstimate.format().version;

@@ -8,10 +8,10 @@ use std::ops::Range;
 
 use super::record_flags::RecordFlags;
 use super::transactions::BatchRole;
-use crate::batch::legacy::LegacyRecord;
-use crate::batch::{BatchBuilder, BatchFrame, BuildError, Compression, NewRecord, Record};
+use crate::format::batch::legacy::LegacyRecord;
+use crate::format::batch::{BatchBuilder, BatchFrame, BuildError, Compression, NewRecord, Record};
+use crate::format::types::Offset;
 use crate::log::{KeptTombstones, LastRecords, LogConfig};
-use crate::types::Offset;
 
 /// The `mapped_end` of records whose flags are all final.
 pub(super) const ALL_FINAL: usize = usize::MAX;

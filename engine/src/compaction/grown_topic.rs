@@ -7,15 +7,15 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 
 use super::types::BeforePass;
-use crate::error::Error;
-use crate::io::storage::list_names;
+use crate::format::error::Error;
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::TopicPartition;
 use crate::log::{KeptTombstones, Log};
 use crate::log_dir::DirectoryName;
 use crate::log_dir::files::layout::PARTITIONS_ADDED;
-use crate::machine::sync::OnceLock;
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::TopicPartition;
+use crate::sys::io::storage::list_names;
+use crate::sys::machine::sync::OnceLock;
 
 /// Returns the tombstones that a pass must keep. The log's owner may have found them already. If it has not, every tombstone of
 /// a topic that has grown is kept.

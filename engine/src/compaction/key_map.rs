@@ -13,10 +13,10 @@
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 
-use crate::error::Error;
-use crate::machine::lines::{Line, Lines, WORDS};
-use crate::machine::prefetch::prefetch_at;
-use crate::threshold::Threshold;
+use crate::format::error::Error;
+use crate::sys::machine::lines::{Line, Lines, WORDS};
+use crate::sys::machine::prefetch::prefetch_at;
+use crate::sys::threshold::Threshold;
 
 use super::record_flags::{KeyHash, RecordFlags, ScannedRecord};
 
@@ -406,9 +406,9 @@ mod tests {
     use std::collections::HashMap;
 
     use super::*;
-    use crate::hash::IdHasher;
-    use crate::machine::cpu::CpuKind;
-    use crate::types::Offset;
+    use crate::format::types::Offset;
+    use crate::sys::hash::IdHasher;
+    use crate::sys::machine::cpu::CpuKind;
 
     /// Fills the map, repeating some keys, and compares it with a `HashMap`.
     fn fill(bytes: usize, load_factor: f64, keys_max: u64) -> usize {

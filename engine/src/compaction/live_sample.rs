@@ -13,14 +13,14 @@ use bytes::{Buf, BufMut};
 use super::Pace;
 use super::records::{RecordFields, RecordReader, SegmentBatch};
 use super::transactions::{BatchRole, CleanedTransactions};
-use crate::cold::ColdSort;
-use crate::error::Error;
-use crate::hash::{IdHasher, Seed, mix};
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::LogView;
-use crate::machine::cpu::CpuKind;
-use crate::segment::Frame;
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::log::segment::Frame;
+use crate::sys::cold::ColdSort;
+use crate::sys::hash::{IdHasher, Seed, mix};
+use crate::sys::machine::cpu::CpuKind;
+use crate::sys::threshold::Threshold;
 
 /// The size of a full sample, whose standard error is 3%.
 const RECORDS_MAX: Threshold<usize> = Threshold::new(1500, &[8]);

@@ -35,7 +35,8 @@
 // `sum` for the check before the swap. `by_index` gets the positions from a replay.
 // For when a pass runs: `choice` has Kafka's rules, `dead_data` our
 // own, and `store_cleaner` applies both. It runs its passes through `passes`.
-
+//
+// This layer may use `replay` and those below it.
 mod by_index;
 mod by_keys;
 mod by_positions;

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::thread;
 
 use super::Pace;
-use crate::batch::BatchFrame;
-use crate::error::Error;
-use crate::io::Pacer;
+use crate::format::batch::BatchFrame;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::Log;
-use crate::producer_state::AbortedTransaction;
-use crate::segment::SegmentFileKind;
-use crate::segment::segment::Segment;
-use crate::segment::writer::{BatchFacts, SegmentAppendError, SegmentWriter};
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::log::producer_state::AbortedTransaction;
+use crate::log::segment::SegmentFileKind;
+use crate::log::segment::segment::Segment;
+use crate::log::segment::writer::{BatchFacts, SegmentAppendError, SegmentWriter};
+use crate::sys::io::Pacer;
+use crate::sys::threshold::Threshold;
 
 /// Bytes per write.
 const WRITE_BYTES: Threshold<usize> = Threshold::new(1 << 20, &[256, 2048]);
@@ -230,7 +230,8 @@ fn whole_batches(batches: &[u8], bytes: usize) -> usize {
     }
     let mut end = 0;
     while end < bytes
-        && let Ok(prefix) = crate::batch::FramePrefix::parse(&batches[end..], (batches.len() - end) as u64)
+        && let Ok(prefix) =
+            crate::format::batch::FramePrefix::parse(&batches[end..], (batches.len() - end) as u64)
     {
         end += prefix.size as usize;
     }

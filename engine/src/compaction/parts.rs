@@ -10,11 +10,11 @@ use std::sync::mpsc::sync_channel;
 use std::thread;
 
 use super::records::RecordReader;
-use crate::error::Error;
-use crate::io::Pacer;
-use crate::segment::SegmentWalk;
-use crate::segment::segment::Segment;
-use crate::threshold::Threshold;
+use crate::format::error::Error;
+use crate::log::segment::SegmentWalk;
+use crate::log::segment::segment::Segment;
+use crate::sys::io::Pacer;
+use crate::sys::threshold::Threshold;
 
 /// The usual size of a part.
 const PART_BYTES: Threshold<u64> = Threshold::new(256 << 10, &[200, 1000]);

@@ -14,12 +14,12 @@ use super::states::{PartitionClaim, States};
 use super::types::{BeforePass, CleanerMetrics, LogCleanerConfig};
 use super::unsaved_offsets::UnsavedOffsets;
 use super::{Cleaner, CleaningRange, CleaningReport};
-use crate::error::{Error, panic_message};
+use crate::format::error::{Error, panic_message};
+use crate::format::types::TopicPartition;
 use crate::log::Log;
 use crate::log_dir::LogManager;
-use crate::machine::sync::{Mutex, OnceLock};
-use crate::throttle::Throttle;
-use crate::types::TopicPartition;
+use crate::runtime::throttle::Throttle;
+use crate::sys::machine::sync::{Mutex, OnceLock};
 
 #[cfg(test)]
 mod tests;

@@ -8,11 +8,11 @@ use std::ops::Range;
 use super::filter::{BatchFlags, Rules};
 use super::records::{AHEAD, Decompressed, Outcome, RecordReader, SegmentBatch};
 use super::transactions::BatchRole;
-use crate::error::{Error, Reason};
-use crate::machine::prefetch::prefetch_ahead;
-use crate::segment::segment::Segment;
-use crate::segment::{Frame, SegmentWalk};
-use crate::threshold::Threshold;
+use crate::format::error::{Error, Reason};
+use crate::log::segment::segment::Segment;
+use crate::log::segment::{Frame, SegmentWalk};
+use crate::sys::machine::prefetch::prefetch_ahead;
+use crate::sys::threshold::Threshold;
 
 /// A plan for the clean part ends once it has this many new bytes. Recompression can grow a batch.
 const REWRITTEN_BYTES_MAX: Threshold<usize> = Threshold::new(1 << 20, &[50]);

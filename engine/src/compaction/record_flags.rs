@@ -4,8 +4,8 @@ use std::iter::successors;
 use std::num::NonZero;
 use std::ops::Range;
 
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::format::types::Offset;
+use crate::sys::threshold::Threshold;
 
 /// The number of records whose batch sizes are kept, in 16 MiB.
 const SIZES_MAX: Threshold<usize> = Threshold::new(1 << 23, &[5]);

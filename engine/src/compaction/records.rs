@@ -4,16 +4,16 @@
 use std::iter::successors;
 use std::ops::Range;
 
-use crate::batch::legacy::{LegacyMessage, LegacyRecord};
-use crate::batch::{
+use crate::format::batch::legacy::{LegacyMessage, LegacyRecord};
+use crate::format::batch::{
     BatchBuilder, BatchFrame, BuildError, Compression, Compressor, Decompressor, HEADER_LEN, Limits, Record,
     Records, only_record, record_span, single_header,
 };
-use crate::error::{Error, Reason};
+use crate::format::error::{Error, Reason};
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::LogConfig;
-use crate::segment::segment::Segment;
-use crate::segment::{Frame, FrameAt};
-use crate::types::{Offset, TopicPartition};
+use crate::log::segment::segment::Segment;
+use crate::log::segment::{Frame, FrameAt};
 
 use super::filter::{BatchVerdict, rewrite, rewrite_legacy};
 use super::transactions::{BatchRole, CleanedTransactions};

@@ -4,12 +4,12 @@
 use super::CleaningRange;
 use super::records::RecordReader;
 use super::scanner::{Scanned, Scanner};
-use crate::cold::ColdSort;
-use crate::error::Error;
-use crate::hash::IdHasher;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::LogView;
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::sys::cold::ColdSort;
+use crate::sys::hash::IdHasher;
+use crate::sys::threshold::Threshold;
 
 /// The most bytes and records of a sample. A dirty range below that size is too short for the method to matter.
 const SAMPLE_BYTES: Threshold<u64> = Threshold::new(512 << 10, &[300, 2000]);

@@ -4,14 +4,14 @@ use std::ops::Range;
 
 use super::record_flags::ScannedRecord;
 use super::records::{AHEAD, RecordFields, RecordReader, SegmentBatch};
-use crate::batch::{HEADER_LEN, SingleRecord, all_spans, has_valid_crc, single_record};
-use crate::error::Error;
-use crate::hash::IdHasher;
-use crate::machine::cpu::{Cpu, Work, loops};
-use crate::machine::prefetch::{fault_ahead, prefetch_ahead, prefetch_at};
-use crate::segment::segment::Segment;
-use crate::segment::{Frame, SegmentWalk};
-use crate::types::Offset;
+use crate::format::batch::{HEADER_LEN, SingleRecord, all_spans, has_valid_crc, single_record};
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::log::segment::segment::Segment;
+use crate::log::segment::{Frame, SegmentWalk};
+use crate::sys::hash::IdHasher;
+use crate::sys::machine::cpu::{Cpu, Work, loops};
+use crate::sys::machine::prefetch::{fault_ahead, prefetch_ahead, prefetch_at};
 
 /// The bytes that the fast path reads between two calls of [`fault_ahead`].
 const RUN_BYTES: usize = 32 << 10;

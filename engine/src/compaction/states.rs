@@ -6,11 +6,11 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::TopicPartition;
 use crate::log::Log;
-use crate::machine::sync::{Condvar, Mutex};
-use crate::scheduler::backoff_ms;
-use crate::types::TopicPartition;
+use crate::runtime::scheduler::backoff_ms;
+use crate::sys::machine::sync::{Condvar, Mutex};
 
 /// A partition's compaction failure and retry time.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -26,16 +26,15 @@ use super::choice::next_lag_ms;
 use super::dead_data::{BYTES_MIN, DeadData, Forecast};
 use super::passes::{Chosen, PassRunner, catch_panic, cleanable_range};
 use super::states::PartitionClaim;
-use super::types::BeforePass;
-use super::types::{CleanerMetrics, LogCleanerConfig};
-use crate::cold::ColdSort;
-use crate::error::Error;
+use super::types::{BeforePass, CleanerMetrics, LogCleanerConfig};
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::Log;
 use crate::log_dir::LogManager;
-use crate::machine::sync::AtomicBool;
-use crate::scheduler::Occasion;
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::runtime::scheduler::Occasion;
+use crate::sys::cold::ColdSort;
+use crate::sys::machine::sync::AtomicBool;
+use crate::sys::threshold::Threshold;
 
 #[cfg(test)]
 mod tests;

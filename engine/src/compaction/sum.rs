@@ -9,13 +9,13 @@ use std::sync::Arc;
 use super::Pace;
 use super::parts::{PartReader, bounded_end};
 use super::records::{AHEAD, RecordReader};
-use crate::batch::{LOG_OVERHEAD, has_valid_crc};
-use crate::error::Error;
-use crate::hash::mix;
-use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
-use crate::machine::prefetch::{fault_ahead, prefetch_ahead};
-use crate::segment::segment::Segment;
-use crate::segment::{Frame, SegmentWalk};
+use crate::format::batch::{LOG_OVERHEAD, has_valid_crc};
+use crate::format::error::Error;
+use crate::log::segment::segment::Segment;
+use crate::log::segment::{Frame, SegmentWalk};
+use crate::sys::hash::mix;
+use crate::sys::machine::cpu::{Cpu, CpuKind, Work, loops};
+use crate::sys::machine::prefetch::{fault_ahead, prefetch_ahead};
 
 /// The bytes of a batch that enter the digest. The smallest message of any format has more.
 const HEAD_BYTES: usize = 24;

@@ -8,9 +8,9 @@ use super::parts::PartReader;
 use super::records::{Decompressed, Outcome, RecordReader, SegmentBatch};
 use super::sum::Sum;
 use super::{CleaningReport, Pace};
-use crate::error::Error;
+use crate::format::error::Error;
 use crate::log::LogConfig;
-use crate::segment::segment::Segment;
+use crate::log::segment::segment::Segment;
 
 /// A way to determine which records are retained.
 pub(super) trait Liveness {

@@ -4,11 +4,11 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
 
-use crate::batch::{BatchFrame, ControlRecord, ControlRecordType, Decompressor, Limits};
-use crate::error::Reason;
-use crate::producer_hash::ProducerHash;
-use crate::producer_state::AbortedTransaction;
-use crate::types::{Offset, ProducerId};
+use crate::format::batch::{BatchFrame, ControlRecord, ControlRecordType, Decompressor, Limits};
+use crate::format::error::Reason;
+use crate::format::types::{Offset, ProducerId};
+use crate::log::producer_state::AbortedTransaction;
+use crate::sys::producer_hash::ProducerHash;
 
 /// An aborted transaction's first offset, marker offset, producer id and last stable offset. `Reverse` makes the heap
 /// yield the lowest first offset, which is the one that the scan reaches next.

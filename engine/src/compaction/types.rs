@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use super::states::Uncleanable;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::Log;
-use crate::types::{Offset, TopicPartition};
 
 /// Called with the time of a pass, after its range is chosen and before it holds any lock of the log.
 pub(crate) type BeforePass = Box<dyn Fn(&Log, i64) + Send + Sync>;

@@ -7,11 +7,11 @@
 
 use std::sync::{Arc, Weak};
 
-use crate::error::Error;
+use crate::format::error::Error;
 use crate::log::Log;
 use crate::log_dir::LogManager;
-use crate::machine::sync::Mutex;
-use crate::threshold::Threshold;
+use crate::sys::machine::sync::Mutex;
+use crate::sys::threshold::Threshold;
 
 /// The file is written once there has been a pass for every so many of its entries.
 const ENTRIES_PER_PASS: Threshold<usize> = Threshold::new(16, &[1]);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::shard::Shard;
 use super::transaction_coordinator::TransactionCoordinator;
-use crate::threshold::Threshold;
+use crate::sys::threshold::Threshold;
 
 /// Fewer decoded or deleted ids than this (about 10 MB) do not justify a reload.
 const RELOAD_IDS_MIN: Threshold<usize> = Threshold::new(100_000, &[2]);

@@ -39,6 +39,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+// This layer may use `logs` and those below it.
 pub(crate) mod loading;
 mod maintenance;
 pub(crate) mod markers;
@@ -51,7 +52,7 @@ mod standby;
 pub(crate) mod state_machine;
 pub(crate) mod transaction_coordinator;
 
-pub use crate::clock::{Clock, SystemClock};
+pub use crate::sys::clock::{Clock, SystemClock};
 pub(crate) use loading::{Attempt, StandbyConfig, StandbyTask};
 pub use loading::{Durations, OpenWindow, StandbyStatus, TransactionStateManager, Windows};
 pub use markers::{MarkerResponse, MarkerSender, Ownership, PartitionLeader};

@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use regex::{Regex, RegexBuilder};
 
-use crate::error::Error;
+use crate::format::error::Error;
 
 const PATTERN_BYTES_MAX: usize = 64 << 10;
 const COMPILED_BYTES_MAX: usize = 32 << 20;

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use super::producer_ids::ProducerIds;
 use super::services::{catch_panic, has_passed};
-use crate::clock::Clock;
-use crate::machine::sync::Mutex;
-use crate::types::ProducerId;
+use crate::format::types::ProducerId;
+use crate::sys::clock::Clock;
+use crate::sys::machine::sync::Mutex;
 
 /// Backoff after a failed request.
 const RETRY_BACKOFF_MS: i64 = 50;

@@ -5,12 +5,12 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::error::Error;
-use crate::io::Storage;
-use crate::io::storage::{read_small, replace_file};
-use crate::machine::sync::Mutex;
-use crate::threshold::Threshold;
-use crate::types::ProducerId;
+use crate::format::error::Error;
+use crate::format::types::ProducerId;
+use crate::sys::io::Storage;
+use crate::sys::io::storage::{read_small, replace_file};
+use crate::sys::machine::sync::Mutex;
+use crate::sys::threshold::Threshold;
 
 /// Allocates unique producer ids.
 pub trait ProducerIds: Send + Sync {

@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use crate::error::{Error, panic_message};
+use crate::format::error::{Error, panic_message};
 
 /// Whether `wait_ms` has elapsed. A clock set back by that much also counts, so that no wait is unbounded.
 pub(super) fn has_passed(since_ms: i64, wait_ms: i64, now_ms: i64) -> bool {

@@ -15,11 +15,11 @@ use super::loading::{Attempt, Election, FollowedLog, StandbyConfig, StandbyStatu
 use super::shard::Leadership;
 use super::state_machine::CoordinatorError;
 use super::transaction_coordinator::TransactionCoordinator;
-use crate::cold::ColdCollect;
-use crate::error::Error;
+use crate::format::error::Error;
 use crate::log::Log;
 use crate::replay::Replay;
-use crate::throttle::{SLEEP_MAX, SLEEP_MIN};
+use crate::runtime::throttle::{SLEEP_MAX, SLEEP_MIN};
+use crate::sys::cold::ColdCollect;
 
 impl TransactionCoordinator {
     /// Keeps an index of a `__transaction_state` log current, as follower and as leader, so that an election reads only
@@ -150,9 +150,9 @@ mod tests {
     use std::thread;
 
     use super::*;
-    use crate::io::memory::MemoryStorage;
+    use crate::format::types::TopicPartition;
     use crate::log::{LogConfig, LogState};
-    use crate::types::TopicPartition;
+    use crate::sys::io::memory::MemoryStorage;
 
     #[test]
     fn a_checkpoint_is_not_throttled_while_a_start_or_a_close_waits_for_its_log() -> Result<(), Error> {

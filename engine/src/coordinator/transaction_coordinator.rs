@@ -15,11 +15,11 @@ use super::producer_ids::ProducerIds;
 use super::services::{Authorizer, CoordinatorObserver, Notify, catch_panic};
 use super::shard::{ListedTransaction, Selection, Shard, TransactionFilter};
 use super::state_machine::{CoordinatorError, TransactionStateMachine, transactional_id};
-use crate::clock::{Clock, SystemClock};
-use crate::error::Error;
-use crate::machine::sync::AtomicBool;
-use crate::transaction_log::partition_for;
-use crate::types::TopicPartition;
+use crate::format::error::Error;
+use crate::format::transaction_log::partition_for;
+use crate::format::types::TopicPartition;
+use crate::sys::clock::{Clock, SystemClock};
+use crate::sys::machine::sync::AtomicBool;
 
 /// The services that a store provides, or takes from its options.
 #[derive(Clone)]
@@ -398,12 +398,12 @@ mod tests {
     use crate::coordinator::{
         InitProducerIdRequest, MarkerResponse, PartitionSet, ProducerIdFile, TransactionVersion,
     };
-    use crate::durability::Durability;
-    use crate::io::Storage;
-    use crate::io::memory::MemoryStorage;
+    use crate::format::types::ProducerId;
     use crate::log::{Log, LogConfig, LogState};
     use crate::log_dir::EndedTransaction;
-    use crate::types::ProducerId;
+    use crate::runtime::durability::Durability;
+    use crate::sys::io::Storage;
+    use crate::sys::io::memory::MemoryStorage;
 
     struct NoLeaders;
 

@@ -21,17 +21,17 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::truncations::truncations;
-use crate::batch::{BatchFrame, Decompressor, Limits};
-use crate::error::Error;
-use crate::io::Storage;
-use crate::io::storage::read_small;
+use crate::format::batch::{BatchFrame, Decompressor, Limits};
+use crate::format::error::Error;
+use crate::format::offsets_log::FormatError;
+use crate::format::offsets_log::wire::Reader;
+use crate::format::types::{Offset, TopicPartition};
 use crate::log_dir::files::layout::PARTITION_METADATA;
 use crate::log_dir::files::{PartitionMetadata, Uuid};
 use crate::log_dir::{LogDir, PartitionDir};
-use crate::offsets_log::FormatError;
-use crate::offsets_log::wire::Reader;
 use crate::read_committed::Isolation;
-use crate::types::{Offset, TopicPartition};
+use crate::sys::io::Storage;
+use crate::sys::io::storage::read_small;
 
 pub(super) const METADATA_LOG: &str = "__cluster_metadata-0";
 const PARTITION_METADATA_BYTES_MAX: usize = 1 << 20;

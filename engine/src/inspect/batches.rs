@@ -10,15 +10,15 @@
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
 
-use crate::batch::legacy::LegacyMessage;
-use crate::batch::{BatchFrame, Decompressor, Limits, Record, RecordError, Records};
-use crate::error::{Error, Reason};
-use crate::io::Storage;
+use crate::format::batch::legacy::LegacyMessage;
+use crate::format::batch::{BatchFrame, Decompressor, Limits, Record, RecordError, Records};
+use crate::format::error::{Error, Reason};
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::types::Offset;
 use crate::log::LogListing;
-use crate::machine::prefetch::{fault_ahead, prefetch_far};
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::segment::{Access, Frame, Next, SegmentReader};
-use crate::types::Offset;
+use crate::log::segment::{Access, Frame, Next, SegmentReader};
+use crate::sys::io::Storage;
+use crate::sys::machine::prefetch::{fault_ahead, prefetch_far};
 
 /// How segments are read. Files are not mapped, because a running broker may truncate them. The buffer fits in the L2
 /// cache.
@@ -219,14 +219,14 @@ fn convert(message: LegacyMessage<'_>, limits: &Limits) -> Result<Vec<u8>, Reaso
 
 /// The [error](crate::segment::corrupt) for a batch that cannot be read.
 pub(super) fn corrupt(path: &Path, position: u64, offset: Offset, reason: Reason) -> Error {
-    crate::segment::corrupt(path.to_path_buf(), position, offset, reason)
+    crate::log::segment::corrupt(path.to_path_buf(), position, offset, reason)
 }
 
 #[cfg(all(test, feature = "gzip"))]
 mod tests {
     use super::*;
-    use crate::batch::Compression;
-    use crate::batch::cursor::BatchCursor;
+    use crate::format::batch::Compression;
+    use crate::format::batch::cursor::BatchCursor;
 
     /// A message of format 0 with a null key, at offset 0.
     fn legacy_message(attributes: u8, value: &[u8]) -> Vec<u8> {

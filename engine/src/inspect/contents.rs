@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use super::coordinators::Coordinators;
-use crate::batch::Limits;
-use crate::error::Error;
+use crate::format::batch::Limits;
+use crate::format::error::Error;
+use crate::format::transaction_log::{TransactionState, decode_utf8};
+use crate::format::types::{Offset, TopicPartition};
+use crate::log::producer_state::OngoingTransaction;
+use crate::log::segment::Frame;
 use crate::log::{Log, ReadUpTo};
 use crate::log_dir::EPOCH_FOR_EACH_TRANSACTION;
-use crate::producer_state::OngoingTransaction;
 use crate::read_committed::Isolation;
-use crate::segment::Frame;
-use crate::transaction_log::{TransactionState, decode_utf8};
-use crate::types::{Offset, TopicPartition};
 
 pub(super) const CONSUMER_OFFSETS: &str = "__consumer_offsets";
 /// The most records that are read for one transaction, including those of other producers in between.

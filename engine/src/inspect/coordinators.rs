@@ -15,13 +15,13 @@ use super::inspector::{Inspector, Reads, ReplicaRead};
 use super::placement::{LivePlacement, gcd, infer_count};
 use super::scan::{Evidence, Scan, Watch};
 use super::server_nodes::ServerLag;
-use crate::cold::ColdCollect;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionMetadata, TransactionState};
+use crate::format::types::{Offset, ProducerId, TopicPartition};
 use crate::log_dir::{LogDir, Notice, PartitionDir};
-use crate::machine::memory::memory_limit;
 use crate::replay::{EntryRef, PartitionMap, Replay};
-use crate::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionMetadata, TransactionState};
-use crate::types::{Offset, ProducerId, TopicPartition};
+use crate::sys::cold::ColdCollect;
+use crate::sys::machine::memory::memory_limit;
 
 /// States in which a coordinator will still write markers.
 const OPEN: [TransactionState; 4] = [

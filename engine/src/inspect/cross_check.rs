@@ -17,11 +17,11 @@ use super::placement::{CountHints, gcd};
 use super::producers::{LatestMarkers, Producers};
 use super::scan::{Decision, Watch};
 use super::verify::{Finding, FindingKind, LeftOut, Severity, Verify, VerifyProgress, VerifyReport};
-use crate::cold::{ColdCollect, ColdSort};
-use crate::error::{Error, Reason};
+use crate::format::error::{Error, Reason};
+use crate::format::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, partition_for};
+use crate::format::types::{Offset, ProducerId, TopicPartition};
 use crate::log_dir::{LogDir, PartitionDir};
-use crate::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, partition_for};
-use crate::types::{Offset, ProducerId, TopicPartition};
+use crate::sys::cold::{ColdCollect, ColdSort};
 
 /// The replication lag that is allowed for: twice the default `replica.lag.time.max.ms`.
 const LAG_MS: i64 = 60_000;

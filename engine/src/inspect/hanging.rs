@@ -11,12 +11,12 @@ use super::coordinators::{Coordinators, IdState, Purpose};
 use super::inspector::Inspector;
 use super::producers::{DataPartitions, LatestMarkers, Producers};
 use super::scan::Watch;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::TopicPartition;
 use crate::log::LogOffsets;
+use crate::log::producer_state::OngoingTransaction;
 use crate::log_dir::{Notice, PartitionDir};
-use crate::producer_state::OngoingTransaction;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::TopicPartition;
 
 /// The timeout of a two-phase-commit transaction, which may stay open indefinitely (KIP-939).
 const TWO_PHASE_TIMEOUT_MS: i32 = i32::MAX;

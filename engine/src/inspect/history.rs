@@ -3,14 +3,14 @@
 use std::path::Path;
 
 use super::batches::{corrupt, each_batch, records_of};
-use crate::batch::{BatchFrame, Decompressor, Limits, Record};
-use crate::error::{Error, Reason};
-use crate::io::Storage;
+use crate::format::batch::{BatchFrame, Decompressor, Limits, Record};
+use crate::format::error::{Error, Reason};
+use crate::format::state_record::{self, StateValue};
+use crate::format::transaction_log::{Key, TransactionView, decode_utf8};
+use crate::format::types::Offset;
 use crate::log::LogListing;
 use crate::replay::{Cancel, ReplayedPartition, Tail};
-use crate::state_record::{self, StateValue};
-use crate::transaction_log::{Key, TransactionView, decode_utf8};
-use crate::types::Offset;
+use crate::sys::io::Storage;
 
 /// Reads the records of a transactional id that compaction has not yet removed from a partition.
 ///

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, thread};
 
-use crate::batch::Limits;
-use crate::error::Error;
-use crate::io::Storage;
+use crate::format::batch::Limits;
+use crate::format::error::Error;
+use crate::format::types::{Offset, TopicPartition};
 use crate::log_dir::{Cluster, LogDir, Notice, PartitionDir};
-use crate::pool::map_with_progress;
 use crate::replay::Cancel;
-use crate::types::{Offset, TopicPartition};
+use crate::runtime::pool::map_with_progress;
+use crate::sys::io::Storage;
 
 /// The delays before each retry of a partition under a running broker. The broker updates related files one at a time,
 /// so a read can see them in an inconsistent state.

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use super::coordinators::partitions_of;
 use super::inspector::{Inspector, ReplicaRead};
 use super::producers::open_log;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::transaction_log::TransactionMetadata;
+use crate::format::types::{Offset, TopicPartition};
 use crate::log_dir::Completion;
-use crate::transaction_log::TransactionMetadata;
-use crate::types::{Offset, TopicPartition};
 
 /// The state of a transaction's marker in one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -18,10 +18,10 @@
 use std::num::NonZero;
 use std::ops::ControlFlow;
 
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::transaction_log::partitioner::java_string_hash;
+use crate::format::transaction_log::{TransactionState, partition_for};
 use crate::replay::{PartitionMap, TransactionEntry};
-use crate::transaction_log::partitioner::java_string_hash;
-use crate::transaction_log::{TransactionState, partition_for};
 
 /// The number of ids needed to infer the partition count. The divisor of fewer is likely to be a multiple of the count.
 const IDS_MIN: u64 = 8;

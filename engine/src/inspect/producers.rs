@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use super::inspector::ReplicaRead;
 use super::truncations::truncations;
-use crate::cold::ColdCollect;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::{Offset, ProducerId, TopicPartition};
 use crate::log::LogOffsets;
+use crate::log::producer_state::OngoingTransaction;
 use crate::log_dir::{LogCopy, LogDir, PartitionDir};
-use crate::producer_state::OngoingTransaction;
-use crate::types::{Offset, ProducerId, TopicPartition};
+use crate::sys::cold::ColdCollect;
 
 pub(super) type DataPartitions<'a> = BTreeMap<TopicPartition, Producers<'a>>;
 

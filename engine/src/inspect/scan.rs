@@ -7,10 +7,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use super::placement::narrow;
 use super::producers::DataPartitions;
+use crate::format::transaction_log::{
+    Key, TransactionState, TransactionView, Value, ValueFields, plain_producers,
+};
+use crate::format::types::{Offset, ProducerId, TopicPartition};
 use crate::log_dir::EPOCH_FOR_EACH_TRANSACTION;
-use crate::producer_hash::ProducerHash;
-use crate::transaction_log::{Key, TransactionState, TransactionView, Value, ValueFields, plain_producers};
-use crate::types::{Offset, ProducerId, TopicPartition};
+use crate::sys::producer_hash::ProducerHash;
 
 /// A coordinator's decision to commit or abort.
 #[derive(Clone, Debug)]

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::error::Error;
+use crate::format::error::Error;
 use crate::log_dir::{LogDir, RaftState};
 
 pub(super) const RAFT_SNAPSHOT: &str = "redrive-raft-snapshot";

@@ -3,11 +3,11 @@
 use std::io;
 use std::path::Path;
 
-use crate::batch::FrameError;
+use crate::format::batch::FrameError;
 use crate::log::LogRecovery;
+use crate::log::segment::torn_tail::has_intact_batch;
+use crate::log::segment::{Survivor, TruncationReason, find_survivor, search_budget};
 use crate::log_dir::{LogCopy, LogDir};
-use crate::segment::torn_tail::has_intact_batch;
-use crate::segment::{Survivor, TruncationReason, find_survivor, search_budget};
 
 /// Describes each range that log recovery would truncate, and tells whether it is only a torn tail. `copy` is a log
 /// of `dir`.

@@ -15,10 +15,10 @@ use crate::coordinator::{
     CoordinatorError, Leadership, Owner, ProducerIds, Services, Shard, StandbyConfig, StandbyTask,
     TransactionCoordinator, TransactionCoordinatorConfig, TransactionStateManager,
 };
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::Log;
 use crate::store::Broker;
-use crate::types::Offset;
 
 /// A coordinator whose work the caller runs.
 #[derive(Debug)]

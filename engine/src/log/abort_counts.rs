@@ -10,10 +10,10 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use super::leader_epoch_file::{fields, head, read_entries};
-use crate::error::Error;
-use crate::io::storage::{read_small, replace_file};
-use crate::io::{Entry, Storage};
-use crate::types::Offset;
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::sys::io::storage::{read_small, replace_file};
+use crate::sys::io::{Entry, Storage};
 
 const FILE: &str = "redrive-abort-counts";
 /// The maximum file size, enough for several hundred thousand segments.

@@ -1,7 +1,7 @@
 //! Byte addresses across all segments of a log.
 
 use super::LogListing;
-use crate::error::Error;
+use crate::format::error::Error;
 
 /// The maximum addressable log size: 1 TiB.
 const LOG_BYTES_MAX: u64 = 1 << 40;

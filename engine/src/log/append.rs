@@ -16,22 +16,24 @@ use std::ops::Deref;
 use super::append_error::AppendError;
 use super::epochs::NegativeEpoch;
 use super::log::{Failure, Log};
+use super::producer_state::append::DuplicateBatch;
+use super::producer_state::rules::ProducerAppendOrigin;
+use super::producer_state::transactions::CompletedTransaction;
+use super::producer_state::{BatchKinds, ProducerStateManager, VerificationGuard};
+use super::segment::index::live::IndexRefusal;
+use super::segment::writer::{BatchFacts, Incoming, SegmentAppendError};
 use super::validate::follower::{FollowerAppend, scanned_frames};
 use super::validate::leader::LeaderAppend;
 use super::validate::{AppendOrigin, AppendRejection, InvalidBatch};
 use super::writer::{Bypass, Writer};
-use crate::batch::cursor::Frame;
-use crate::batch::{BatchBuilder, BatchFrame, HEADER_LEN};
-use crate::durability::Ticket;
-use crate::error::Error;
-use crate::producer_state::append::DuplicateBatch;
-use crate::producer_state::rules::ProducerAppendOrigin;
-use crate::producer_state::transactions::CompletedTransaction;
-use crate::producer_state::{BatchKinds, ProducerStateManager, VerificationGuard};
-use crate::segment::index::live::IndexRefusal;
-use crate::segment::writer::{BatchFacts, Incoming, SegmentAppendError};
-use crate::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionMetadata, ValueVersion, encode_key};
-use crate::types::{NO_TIMESTAMP, Offset};
+use crate::format::batch::cursor::Frame;
+use crate::format::batch::{BatchBuilder, BatchFrame, HEADER_LEN};
+use crate::format::error::Error;
+use crate::format::transaction_log::{
+    TRANSACTION_STATE_TOPIC, TransactionMetadata, ValueVersion, encode_key,
+};
+use crate::format::types::{NO_TIMESTAMP, Offset};
+use crate::runtime::durability::Ticket;
 
 /// The verification guard of a batch that needs none.
 pub(super) const NO_GUARD: Option<VerificationGuard> = None;
@@ -281,7 +283,7 @@ impl Log {
         // only costs a new allocation.
         let mut batches = std::mem::replace(
             &mut writer.batches,
-            crate::batch::coordinator::CoordinatorBatches::new(first_offset, leader_epoch),
+            crate::format::batch::coordinator::CoordinatorBatches::new(first_offset, leader_epoch),
         );
         batches.restart(first_offset, leader_epoch);
         writer.batch_facts.clear();

@@ -4,13 +4,13 @@ use std::io::{self, ErrorKind};
 
 use super::epochs::NegativeEpoch;
 use super::log::Failure;
+use super::producer_state::ProducerRejection;
 use super::validate::AppendRejection;
-use crate::batch::BuildError;
-use crate::durability::{NotDurable, Ticket, WhyNotDurable};
-use crate::error::{Error, kafka};
-use crate::producer_state::ProducerRejection;
-use crate::transaction_log::{EncodeError, IdTooLong};
-use crate::types::Offset;
+use crate::format::batch::BuildError;
+use crate::format::error::{Error, kafka};
+use crate::format::transaction_log::{EncodeError, IdTooLong};
+use crate::format::types::Offset;
+use crate::runtime::durability::{NotDurable, Ticket, WhyNotDurable};
 
 /// A failed append.
 #[derive(Debug, thiserror::Error)]

@@ -7,8 +7,8 @@
 
 use std::sync::Arc;
 
-use crate::segment::segment::Segment;
-use crate::types::Offset;
+use crate::format::types::Offset;
+use crate::log::segment::segment::Segment;
 
 /// The number of edits of each kind that a history keeps. Older ones are merged, which can only cause a needless
 /// reload.

@@ -14,13 +14,13 @@
 use std::sync::Arc;
 
 use super::log::Log;
-use super::recovery::{CheckpointFile, RecoveryCheckpoint};
+use super::recovery_checkpoint::{CheckpointFile, RecoveryCheckpoint};
+use super::segment::ResumePoint;
 use super::state_files::{snapshot_crc, write_producers};
 use super::writer::{DeferredSnapshot, Writer};
-use crate::error::Error;
-use crate::lock_order::{LOG_LOCKS, debug_assert_released};
-use crate::scheduler::{Occasion, Payoff};
-use crate::segment::ResumePoint;
+use crate::format::error::Error;
+use crate::runtime::scheduler::{Occasion, Payoff};
+use crate::sys::lock_order::{LOG_LOCKS, debug_assert_released};
 
 /// A checkpoint is due only after the log has grown by this many bytes for each byte that the checkpoint would write.
 const LOG_BYTES_PER_BYTE: u64 = 4;

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use super::core::Syncing;
 use super::log::Log;
 use super::recovery::remove_stray_snapshots;
+use super::segment::failed_syncs::create_owed_marker;
+use super::segment::segment::Segment;
 use super::state_files::list_snapshots;
 use super::writer::{SEGMENT_DESCRIPTORS, Writer, load_indexes};
-use crate::error::Error;
-use crate::lock_order::{Lock, debug_assert_held};
-use crate::segment::failed_syncs::create_owed_marker;
-use crate::segment::segment::Segment;
-use crate::types::Offset;
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::sys::lock_order::{Lock, debug_assert_held};
 
 impl Log {
     /// Renames the partition directory ahead of its deletion, and closes the log without flushing.
@@ -204,7 +204,7 @@ impl Log {
         self.core.hand_over(syncing, view.segments_from(Offset(self.recovery_point().0 - 1)));
     }
 
-    /// Creates the [marker of a failed sync](crate::io::failed_syncs), if an earlier attempt has failed.
+    /// Creates the [marker of a failed sync](crate::sys::io::failed_syncs), if an earlier attempt has failed.
     pub(crate) fn create_owed_marker(&self) -> Result<(), Error> {
         if self.is_deleted() {
             return Ok(());
@@ -233,7 +233,7 @@ impl Log {
     }
 }
 
-/// Creates each [marker of a failed sync](crate::io::failed_syncs) that an earlier attempt could not. An error has the advice
+/// Creates each [marker of a failed sync](crate::sys::io::failed_syncs) that an earlier attempt could not. An error has the advice
 /// to reboot, and so must be reported ahead of any other.
 pub(crate) fn create_owed_markers<'l>(logs: impl IntoIterator<Item = &'l Arc<Log>>) -> Result<(), Error> {
     // One failure must not keep the other logs from their markers.

@@ -9,11 +9,11 @@ use std::sync::atomic::Ordering;
 
 use parking_lot::ReentrantMutexGuard;
 
-use crate::batch::BatchFrame;
-use crate::error::Error;
-use crate::lock_order::{Compaction, Held, Ordered};
-use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex, ReentrantMutex};
-use crate::types::Offset;
+use crate::format::batch::BatchFrame;
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::sys::lock_order::{Compaction, Held, Ordered};
+use crate::sys::machine::sync::{AtomicBool, AtomicUsize, Mutex, ReentrantMutex};
 
 /// The batches whose tombstones a pass must keep, even after their delete horizon.
 #[derive(Clone, Debug)]

@@ -7,9 +7,9 @@
 use std::path::{Path, PathBuf};
 
 use super::log::Log;
-use crate::error::Error;
-use crate::io::{Entry, Storage};
-use crate::types::Offset;
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::sys::io::{Entry, Storage};
 
 const PREFIX: &str = "redrive-compacting-";
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::batch::{Compression, TimestampType};
+use crate::format::batch::{Compression, TimestampType};
 
 /// The codec in which the leader stores batches (`compression.type`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 //!
 //! - A *sync* makes batches durable. A *flush* also syncs the indexes, and advances the recovery point.
 //! - Tickets and the syncer are described in [`durability`](crate::durability).
-//! - The log of a store may have a [journal](crate::journal). An append that bypasses it is synced in its own segment.
+//! - The log of a store may have a [journal](crate::log::journal). An append that bypasses it is synced in its own segment.
 //! - After a failure, a log is *poisoned*: it rejects writes. If a sync has failed, its syncs stop as well.
 //! - In the *synced modes*, which are all durability modes but `PageCache`, readers see only durable records.
 //!
@@ -20,23 +20,25 @@ use nix::libc;
 use super::abort_counts::AbortCounts;
 use super::directory_storage::DirectoryStorage;
 use super::epochs::LeaderEpochFileCache;
+use super::journal::JournaledLog;
 use super::offsets::{LogOffsets, PublishedOffsets};
 use super::owner::LogOwner;
+use super::segment::SegmentFileKind;
+use super::segment::segment::Segment;
 pub(super) use super::segment_list::SegmentList;
 use super::state_files;
-use crate::batch::Limits;
-use crate::durability::{Durability, Notification, Progress, SyncTarget, Syncer, Ticket, WhyNotDurable};
-use crate::error::Error;
-use crate::io::{Storage, failed_syncs, note_commit};
-use crate::journal::JournaledLog;
-use crate::lock_order::{
+use crate::format::batch::Limits;
+use crate::format::error::Error;
+use crate::format::types::{Offset, TopicPartition};
+use crate::runtime::durability::{
+    Durability, Notification, Progress, SyncTarget, Syncer, Ticket, WhyNotDurable,
+};
+use crate::sys::io::{Storage, failed_syncs, note_commit};
+use crate::sys::lock_order::{
     LOG_LOCKS, Lock, LogSync, OrderedGuard, OrderedMutex, SegmentFiles, debug_assert_held,
     debug_assert_released,
 };
-use crate::machine::sync::{ArcSwap, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock};
-use crate::segment::SegmentFileKind;
-use crate::segment::segment::Segment;
-use crate::types::{Offset, TopicPartition};
+use crate::sys::machine::sync::{ArcSwap, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock};
 
 /// The ways in which a log gives disk space back sooner than its Kafka settings would. By default there are none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -19,9 +19,9 @@ use std::sync::atomic::Ordering;
 
 use nix::libc;
 
-use crate::error::Error;
-use crate::io::{Changes, Entry, FileId, Storage, StorageFile, WritableFile, clone_error};
-use crate::machine::sync::{AtomicBool, Mutex};
+use crate::format::error::Error;
+use crate::sys::io::{Changes, Entry, FileId, Storage, StorageFile, WritableFile, clone_error};
+use crate::sys::machine::sync::{AtomicBool, Mutex};
 
 /// The storage through which an open log and its segments reach their directory. Do not use it for another directory.
 #[derive(Debug)]
@@ -188,8 +188,8 @@ impl Storage for DirectoryStorage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::crash::{CrashFault, CrashStorage};
-    use crate::io::memory::Operation;
+    use crate::sys::io::crash::{CrashFault, CrashStorage};
+    use crate::sys::io::memory::Operation;
 
     #[test]
     fn a_failed_sync_is_repeated_to_every_later_caller() {

@@ -8,11 +8,11 @@
 use std::ops::Range;
 
 use super::log::Log;
+use super::segment::segment::Segment;
 use super::state_files::{list_snapshots, remove_snapshot};
 use super::writer::Writer;
-use crate::error::Error;
-use crate::segment::segment::Segment;
-use crate::types::Offset;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 
 impl Log {
     /// Durably lowers the evidence before a truncation to `offset`. `data_end` is the lowest offset at which the

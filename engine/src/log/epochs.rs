@@ -1,7 +1,7 @@
 //! Leader epochs and their start offsets (Kafka's LeaderEpochFileCache, without the file).
 
 use super::leader_epoch_file::{LeaderEpochCheckpoint, LeaderEpochEntry, assign};
-use crate::types::Offset;
+use crate::format::types::Offset;
 
 /// A negative leader epoch or start offset (IllegalArgumentException in Kafka).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,4 +1,4 @@
-//! Records a log's [facts](crate::journal::Facts) in its journal. A log without a journal records nothing.
+//! Records a log's [facts](crate::log::journal::Facts) in its journal. A log without a journal records nothing.
 //!
 //! Recovery checks the log's files that have no checksum against those facts.
 //!
@@ -11,12 +11,12 @@
 //! | leader epochs | with the epoch's first batch, or with the deletion of a segment |
 //! | transaction index | before recovery would stop rebuilding it: at a roll, a swap, a recovery checkpoint and a close |
 
+use super::journal::{AbortDigest, Fact};
 use super::log::Log;
+use super::segment::segment::Segment;
 use super::writer::Writer;
-use crate::error::Error;
-use crate::journal::{AbortDigest, Fact};
-use crate::lock_order::{Lock, debug_assert_held};
-use crate::segment::segment::Segment;
+use crate::format::error::Error;
+use crate::sys::lock_order::{Lock, debug_assert_held};
 
 impl Log {
     pub(crate) fn has_journal(&self) -> bool {

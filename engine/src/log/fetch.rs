@@ -3,12 +3,12 @@
 use std::ops::Deref;
 
 use super::log::Log;
+use super::producer_state::AbortedTransaction;
 use super::view::{LogRead, LogView, ReadUpTo};
-use crate::error::Error;
-use crate::io::Region;
-use crate::producer_state::AbortedTransaction;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::read_committed::{CommittedRecords, Isolation};
-use crate::types::Offset;
+use crate::sys::io::Region;
 
 /// Size limits for a fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

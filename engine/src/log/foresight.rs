@@ -4,10 +4,10 @@ use crossbeam::utils::Backoff;
 
 use super::journaled::BYPASS_BYTES_MIN;
 use super::log::Log;
+use super::segment::writer::Incoming;
 use super::writer::Writer;
-use crate::batch::TimestampType;
-use crate::segment::writer::Incoming;
-use crate::types::Offset;
+use crate::format::batch::TimestampType;
+use crate::format::types::Offset;
 
 impl Log {
     /// Whether a leader's append of at most `bytes` may wait for a sync if it starts now. An append by another thread can

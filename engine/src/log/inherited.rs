@@ -11,7 +11,7 @@
 
 use super::log::Log;
 use super::writer::Writer;
-use crate::error::Error;
+use crate::format::error::Error;
 
 /// What a killed process may have done to a log without a sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

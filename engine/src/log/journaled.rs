@@ -1,6 +1,6 @@
 //! A log whose appends pass through a [`Journal`], and the appends of a store's own producers.
 //!
-//! An append that [bypasses](crate::journal) the journal needs a sync of its own segment.
+//! An append that [bypasses](crate::log::journal) the journal needs a sync of its own segment.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,20 +8,20 @@ use std::sync::atomic::Ordering;
 use super::append::{AppendInfo, Appended, CoordinatorRecord, DEFAULT_TRANSACTION_VERSION, NO_GUARD};
 use super::append_error::AppendError;
 use super::core::{Core, Syncing};
+use super::journal::{Journal, LogEnd, LogEntry, SyncedLog};
 use super::log::Log;
 use super::markers::MarkerRequest;
+use super::producer_state::rules::ProducerAppendOrigin;
+use super::producer_state::{ProducerRejection, VerificationGuard};
+use super::segment::writer::{BatchFacts, Route, SegmentAppendError, SegmentWriter};
 use super::validate::AppendRejection;
 use super::writer::{Bypass, Writer};
-use crate::batch::mutable::MutableBatch;
-use crate::batch::{BatchFrame, TimestampType};
-use crate::error::Error;
-use crate::io::note_appended;
-use crate::journal::{Journal, LogEnd, LogEntry, SyncedLog};
-use crate::producer_state::rules::ProducerAppendOrigin;
-use crate::producer_state::{ProducerRejection, VerificationGuard};
-use crate::segment::writer::{BatchFacts, Route, SegmentAppendError, SegmentWriter};
-use crate::threshold::Threshold;
-use crate::types::{NO_TIMESTAMP, Offset};
+use crate::format::batch::mutable::MutableBatch;
+use crate::format::batch::{BatchFrame, TimestampType};
+use crate::format::error::Error;
+use crate::format::types::{NO_TIMESTAMP, Offset};
+use crate::sys::io::note_appended;
+use crate::sys::threshold::Threshold;
 
 /// An append of at least this size may bypass the journal, which saves writing it twice.
 pub(crate) const BYPASS_BYTES_MIN: Threshold<usize> = Threshold::new(64 << 10, &[150, 600]);

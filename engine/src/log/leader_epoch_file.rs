@@ -2,7 +2,7 @@
 //! LeaderEpochCheckpointFile and CheckpointFile): a line with the version, a line with the number of entries, and one
 //! line per entry.
 
-use crate::types::Offset;
+use crate::format::types::Offset;
 use std::fmt::Write;
 
 const VERSION: i32 = 0;

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::error::Error;
-use crate::types::{Offset, TopicPartition};
+use crate::format::error::Error;
+use crate::format::types::{Offset, TopicPartition};
 
 /// A segment as it was when the partition directory was listed.
 #[derive(Clone, Debug, PartialEq, Eq)]

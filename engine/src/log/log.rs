@@ -20,21 +20,22 @@ use super::epochs::LeaderEpochFileCache;
 use super::manifest_file::ManifestFile;
 use super::offsets::LogOffsets;
 use super::owner::LogOwner;
-use super::recovery::{Extent, WrittenFile, check_transaction_indexes, producers_at};
+use super::producer_replay::{Extent, check_transaction_indexes, producers_at};
+use super::producer_state::{OngoingTransaction, ProducerRejection, ProducerStateManager, VerificationGuard};
+use super::recovery_checkpoint::WrittenFile;
+use super::segment::SegmentFileKind;
+use super::segment::segment::Segment;
 use super::state_files::list_snapshots;
 use super::writer::{DeferredSnapshot, Writer, segment_config};
-use crate::batch::Limits;
-use crate::cold::ColdCollect;
-use crate::durability::{Durability, SyncTarget, Syncer};
-use crate::error::Error;
-use crate::io::Storage;
-use crate::lock_order::{Held, LogCheckpoint, LogSnapshot, LogWriter, Ordered, OrderedMutex};
-use crate::machine::fork::Process;
-use crate::machine::sync::PoisoningMutex;
-use crate::producer_state::{OngoingTransaction, ProducerRejection, ProducerStateManager, VerificationGuard};
-use crate::segment::SegmentFileKind;
-use crate::segment::segment::Segment;
-use crate::types::{Offset, ProducerId, TopicPartition};
+use crate::format::batch::Limits;
+use crate::format::error::Error;
+use crate::format::types::{Offset, ProducerId, TopicPartition};
+use crate::runtime::durability::{Durability, SyncTarget, Syncer};
+use crate::sys::cold::ColdCollect;
+use crate::sys::io::Storage;
+use crate::sys::lock_order::{Held, LogCheckpoint, LogSnapshot, LogWriter, Ordered, OrderedMutex};
+use crate::sys::machine::fork::Process;
+use crate::sys::machine::sync::PoisoningMutex;
 
 /// One partition's log, shared by all threads that use it.
 ///

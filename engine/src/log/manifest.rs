@@ -15,12 +15,12 @@ use std::path::Path;
 
 use bytes::{Buf, BufMut};
 
-use crate::checkpoint::{Format, Mismatch};
-use crate::error::Error;
-use crate::io::Storage;
-use crate::io::storage::read_small;
-use crate::machine::crc::crc32c;
-use crate::types::Offset;
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::runtime::checkpoint::{Format, Mismatch};
+use crate::sys::io::Storage;
+use crate::sys::io::storage::read_small;
+use crate::sys::machine::crc::crc32c;
 
 pub(crate) const MANIFEST: &str = "redrive-manifest";
 /// The file which shows that no other program has opened the partition since the manifest was written.

@@ -15,12 +15,12 @@ use std::sync::Arc;
 
 use super::directory_storage::DirectoryStorage;
 use super::manifest::{MANIFEST, MANIFEST_WITNESS, Manifest, SegmentSize, Swap};
-use crate::error::Error;
-use crate::io::storage::{remove_if_there, replace_file_unsynced, temporary_path};
-use crate::io::{Changes, Storage};
-use crate::machine::sync::Mutex;
-use crate::segment::segment::Segment;
-use crate::types::Offset;
+use super::segment::segment::Segment;
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::sys::io::storage::{remove_if_there, replace_file_unsynced, temporary_path};
+use crate::sys::io::{Changes, Storage};
+use crate::sys::machine::sync::Mutex;
 
 /// When a log that has no valid manifest gets one. A log that has never had a sealed segment needs none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

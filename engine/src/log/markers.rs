@@ -5,12 +5,12 @@
 
 use super::append_error::{AppendError, MarkersAppended};
 use super::log::Log;
+use super::producer_state::{MarkerGroup, NotTaken, ProducerRejection, ProducerStateManager};
+use super::segment::writer::BatchFacts;
 use super::writer::{Bypass, Writer};
-use crate::batch::marker::{MARKER_LEN, MarkerBatches};
-use crate::batch::{EndTransactionMarker, TransactionMarker};
-use crate::producer_state::{MarkerGroup, NotTaken, ProducerRejection, ProducerStateManager};
-use crate::segment::writer::BatchFacts;
-use crate::types::{Offset, ProducerId};
+use crate::format::batch::marker::{MARKER_LEN, MarkerBatches};
+use crate::format::batch::{EndTransactionMarker, TransactionMarker};
+use crate::format::types::{Offset, ProducerId};
 
 /// A marker to write for a coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -52,14 +52,21 @@
 // To read this directory, start with `log`, whose state is in `writer` (under the writer lock) and `core` (shared).
 // Writes are in `append`, `markers` and `roll`, and reads in `view`, `fetch` and `records`. `truncate`, `retention` and
 // `replace` remove data, and `manifest` records the segments that remain. `upkeep` serves the background jobs, `journaled`,
-// `facts`, `foresight` and `store_guard` serve a `Store`, `recovery` opens a log, `close` ends it, and `inherited` has the syncs that it leaves for later.
+// `facts`, `foresight` and `store_guard` serve a `Store`. `recovery` opens a log, `close` ends it, and `inherited` has the
+// syncs that an open leaves for later. `producer_replay` derives the producers from batches, starting at a snapshot or at
+// the `recovery_checkpoint`.
+//
+// Below all of these are the directories `producer_state`, `journal` and `segment`. This layer may use `read_committed`
+// and those below it.
 
 mod abort_counts;
 mod addresses;
 pub(crate) mod append;
 mod append_error;
 mod changes;
+mod checkpoint_source;
 mod checkpoints;
+mod cleaned_transactions;
 mod close;
 mod compaction_gate;
 mod compaction_marker;
@@ -72,6 +79,7 @@ mod facts;
 mod fetch;
 mod foresight;
 mod inherited;
+pub(crate) mod journal;
 mod journaled;
 pub(crate) mod leader_epoch_file;
 mod listing;
@@ -81,14 +89,18 @@ pub(crate) mod manifest_file;
 mod markers;
 mod offsets;
 pub(crate) mod owner;
+mod producer_replay;
+pub(crate) mod producer_state;
 mod producers;
 mod reclaim;
 mod records;
 pub(crate) mod recovery;
+mod recovery_checkpoint;
 mod replace;
 mod retention;
 mod roll;
 mod savepoints;
+pub(crate) mod segment;
 mod segment_list;
 mod state_files;
 mod store_guard;
@@ -109,9 +121,8 @@ pub(crate) use compaction_gate::KeptTombstones;
 pub(crate) use compaction_marker::{compacting_below, marker_path, raise_marker};
 pub(crate) use inherited::Inherited;
 pub(crate) use journaled::{BYPASS_BYTES_MIN, Verified};
-pub(crate) use recovery::{
-    Action, Damage, Keeps, LogPlan, LogState, Opener, RECOVERY_CHECKPOINT, resume_point, without_remedy,
-};
+pub(crate) use recovery::{Action, Damage, Keeps, LogPlan, LogState, Opener, without_remedy};
+pub(crate) use recovery_checkpoint::{FILE as RECOVERY_CHECKPOINT, resume_point};
 pub(crate) use replace::LastRecords;
 pub(crate) use state_files::{list_snapshots, read_epochs};
 pub(crate) use unreplicated::UNREPLICATED;
@@ -127,7 +138,8 @@ pub use listing::{LogListing, RecoveryPoint, RecoveryState, SegmentInfo, retry_i
 pub use log::Log;
 pub use markers::MarkerRequest;
 pub use offsets::LogOffsets;
+pub use producer_replay::ProducerReport;
 pub use records::LogRecords;
-pub use recovery::{LogRecovery, ProducerReport, RecoveryReason, SegmentRecovery};
+pub use recovery::{LogRecovery, RecoveryReason, SegmentRecovery};
 pub use retention::{DeletedSegments, SegmentsSize};
 pub use view::{LogRead, LogView, ReadUpTo};

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::machine::sync::{AtomicI64, AtomicU64};
-use crate::types::Offset;
+use crate::format::types::Offset;
+use crate::sys::machine::sync::{AtomicI64, AtomicU64};
 
 /// A consistent set of a log's offsets. Each field's value is at most that of the next field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

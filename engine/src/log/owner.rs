@@ -2,8 +2,8 @@
 
 use std::fmt::Debug;
 
-use crate::error::Error;
-use crate::types::{Offset, TopicPartition};
+use crate::format::error::Error;
+use crate::format::types::{Offset, TopicPartition};
 
 /// The keeper of a log's recovery point and cleaner checkpoints.
 pub trait LogOwner: Debug + Send + Sync {

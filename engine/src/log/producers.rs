@@ -7,10 +7,10 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use super::log::Log;
-use crate::error::Error;
-use crate::producer_state::ProducerStateManager;
-use crate::segment::Frame;
-use crate::types::{Offset, ProducerId};
+use super::producer_state::ProducerStateManager;
+use super::segment::Frame;
+use crate::format::error::Error;
+use crate::format::types::{Offset, ProducerId};
 
 /// The writer lock is unfair, so without a pause expiration would take it again before a waiting append wakes up.
 const EXPIRATION_PAUSE: Duration = Duration::from_micros(100);

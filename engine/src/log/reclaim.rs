@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use super::core::Reclaim;
 use super::log::Log;
+use super::segment::SegmentFileState;
+use super::segment::segment::Segment;
 use super::state_files::remove_snapshot;
 use super::writer::load_indexes;
-use crate::error::Error;
-use crate::io::Freeing;
-use crate::lock_order::{Lock, debug_assert_held, debug_assert_released};
-use crate::segment::SegmentFileState;
-use crate::segment::segment::Segment;
+use crate::format::error::Error;
+use crate::sys::io::Freeing;
+use crate::sys::lock_order::{Lock, debug_assert_held, debug_assert_released};
 
 impl Log {
     /// Removes files that were renamed to `.deleted` at least `file.delete.delay.ms` ago, and returns the number of

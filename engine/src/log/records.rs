@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use super::log::Log;
+use super::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use super::view::{LogView, ReadUpTo};
-use crate::batch::{FrameError, RecordsError};
-use crate::error::{BrokerView, Corruption, Error, Reason};
-use crate::io::Region;
+use crate::format::batch::{FrameError, RecordsError};
+use crate::format::error::{BrokerView, Corruption, Error, Reason};
+use crate::format::types::{Offset, TopicPartition};
 use crate::read_committed::{
     CommittedRecords, ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation, RecordSink,
 };
-use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::threshold::Threshold;
-use crate::types::{Offset, TopicPartition};
+use crate::sys::io::Region;
+use crate::sys::threshold::Threshold;
 
 /// Records are read in *steps*: ranges of offsets for which the aborted transactions are looked up together. The first
 /// step has this many offsets, and each further step twice as many, so that a short read looks up little.

@@ -26,14 +26,14 @@ use std::sync::Arc;
 
 use super::core::{SegmentList, Syncing};
 use super::log::Log;
+use super::producer_state::ProducerStateManager;
 use super::recovery::remove_left_over;
+use super::segment::SegmentFileState;
+use super::segment::segment::Segment;
+use super::segment::writer::SegmentWriter;
 use super::writer::{NO_JITTER, Writer, segment_config};
-use crate::error::Error;
-use crate::producer_state::ProducerStateManager;
-use crate::segment::SegmentFileState;
-use crate::segment::segment::Segment;
-use crate::segment::writer::SegmentWriter;
-use crate::types::{Offset, ProducerId};
+use crate::format::error::Error;
+use crate::format::types::{Offset, ProducerId};
 
 /// The number of file descriptors that must be free before a swap starts.
 const SWAP_DESCRIPTORS: usize = 2;

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use super::log::Log;
 use super::owner::LogOwner;
+use super::segment::segment::Segment;
 use super::writer::Writer;
-use crate::error::Error;
-use crate::segment::segment::Segment;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::Offset;
+use crate::format::error::Error;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::Offset;
 
 /// The segments that retention deleted, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -3,17 +3,17 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use super::journal::SyncedLog;
 use super::log::Log;
-use super::recovery::CheckpointFile;
+use super::recovery_checkpoint::CheckpointFile;
+use super::segment::config::SegmentConfig;
+use super::segment::segment::Segment;
+use super::segment::writer::SegmentWriter;
 use super::state_files::remove_snapshot;
 use super::writer::{Writer, can_rebuild_snapshot, jitter};
-use crate::error::Error;
-use crate::journal::SyncedLog;
-use crate::segment::config::SegmentConfig;
-use crate::segment::segment::Segment;
-use crate::segment::writer::SegmentWriter;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::Offset;
+use crate::format::error::Error;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::Offset;
 
 impl Log {
     /// Starts a new segment at the log end offset unless the active one is empty, and returns whether it did.

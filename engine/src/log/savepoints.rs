@@ -4,12 +4,12 @@
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
-use crate::error::Error;
-use crate::producer_state::ProducerStateManager;
-use crate::segment::Frame;
-use crate::segment::segment::Segment;
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::log::producer_state::ProducerStateManager;
+use crate::log::segment::Frame;
+use crate::log::segment::segment::Segment;
+use crate::sys::threshold::Threshold;
 
 /// Minimum bytes of log between two savepoints.
 const INTERVAL_BYTES: Threshold<usize> = Threshold::new(1 << 20, &[100, 500]);

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::changes::History;
-use crate::machine::sync::OnceLock;
+use super::segment::segment::Segment;
+use crate::format::types::Offset;
 use crate::read_committed::large_batches::LargeBatches;
-use crate::segment::segment::Segment;
-use crate::types::Offset;
+use crate::sys::machine::sync::OnceLock;
 
 /// The segments at one moment.
 #[derive(Clone, Debug)]

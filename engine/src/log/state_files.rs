@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 
 use super::epochs::LeaderEpochFileCache;
 use super::leader_epoch_file::LeaderEpochCheckpoint;
-use crate::cold::ColdSort;
-use crate::error::Error;
-use crate::io::storage::{
+use super::producer_state::{ProducerSnapshot, ProducerStateManager, encode_in_pieces};
+use super::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::sys::cold::ColdSort;
+use crate::sys::io::storage::{
     list_names, read_full_at, read_small, remove_if_there, replace_file, replace_file_with, temporary_path,
 };
-use crate::io::{Entry, EntryKind, FileChanged, SYNC_FAILED, Storage, WritableFile};
-use crate::producer_state::{ProducerSnapshot, ProducerStateManager, encode_in_pieces};
-use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::types::Offset;
+use crate::sys::io::{Entry, EntryKind, FileChanged, SYNC_FAILED, Storage, WritableFile};
 
 const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
 /// Maximum size of a leader-epoch checkpoint: half a million epochs.
@@ -28,7 +28,7 @@ pub(super) fn snapshot_path(directory: &Path, offset: Offset) -> PathBuf {
     directory.join(name)
 }
 
-/// Removes the [marker of a failed sync](crate::io::failed_syncs) after the data has been rewritten.
+/// Removes the [marker of a failed sync](crate::sys::io::failed_syncs) after the data has been rewritten.
 pub(super) fn forget_failed_sync(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
     let path = directory.join(SYNC_FAILED);
     remove_if_there(storage, &path).map_err(Error::io("remove", path))?;

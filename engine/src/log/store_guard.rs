@@ -10,7 +10,7 @@
 use std::sync::atomic::Ordering;
 
 use super::log::Log;
-use crate::error::Error;
+use crate::format::error::Error;
 
 impl Log {
     /// Marks the log as a store's, for good.

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use super::append::CoordinatorRecord;
 use super::{AppendError, AppendInfo, LeaderRequest, Log, LogConfig, LogState, MarkerRequest, ReadUpTo};
-use crate::batch::{BatchBuilder, BatchFrame, EndTransactionMarker, NewRecord, TransactionMarker};
-use crate::durability::Durability;
-use crate::error::Error;
-use crate::io::Storage;
-use crate::io::memory::MemoryStorage;
-use crate::types::{Offset, ProducerId, TopicPartition};
+use crate::format::batch::{BatchBuilder, BatchFrame, EndTransactionMarker, NewRecord, TransactionMarker};
+use crate::format::error::Error;
+use crate::format::types::{Offset, ProducerId, TopicPartition};
+use crate::runtime::durability::Durability;
+use crate::sys::io::Storage;
+use crate::sys::io::memory::MemoryStorage;
 
 fn open(storage: &Arc<MemoryStorage>, config: &LogConfig, clean: bool) -> Log {
     let storage: Arc<dyn Storage> = Arc::clone(storage) as _;

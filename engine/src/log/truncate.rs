@@ -7,23 +7,23 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use super::cleaned_transactions::{drop_compacted_transactions, drop_compacted_transactions_in_snapshots};
 use super::core::{SegmentList, Syncing, TruncationKind};
 use super::end_evidence::data_end_after_truncation;
 use super::log::{Failure, Log, check_offset};
 use super::manifest::SegmentSize;
 use super::manifest_file::sizes_of;
 use super::offsets::LogOffsets;
-use super::recovery::{
-    Extent, drop_compacted_transactions, drop_compacted_transactions_in_snapshots, rebuild_producers,
-};
+use super::producer_replay::Extent;
+use super::recovery::rebuild_producers;
+use super::segment::SegmentFileState;
+use super::segment::segment::Segment;
+use super::segment::writer::SegmentWriter;
 use super::state_files::{list_snapshots, remove_snapshot};
 use super::writer::{NO_JITTER, SEGMENT_DESCRIPTORS, Writer, jitter, segment_config};
-use crate::error::Error;
-use crate::lock_order::{Lock, debug_assert_held};
-use crate::segment::SegmentFileState;
-use crate::segment::segment::Segment;
-use crate::segment::writer::SegmentWriter;
-use crate::types::Offset;
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::sys::lock_order::{Lock, debug_assert_held};
 
 /// The offset of a truncation that affects every record.
 const WHOLE_LOG: Offset = Offset(0);

@@ -11,8 +11,8 @@ use std::io::ErrorKind;
 
 use super::log::Log;
 use super::writer::UnreplicatedFile;
-use crate::error::Error;
-use crate::io::Storage;
+use crate::format::error::Error;
+use crate::sys::io::Storage;
 
 /// The file which shows that the log has no replicas. Release 0.10.0 would take a name with `…80#` for a store's file.
 pub(crate) const UNREPLICATED: &str = "09223372036854775799.index.deleted";

@@ -5,9 +5,9 @@ use super::changes::{LogChange, LogVersion};
 use super::core::Listener;
 use super::log::Log;
 use super::view::LogView;
-use crate::error::Error;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::Offset;
+use crate::format::error::Error;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::Offset;
 
 /// The facts that decide which upkeep a log needs.
 #[derive(Clone, Copy, Debug)]

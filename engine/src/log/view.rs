@@ -6,13 +6,13 @@ use std::sync::Arc;
 use super::core::{Core, SegmentList};
 use super::log::Log;
 use super::offsets::LogOffsets;
-use crate::batch::Limits;
-use crate::error::Error;
-use crate::io::Region;
+use super::segment::TimestampedRecord;
+use super::segment::segment::{Segment, SegmentRead};
+use crate::format::batch::Limits;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::read_committed::Isolation;
-use crate::segment::TimestampedRecord;
-use crate::segment::segment::{Segment, SegmentRead};
-use crate::types::Offset;
+use crate::sys::io::Region;
 
 /// The upper bound of a read (Kafka's FetchIsolation).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,11 +2,11 @@
 
 use super::log::{Log, check_offset};
 use super::writer::{Writer, can_rebuild_snapshot};
-use crate::durability::Durability;
-use crate::error::Error;
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::Offset;
+use crate::format::error::Error;
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::Offset;
+use crate::runtime::durability::Durability;
 
 impl Log {
     /// Makes all appends so far durable, and then visible to consumers, by raising the high watermark. This is for a log

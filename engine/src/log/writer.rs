@@ -3,25 +3,26 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::checkpoint_source::RecoveryCheckpointHealth;
 use super::config::LogConfig;
 use super::directory_storage::DirectoryStorage;
 use super::epochs::LeaderEpochFileCache;
-use super::recovery::{CheckpointFile, RecoveryCheckpointHealth};
+use super::producer_state::{MarkerGroup, ProducerStateManager};
+use super::recovery_checkpoint::CheckpointFile;
 use super::savepoints::Savepoints;
+use super::segment::SegmentFileState;
+use super::segment::config::SegmentConfig;
+use super::segment::segment::Segment;
+use super::segment::writer::{BatchFacts, SegmentWriter};
 use super::state_files;
 use super::validate::follower::StoredBatch;
 use super::validate::leader::LogValidator;
-use crate::batch::coordinator::CoordinatorBatches;
-use crate::error::Error;
-use crate::io::Storage;
-use crate::machine::sync::Mutex;
-use crate::producer_state::{MarkerGroup, ProducerStateManager};
-use crate::segment::SegmentFileState;
-use crate::segment::config::SegmentConfig;
-use crate::segment::segment::Segment;
-use crate::segment::writer::{BatchFacts, SegmentWriter};
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::format::batch::coordinator::CoordinatorBatches;
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::sys::io::Storage;
+use crate::sys::machine::sync::Mutex;
+use crate::sys::threshold::Threshold;
 
 /// Descriptors needed to rewrite a segment: its four files and a temporary one.
 pub(super) const SEGMENT_DESCRIPTORS: usize = 5;

@@ -13,10 +13,10 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::io::storage::{list_names, read_small};
-use crate::io::{Entry, FileId, FileLock, Region, Storage, StorageFile, WritableFile, forward};
-use crate::machine::crc::crc32c;
-use crate::machine::sync::Mutex;
+use crate::sys::io::storage::{list_names, read_small};
+use crate::sys::io::{Entry, FileId, FileLock, Region, Storage, StorageFile, WritableFile, forward};
+use crate::sys::machine::crc::crc32c;
+use crate::sys::machine::sync::Mutex;
 
 /// A larger file is not compared, and so counts as changed by any write. Kafka's default limit for an index is 10 MiB.
 const COMPARED_BYTES_MAX: usize = 16 << 20;

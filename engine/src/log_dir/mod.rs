@@ -8,6 +8,7 @@
 //! | [`StoppedLog`] | appends markers while the broker is stopped |
 //! | [`files`] | the names and formats of the small files |
 
+// This layer may use `log` and those below it.
 pub(crate) mod changed_files;
 pub mod files;
 pub(crate) mod journal_recovery;
@@ -17,7 +18,7 @@ pub(crate) mod test_log;
 mod txn_markers;
 pub(crate) mod view;
 
-pub use crate::error::MissingRecords;
+pub use crate::format::error::MissingRecords;
 #[doc(hidden)]
 pub use files::directory_name::{DirectoryName, DirectoryState};
 pub use journal_recovery::JournalStatus;

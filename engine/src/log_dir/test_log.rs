@@ -4,11 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::{EPOCH_FOR_EACH_TRANSACTION, WrittenMarker};
-use crate::batch::{BatchBuilder, EndTransactionMarker, NewRecord, TransactionMarker};
-use crate::io::Storage;
-use crate::io::memory::MemoryStorage;
+use crate::format::batch::{BatchBuilder, EndTransactionMarker, NewRecord, TransactionMarker};
+use crate::format::types::{ProducerId, TopicPartition};
 use crate::log::{Log, LogConfig, LogState, MarkerRequest};
-use crate::types::{ProducerId, TopicPartition};
+use crate::sys::io::Storage;
+use crate::sys::io::memory::MemoryStorage;
 
 pub(crate) const NOW_MS: i64 = 1_700_000_000_000;
 pub(crate) const PRODUCER: ProducerId = ProducerId(1);

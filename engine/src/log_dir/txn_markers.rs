@@ -4,13 +4,13 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::batch::TransactionMarker;
-use crate::durability::{JoinedTicket, Ticket};
-use crate::error::kafka;
+use crate::format::batch::TransactionMarker;
+use crate::format::error::kafka;
+use crate::format::types::{Offset, TopicPartition};
+use crate::log::producer_state::ProducerRejection;
 use crate::log::{AppendError, Log, MarkerRequest, MarkersAppended};
-use crate::pool::map_on_threads;
-use crate::producer_state::ProducerRejection;
-use crate::types::{Offset, TopicPartition};
+use crate::runtime::durability::{JoinedTicket, Ticket};
+use crate::runtime::pool::map_on_threads;
 
 /// The most partitions that are synced at once. The threads only wait for the disk, so there may be more than cores.
 const SYNC_THREADS: usize = 16;

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::upkeep::{Reserve, Upkeep};
-use crate::error::Error;
+use crate::format::error::Error;
 use crate::log_dir::reserve;
 
 /// The pause after the reserve was too small to recover a log. Each attempt writes the whole reserve again.

@@ -9,13 +9,13 @@ use std::{fmt, thread};
 use super::options::LogsOptions;
 use super::policies;
 use super::upkeep::{Upkeep, active_base_offset};
-use crate::error::{Error, MissingRecords};
-use crate::io::{FileCache, FileSystem};
+use crate::format::error::{Error, MissingRecords};
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::{Log, create_owed_markers};
 use crate::log_dir::{DirectoryName, LogManager, reserve, shortage};
 use crate::replay::{Loaded, Replay, ReplayedPartition};
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::{Offset, TopicPartition};
+use crate::sys::io::{FileCache, FileSystem};
 
 /// How long [`Logs::compact`] waits for other threads to publish their records and end their transactions.
 const UNSTABLE_WAIT: Duration = Duration::from_secs(1);

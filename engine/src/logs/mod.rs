@@ -3,6 +3,7 @@
 //! Read `logs` for the calls, `options` for the open, and `core` for the background work. `upkeep` has what bare logs add to that
 //! work, and `full_disk` their way out of a full disk.
 
+// This layer may use `compaction` and those below it.
 pub(crate) mod core;
 mod full_disk;
 mod logs;

@@ -8,22 +8,22 @@ use std::{fmt, thread};
 
 use super::core::CoreSettings;
 use super::policies;
-use crate::clock::{Clock, SystemClock};
 use crate::compaction::{Cleaner, LogCleanerConfig};
-use crate::durability::{Durability, GroupCommit};
-use crate::error::{Error, MissingRecords};
-use crate::io::{FileSystem, Storage};
+use crate::format::error::{Error, MissingRecords};
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::{CleanupPolicy, Damage, LogConfig, Opener};
 use crate::log_dir::files::layout::{HIGH_WATERMARKS, RECOVERY_POINTS};
 use crate::log_dir::{
     Admission, Claim, DirectoryName, DirectoryState, LockedDirectory, LogDir, LogDirRecovery, LogManager,
     OpenOptions, OpenPlan, take_over,
 };
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::scheduler::WallClock;
-use crate::threshold::Threshold;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::{Offset, TopicPartition};
+use crate::runtime::durability::{Durability, GroupCommit};
+use crate::runtime::scheduler::WallClock;
+use crate::sys::clock::{Clock, SystemClock};
+use crate::sys::io::{FileSystem, Storage};
+use crate::sys::threshold::Threshold;
 
 // The least times between two runs of a job.
 const DEAD_DATA_INTERVAL_MS: u64 = 100;

@@ -5,14 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::TopicPartition;
 use crate::log::LogConfig;
 use crate::log_dir::files::recorded_owner::{RecordedOwner, TopicPolicies};
 use crate::log_dir::files::topic_policy::TopicPolicy;
 use crate::log_dir::{DirectoryName, LogDir, LogManager};
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::TopicPartition;
 
 /// Returns the policies that an open stores, or refuses it. They leave out the topics that were deleted. `may_replace` says
 /// whether the options accept any change of a topic's policy.

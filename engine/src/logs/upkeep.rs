@@ -8,16 +8,16 @@ use std::time::Instant;
 
 use super::core::{CoreJob, CoreSettings, JobResult, LogsCore, may_compact_early};
 use crate::compaction::keep_tombstones_of_grown_topics;
-use crate::durability::Durability;
-use crate::error::Error;
-use crate::io::FileCache;
+use crate::format::error::Error;
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::core::Reclaim;
 use crate::log::{Log, LogConfig};
 use crate::log_dir::LogManager;
-use crate::machine::sync::{AtomicBool, Mutex, OnceLock};
-use crate::pool::{map_on_threads, threads_for_syncs};
-use crate::scheduler::{Due, Occasion, Policy, Role, Runner};
-use crate::types::{Offset, TopicPartition};
+use crate::runtime::durability::Durability;
+use crate::runtime::pool::{map_on_threads, threads_for_syncs};
+use crate::runtime::scheduler::{Due, Occasion, Policy, Role, Runner};
+use crate::sys::io::FileCache;
+use crate::sys::machine::sync::{AtomicBool, Mutex, OnceLock};
 
 /// The least time between two attempts to fill the reserve.
 const RESERVE_INTERVAL_MS: i64 = 250;

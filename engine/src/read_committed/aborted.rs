@@ -6,9 +6,9 @@
 use std::collections::HashSet;
 use std::sync::LazyLock;
 
-use crate::batch::BatchFrame;
-use crate::producer_hash::ProducerHash;
-use crate::types::{Offset, ProducerId};
+use crate::format::batch::BatchFrame;
+use crate::format::types::{Offset, ProducerId};
+use crate::sys::producer_hash::ProducerHash;
 
 /// The keys that all filters hash with. Drawing new ones would take a noticeable part of a small fetch.
 static HASH: LazyLock<ProducerHash> = LazyLock::new(ProducerHash::default);

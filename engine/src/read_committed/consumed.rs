@@ -2,10 +2,10 @@
 
 use std::ops::Deref;
 
-use crate::batch::{
+use crate::format::batch::{
     BatchFrame, ControlError, CrcMismatch, FrameError, Limits, OffsetError, Record, RecordError, RecordsError,
 };
-use crate::types::Offset;
+use crate::format::types::Offset;
 
 /// A consumer's isolation level (Kafka's IsolationLevel).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -9,10 +9,10 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::batch::{BatchFrame, HEADER_LEN, all_spans};
-use crate::machine::crc::crc32c;
-use crate::machine::sync::Mutex;
-use crate::threshold::Threshold;
+use crate::format::batch::{BatchFrame, HEADER_LEN, all_spans};
+use crate::sys::machine::crc::crc32c;
+use crate::sys::machine::sync::Mutex;
+use crate::sys::threshold::Threshold;
 
 /// The minimum size of a cached batch's records. A smaller batch is simply read again.
 pub(super) const LARGE_BATCH_BYTES: Threshold<usize> = Threshold::new(16 << 10, &[0]);

@@ -7,6 +7,7 @@
 //! batch between two pages of a read, and `spare` a decompressor between two fetches. The public paths are in
 //! [`producer_state`](crate::producer_state).
 
+// This layer may use `runtime` and those below it.
 mod aborted;
 mod consumed;
 pub(crate) mod large_batches;

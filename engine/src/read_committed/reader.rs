@@ -25,16 +25,16 @@ use super::aborted::AbortFilter;
 use super::consumed::{ConsumeError, ConsumeErrorKind, ConsumeOptions};
 use super::large_batches::{CheckedBatch, LARGE_BATCH_BYTES, LargeBatches};
 use super::spare::SpareDecompressor;
-use crate::batch::cursor::{BatchCursor, Frame};
-use crate::batch::marker::MARKER_LEN;
-use crate::batch::{
+use crate::format::batch::cursor::{BatchCursor, Frame};
+use crate::format::batch::marker::MARKER_LEN;
+use crate::format::batch::{
     BatchFrame, Compression, ControlRecord, FrameError, HEADER_LEN, OffsetOrder, RecordSpan, Records,
     all_spans, common_span, has_valid_crc, record_span,
 };
-use crate::io::Region;
-use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops};
-use crate::machine::prefetch::{fault_ahead, prefetch_ahead, prefetch_at, prefetch_far};
-use crate::types::{Offset, ProducerId};
+use crate::format::types::{Offset, ProducerId};
+use crate::sys::io::Region;
+use crate::sys::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops};
+use crate::sys::machine::prefetch::{fault_ahead, prefetch_ahead, prefetch_at, prefetch_far};
 
 /// The prefetch distance in bytes at the start of each batch.
 const BATCH_AHEAD: usize = 2048;

@@ -7,10 +7,10 @@ use super::aborted::AbortFilter;
 use super::consumed::{ConsumeError, ConsumeOptions, ConsumedRecord, Isolation};
 use super::large_batches::LargeBatches;
 use super::reader::{RecordSink, RunReader};
-use crate::batch::{BatchFrame, OffsetOrder, RecordSpan};
-use crate::io::Region;
-use crate::threshold::Threshold;
-use crate::types::{Offset, ProducerId};
+use crate::format::batch::{BatchFrame, OffsetOrder, RecordSpan};
+use crate::format::types::{Offset, ProducerId};
+use crate::sys::io::Region;
+use crate::sys::threshold::Threshold;
 
 /// The most records in the first run. Each further run may have twice as many, so that few records are decoded in vain
 /// for a caller that stops early.

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use crate::batch::Decompressor;
+use crate::format::batch::Decompressor;
 
 /// The most memory that a thread keeps after its last read. Larger batches take long enough to pay for a new buffer.
 const KEPT_BYTES_MAX: usize = 1 << 20;

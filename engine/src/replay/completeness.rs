@@ -11,14 +11,14 @@ use super::job::LogOrigin;
 use super::log_kind::LogKind;
 use super::omission::Omission;
 use super::plan::Plan;
-use crate::checkpoint::StoreFileKind;
-use crate::error::{Error, MissingRecords};
+use crate::format::error::{Error, MissingRecords};
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::{Damage, Opener};
 use crate::log_dir::LogDir;
 use crate::log_dir::files::layout::RECOVERY_POINTS;
 use crate::log_dir::files::settings_file;
 use crate::log_dir::view::Origin;
-use crate::types::{Offset, TopicPartition};
+use crate::runtime::checkpoint::StoreFileKind;
 
 /// No store has more partitions of a topic. It bounds the work for a damaged settings file.
 const PARTITIONS_MAX: i32 = 100_000;

@@ -15,15 +15,15 @@ use super::fallback::{Announced, Fallback};
 use super::log_kind::{LogKind, OutcomeSummary};
 use super::observer::{Observer, Progress};
 use super::plan::Plan;
+use super::scan::{Cancel, LoadContext, MapBudget, Mappings, ScanConfig, Totals};
 use super::scheduler::{LoadScheduler, Published};
 use super::settings::LiveBytesCount;
 use super::transactions::batches::sizes::BatchSizes;
 use super::transactions::loaded::replayed_partition::Identity;
-use crate::cold::ColdSort;
-use crate::error::Error;
-use crate::hash::IdHasher;
-use crate::pool::{for_each_on_threads, run_on_pool};
-use crate::scan::{Cancel, LoadContext, MapBudget, Mappings, ScanConfig, Totals};
+use crate::format::error::Error;
+use crate::runtime::pool::{for_each_on_threads, run_on_pool};
+use crate::sys::cold::ColdSort;
+use crate::sys::hash::IdHasher;
 
 /// Counts the live bytes of an outcome after it is published. The function gets the memory mappings
 /// through which the log was scanned. It gets `None` if the scan failed to start, or was repeated on a new listing.

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::num::NonZero;
 
 use super::observer::Progress;
+use super::scan::{IoChoice, IoUsed};
 use super::settings::LoadSettings;
-use crate::error::Error;
-use crate::scan::{IoChoice, IoUsed};
+use crate::format::error::Error;
 
 /// How the next attempt differs. Each applies at most once, because it removes its own condition.
 #[derive(Clone, Copy, Debug)]

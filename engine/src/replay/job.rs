@@ -7,16 +7,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::error::{Error, Reason};
-use crate::io::Storage;
+use crate::format::error::{Error, Reason};
+use crate::format::types::{Offset, TopicPartition};
+use crate::log::segment::{Access, Next, SegmentReader};
 use crate::log::{Addresses, LogListing, SegmentInfo};
 use crate::log_dir::{Lengths, LogDir, Notice, PartitionDir};
-use crate::machine::sync::Mutex;
-use crate::scan::open_log::OpenLog;
-use crate::scan::stats::{PartitionStats, Skipped, SkippedRange};
-use crate::scan::{IoUsed, LoadContext, LogRange, ScanStart};
-use crate::segment::{Access, Next, SegmentReader};
-use crate::types::{Offset, TopicPartition};
+use crate::replay::scan::open_log::OpenLog;
+use crate::replay::scan::stats::{PartitionStats, Skipped, SkippedRange};
+use crate::replay::scan::{IoUsed, LoadContext, LogRange, ScanStart};
+use crate::sys::io::Storage;
+use crate::sys::machine::sync::Mutex;
 
 /// Where a partition's segments come from.
 #[derive(Clone, Copy)]

@@ -6,12 +6,12 @@
 use std::sync::Arc;
 
 use super::job::{Covered, PartitionJob};
+use super::scan::stats::PartitionStats;
+use super::scan::{Cancel, Finished, LoadContext, MapBuilder};
 use super::settings::LoadSettings;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::TopicPartition;
 use crate::log::LogListing;
-use crate::scan::stats::PartitionStats;
-use crate::scan::{Cancel, Finished, LoadContext, MapBuilder};
-use crate::types::TopicPartition;
 
 /// A kind of log, with the settings that only it has.
 pub(super) trait LogKind: Sync {

@@ -19,13 +19,16 @@
 //!
 //! [`Replay::run_offsets`] scans `__consumer_offsets` in the same way, into an [`OffsetMap`].
 
-// Read `replay`, `plan` with its `job`s, `execute` with its `scheduler`, and `report`, in that order. They serve both
-// logs through `log_kind`, which `transactions` and `offsets` implement. The scan, the hash table and the tables are
-// lower modules of the crate.
+// Read `replay`, `plan` with its `job`s, `execute` with its `scheduler`, and `report`, in that order. `completeness` finds
+// the omissions. They serve both logs through `log_kind`, which `transaction_kind` and `offsets` implement.
+//
+// Below them are `key_index`, the hash table, and `scan`, which reads a partition on many threads. `transactions`,
+// `offsets` and `table` each build one kind of map from those two. This layer may use `log_dir` and those below it.
 mod completeness;
 mod execute;
 mod fallback;
 mod job;
+mod key_index;
 mod log_kind;
 mod observer;
 mod offsets;
@@ -34,22 +37,17 @@ mod open_log_load;
 mod plan;
 mod replay;
 mod report;
+pub(crate) mod scan;
 mod scheduler;
 mod settings;
+pub(crate) mod table;
 #[cfg(test)]
 mod tests;
+mod transaction_base;
+mod transaction_kind;
 pub(crate) mod transactions;
 
-pub use crate::machine::cpu::{CpuPath, ParseCpuPathError};
-pub use crate::scan::checkpoint::{CheckpointStatus, Checkpoints};
-pub use crate::scan::stats::{
-    PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind, UnknownRecord,
-};
-pub use crate::scan::{Cancel, IoChoice, IoUsed};
-#[doc(hidden)]
-pub use crate::table::{
-    TableCheckpoint, TableCounts, TableRecord, TableRecords, TableSettings, TableSnapshot, TableSummary,
-};
+pub use crate::sys::machine::cpu::{CpuPath, ParseCpuPathError};
 pub use observer::{Observer, Progress};
 pub(crate) use offsets::{
     CommittedGroups, GroupedMap, HEAD_BYTES, OffsetRef, SortedOffsets, SplitValue, StoredOffset,
@@ -63,7 +61,16 @@ pub use omission::Omission;
 pub(crate) use open_log_load::{OpenLogLoad, has_only_grown};
 pub(crate) use replay::load_offsets_on;
 pub use replay::{Replay, load_offsets, replay};
+pub use scan::checkpoint::{CheckpointStatus, Checkpoints};
+pub use scan::stats::{
+    PartitionStats, Phases, Skipped, SkippedRange, StateCounts, Tail, UnknownKind, UnknownRecord,
+};
+pub use scan::{Cancel, IoChoice, IoUsed};
 pub use settings::Order;
+#[doc(hidden)]
+pub use table::{
+    TableCheckpoint, TableCounts, TableRecord, TableRecords, TableSettings, TableSnapshot, TableSummary,
+};
 pub use transactions::loaded::partition_map::PartitionMap;
 pub use transactions::loaded::replayed_partition::{Identity, Loaded, ReplayedPartition};
 pub(crate) use transactions::query::canonical;

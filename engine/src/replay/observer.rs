@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::transactions::loaded::replayed_partition::ReplayedPartition;
-use crate::io::Cache;
+use crate::sys::io::Cache;
 
 /// The progress of a load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

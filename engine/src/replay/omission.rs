@@ -1,7 +1,7 @@
 //! [`Omission`], the part of a load's result that names the records which it lacks.
 
-use crate::error::Error;
-use crate::types::TopicPartition;
+use crate::format::error::Error;
+use crate::format::types::TopicPartition;
 
 /// Records that a load lacks although it has refused no partition for them. Their partition is absent, or they may be
 /// only in a crashed store's journal or a crashed server's Raft log.

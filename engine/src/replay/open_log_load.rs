@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use super::observer::Observer;
 use super::replay::Replay;
+use super::scan::Cancel;
 use super::transactions::loaded::replayed_partition::ReplayedPartition;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::{Log, LogChange, LogVersion};
-use crate::scan::Cancel;
-use crate::types::Offset;
 
 /// The result of loading an open log.
 #[derive(Clone)]

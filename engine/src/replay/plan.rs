@@ -26,17 +26,17 @@ use std::time::Instant;
 
 use super::job::{Covered, LogOrigin, PartitionJob};
 use super::log_kind::LogKind;
+use super::scan::open_log::OpenLog;
+use super::scan::{Cancel, IoChoice, IoUsed, io_mode, threads_that_pay};
 use super::settings::{LoadSettings, Order};
-use crate::cold::ColdSort;
-use crate::error::Error;
-use crate::io::{Cache, Storage};
+use crate::format::error::Error;
+use crate::format::types::TopicPartition;
 use crate::log::{LogListing, SegmentInfo};
 use crate::log_dir::{Cluster, LogDir, PartitionDir};
-use crate::machine::cpu::CpuKind;
-use crate::pool::map_on_threads;
-use crate::scan::open_log::OpenLog;
-use crate::scan::{Cancel, IoChoice, IoUsed, io_mode, threads_that_pay};
-use crate::types::TopicPartition;
+use crate::runtime::pool::map_on_threads;
+use crate::sys::cold::ColdSort;
+use crate::sys::io::{Cache, Storage};
+use crate::sys::machine::cpu::CpuKind;
 
 /// Everything that is decided before the scan.
 pub(super) struct Plan<'a, K: LogKind> {
@@ -117,7 +117,7 @@ impl<'a, K: LogKind> Plan<'a, K> {
 }
 
 /// The configured number of threads, or fewer if there is not enough work for them. A thread scans one
-/// [chunk](crate::scan) of `chunk_bytes` at a time, so more threads than chunks would have nothing to do.
+/// [chunk](crate::replay::scan) of `chunk_bytes` at a time, so more threads than chunks would have nothing to do.
 fn useful_threads(settings: &LoadSettings, bytes_to_scan: u64, partitions: usize) -> usize {
     let whole_chunks = usize::try_from(bytes_to_scan / settings.chunk_bytes as u64).unwrap_or(usize::MAX);
     // Each partition can end with a partial chunk.

@@ -18,20 +18,19 @@ use super::observer::Observer;
 use super::offsets::{LoadedOffsets, OffsetMap, OffsetsLog};
 use super::plan::Plan;
 use super::report::Report;
+use super::scan::checkpoint::Checkpoints;
+use super::scan::open_log::OpenLog;
+use super::scan::{CHUNK_BYTES_MIN, Cancel, IoChoice};
 use super::settings::{LiveBytesCount, LoadSettings, Order};
-use super::transactions::loaded::kind::{TransactionLog, count_live_bytes};
+use super::transaction_kind::{TransactionLog, count_live_bytes};
 use super::transactions::loaded::replayed_partition::{Identity, Loaded, ReplayedPartition};
-use crate::batch::Limits;
-use crate::error::Error;
-use crate::io::{FileSystem, Storage};
+use crate::format::batch::Limits;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::{Log, LogChange, LogVersion};
 use crate::log_dir::LogDir;
-use crate::machine::cpu::{CpuKind, CpuPath};
-use crate::scan::CHUNK_BYTES_MIN;
-use crate::scan::checkpoint::Checkpoints;
-use crate::scan::open_log::OpenLog;
-use crate::scan::{Cancel, IoChoice};
-use crate::types::Offset;
+use crate::sys::io::{FileSystem, Storage};
+use crate::sys::machine::cpu::{CpuKind, CpuPath};
 
 /// A builder for a load: its log directories, partitions and settings.
 ///

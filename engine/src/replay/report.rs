@@ -10,12 +10,12 @@ use super::log_kind::LogKind;
 use super::offsets::{LoadedOffsets, OffsetsPartition};
 use super::omission::Omission;
 use super::plan::Plan;
+use super::scan::IoUsed;
 use super::transactions::loaded::replayed_partition::{Identity, Loaded, ReplayedPartition};
-use crate::error::Error;
-use crate::io::Cache;
+use crate::format::error::Error;
 use crate::log_dir::{LogDir, Notice};
-use crate::machine::cpu::CpuKind;
-use crate::scan::IoUsed;
+use crate::sys::io::Cache;
+use crate::sys::machine::cpu::CpuKind;
 
 /// The result of a load of any kind. [`Loaded`] documents the fields.
 pub(super) struct Report<O> {

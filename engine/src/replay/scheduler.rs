@@ -1,6 +1,6 @@
 //! Distributes the partitions of a load over its threads.
 //!
-//! Each partition is one [job](super::job), whose [chunks](crate::scan) any thread can take. Each thread first claims
+//! Each partition is one [job](super::job), whose [chunks](crate::replay::scan) any thread can take. Each thread first claims
 //! whole partitions, one at a time, so that threads rarely share an index. When no partition is left to claim, the
 //! thread helps to scan those that are still loading.
 //!
@@ -24,15 +24,15 @@ use crossbeam::channel::Sender;
 
 use super::job::{Covered, PartitionJob};
 use super::log_kind::LogKind;
-use crate::error::Error;
-use crate::log::{LogListing, retry_if_changed};
-use crate::log_dir::PartitionDir;
-use crate::machine::sync::Mutex;
-use crate::pool::map_on_threads;
-use crate::scan::stats::PartitionStats;
-use crate::scan::{
+use super::scan::stats::PartitionStats;
+use super::scan::{
     Direct, Finished, LoadContext, MapBuilder, Mappings, PartitionScan, Totals, Worker, scan_partition,
 };
+use crate::format::error::Error;
+use crate::log::{LogListing, retry_if_changed};
+use crate::log_dir::PartitionDir;
+use crate::runtime::pool::map_on_threads;
+use crate::sys::machine::sync::Mutex;
 
 /// Unmapping less than this does not pay for a thread.
 const RELEASED_BYTES_MIN: usize = 16 << 20;

@@ -7,17 +7,16 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use super::scan::checkpoint::Checkpoints;
+use super::scan::open_log::OpenLog;
+use super::scan::{CHUNK_BYTES, IoChoice};
 use super::transactions::loaded::replayed_partition::{Identity, ReplayedPartition};
-use crate::batch::Limits;
-use crate::error::Error;
-use crate::io::Storage;
+use crate::format::batch::Limits;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log_dir::LogDir;
-use crate::machine::cpu::CpuPath;
-use crate::scan::CHUNK_BYTES;
-use crate::scan::IoChoice;
-use crate::scan::checkpoint::Checkpoints;
-use crate::scan::open_log::OpenLog;
-use crate::types::Offset;
+use crate::sys::io::Storage;
+use crate::sys::machine::cpu::CpuPath;
 
 /// The order in which partitions are loaded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,12 +4,14 @@ use std::num::NonZero;
 use std::sync::Arc;
 
 use super::*;
-use crate::batch::{BatchBuilder, NewRecord};
-use crate::error::{BrokerView, Error, Reason};
-use crate::io::memory::{Fault, MemoryStorage};
-use crate::transaction_log::TransactionState::{CompleteCommit, Empty, Ongoing, PrepareAbort, PrepareCommit};
-use crate::transaction_log::{TransactionMetadata, TransactionState, ValueVersion, encode_key};
-use crate::types::{Offset, ProducerId};
+use crate::format::batch::{BatchBuilder, NewRecord};
+use crate::format::error::{BrokerView, Error, Reason};
+use crate::format::transaction_log::TransactionState::{
+    CompleteCommit, Empty, Ongoing, PrepareAbort, PrepareCommit,
+};
+use crate::format::transaction_log::{TransactionMetadata, TransactionState, ValueVersion, encode_key};
+use crate::format::types::{Offset, ProducerId};
+use crate::sys::io::memory::{Fault, MemoryStorage};
 
 const ROOT: &str = "/logs";
 

@@ -4,7 +4,7 @@
 //!    a state that a crash could have left.
 //! 2. Copy the batches of those views. A view keeps its segments readable during retention and compaction.
 //! 3. Run crash recovery on the copy, which checks every CRC and builds the indexes and producer snapshots.
-//! 4. Write the copy's [journal](crate::journal) as a clean shutdown would leave it. It records the logs' sizes and the
+//! 4. Write the copy's [journal](crate::log::journal) as a clean shutdown would leave it. It records the logs' sizes and the
 //!    values that have no checksum elsewhere. Damage to the copy is then detected as in a closed store.
 //! 5. Replace the last producer snapshots with the store's producer state. Recovery built them from the copied batches,
 //!    so they lack what retention and compaction have removed.
@@ -22,22 +22,21 @@ use super::error::{Result, StoreError};
 use super::recovery::{create_directory, new_journal};
 use super::store::Store;
 use super::topic::additions;
-use crate::cold::ColdCollect;
-use crate::error::Error;
-use crate::io::storage::{read_small, remove_if_there, replace_file};
-use crate::io::{Entry, EntryKind, FileCache, Storage};
-use crate::journal::{Journal, JournalFiles};
+use crate::format::error::Error;
+use crate::format::types::{NO_BROKER_EPOCH, Offset, ProducerId, TopicPartition};
+use crate::log::journal::{Journal, JournalFiles};
+use crate::log::producer_state::ProducerStateManager;
+use crate::log::segment::segment::Segment;
+use crate::log::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::log::{Log, LogView, compacting_below, marker_path};
 use crate::log_dir::files::change_file::{self, Action, Change};
-use crate::log_dir::files::guard;
 use crate::log_dir::files::layout::{CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, PARTITION_METADATA};
 use crate::log_dir::files::recorded_owner::RecordedOwner;
-use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, Uuid};
+use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, Uuid, guard};
 use crate::log_dir::{LogManager, OpenOptions, open_like_kafka};
-use crate::producer_state::ProducerStateManager;
-use crate::segment::segment::Segment;
-use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::types::{NO_BROKER_EPOCH, Offset, ProducerId, TopicPartition};
+use crate::sys::cold::ColdCollect;
+use crate::sys::io::storage::{read_small, remove_if_there, replace_file};
+use crate::sys::io::{Entry, EntryKind, FileCache, Storage};
 
 /// The most files of the copy that are open at once. It is low, because the store's own files may already take half of
 /// the process's descriptors.

@@ -10,8 +10,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use super::job::{BLOCKING_QUEUES, Job};
 use super::task::{is_in_block_on, oneshot};
-use crate::machine::sync::Mutex;
-use crate::scheduler::{Due, Scheduler};
+use crate::runtime::scheduler::{Due, Scheduler};
+use crate::sys::machine::sync::Mutex;
 
 type Call = Box<dyn FnOnce() + Send>;
 

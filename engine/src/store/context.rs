@@ -1,7 +1,7 @@
-//! State shared by all parts of a store: its settings, the [core](crate::logs::core) that keeps its logs, its [journal](crate::journal),
+//! State shared by all parts of a store: its settings, the [core](crate::logs::core) that keeps its logs, its [journal](crate::log::journal),
 //! and whether it has stopped. A *stopped* store has failed or was closed, and accepts no writes.
 //!
-//! [`lock_order`](crate::lock_order) has the order of the store's locks, and checks it in debug builds. The scheduler's
+//! [`lock_order`](crate::sys::lock_order) has the order of the store's locks, and checks it in debug builds. The scheduler's
 //! lock is taken after all of those. The coordinator's shards are independent of each other.
 //!
 //! # Who holds which lock
@@ -36,17 +36,17 @@ use super::job::Job;
 use super::producer::holder::Holders;
 use super::task::{Promise, until};
 use crate::coordinator::{Durations, TransactionCoordinator};
-use crate::error::Error;
-use crate::io::FileCache;
-use crate::journal::Journal;
-use crate::lock_order::{OrderedRwLock, Roles};
+use crate::format::error::Error;
 use crate::log::Log;
+use crate::log::journal::Journal;
 use crate::log_dir::LogManager;
 use crate::logs::core::{CoreSettings, LogsCore};
-use crate::machine::fork::Process;
-use crate::machine::sync::{AtomicBool, AtomicI64, AtomicUsize, Event, Mutex, OnceLock};
-use crate::scheduler::{Due, Scheduler, WallClock};
-use crate::throttle::Throttle;
+use crate::runtime::scheduler::{Due, Scheduler, WallClock};
+use crate::runtime::throttle::Throttle;
+use crate::sys::io::FileCache;
+use crate::sys::lock_order::{OrderedRwLock, Roles};
+use crate::sys::machine::fork::Process;
+use crate::sys::machine::sync::{AtomicBool, AtomicI64, AtomicUsize, Event, Mutex, OnceLock};
 
 pub(crate) struct Context {
     pub(crate) options: StoreOptions,

@@ -10,10 +10,10 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::error::Error;
-use crate::io::{DirectFile, Entry, FileId, FileLock, Storage, StorageFile, WritableFile};
-use crate::journal::is_journal_file;
-use crate::machine::sync::{Mutex, OnceLock};
+use crate::format::error::Error;
+use crate::log::journal::is_journal_file;
+use crate::sys::io::{DirectFile, Entry, FileId, FileLock, Storage, StorageFile, WritableFile};
+use crate::sys::machine::sync::{Mutex, OnceLock};
 
 /// A storage that refuses every path in a store's directory, once the directory has been removed, emptied or replaced.
 #[derive(Debug)]

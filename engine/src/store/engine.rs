@@ -29,17 +29,17 @@ use super::topic::partition::Partition;
 use super::upkeep::{Upkeep, release_waiters};
 use super::{maintenance, recovery};
 use crate::coordinator::{ProducerIds, TransactionCoordinator};
-use crate::durability::Durability;
-use crate::error::Error;
-use crate::io::Storage;
-use crate::lock_order::{OrderedMutex, OrderedRwLock};
+use crate::format::error::Error;
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::ProducerId;
 use crate::logs::core::CoreJob;
-use crate::machine::fork::ProcessBound;
-use crate::machine::sync::{OnceLock, RwLock};
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::scheduler::Occasion;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::ProducerId;
+use crate::runtime::durability::Durability;
+use crate::runtime::scheduler::Occasion;
+use crate::sys::io::Storage;
+use crate::sys::lock_order::{OrderedMutex, OrderedRwLock};
+use crate::sys::machine::fork::ProcessBound;
+use crate::sys::machine::sync::{OnceLock, RwLock};
 
 /// The handles' reference to the engine. The child of a `fork` never drops the engine, and so leaves its parent's files
 /// alone.
@@ -213,7 +213,7 @@ impl Engine {
         #[cfg(feature = "metrics")]
         {
             use crate::logs::core::STARTUP_DELAY;
-            use crate::scheduler::Due;
+            use crate::runtime::scheduler::Due;
             let due = if needs_catch_up { Due::At(core.opened + STARTUP_DELAY) } else { Due::Now };
             context.scheduler.schedule(&Job::PublishMetrics, due);
         }

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::coordinator::CoordinatorError;
-use crate::error::{Error, kafka};
+use crate::format::error::{Error, kafka};
+use crate::format::types::TopicPartition;
 use crate::log::{AppendError, Log};
 use crate::log_dir::files::Uuid;
 use crate::log_dir::shortage::Shortage;
-use crate::types::TopicPartition;
 
 /// An error keeps this much of a name, which is more than any valid topic name has.
 pub(crate) const NAME_CHARS_MAX: usize = 256;
@@ -131,7 +131,7 @@ pub enum StoreError {
     #[error("the store is read-only; open it without read_only to write")]
     ReadOnly,
     /// The process is the child of a `fork`, and has inherited the store without its threads. Nothing was changed.
-    #[error("{}", crate::machine::fork::FORKED)]
+    #[error("{}", crate::sys::machine::fork::FORKED)]
     Forked,
     /// The store was closed.
     #[error("the store is closed")]

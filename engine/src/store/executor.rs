@@ -12,8 +12,8 @@ use crossbeam::utils::Backoff;
 
 use super::job::Job;
 use super::task::{BoxFuture, block_on, until};
-use crate::machine::sync::{AtomicBool, AtomicUsize, Event, Mutex, SegQueue};
-use crate::scheduler::{Due, Scheduler};
+use crate::runtime::scheduler::{Due, Scheduler};
+use crate::sys::machine::sync::{AtomicBool, AtomicUsize, Event, Mutex, SegQueue};
 
 /// Polls its tasks in [`Job::Commit`], one at a time and in the order in which they were spawned or woken.
 pub(crate) struct Executor(Arc<ExecutorState>);

@@ -1,6 +1,6 @@
 //! The background jobs of a store, and the policy with which the scheduler runs each.
 //!
-//! Jobs run in the lanes of the [scheduler](crate::scheduler). A lane has the name of its threads, so `commit` runs on
+//! Jobs run in the lanes of the [scheduler](crate::runtime::scheduler). A lane has the name of its threads, so `commit` runs on
 //! `redrive-commit`. The [core](crate::logs::core) adds the jobs that every log needs, in lanes of their own.
 //!
 //! In the names of jobs, `Ids` stands for transactional ids, and `IdOffsets` for the
@@ -31,10 +31,10 @@
 use std::sync::Arc;
 
 use super::config::Settings;
+use crate::format::types::TopicPartition;
 use crate::logs::core::{CoreJob, CoreSettings};
-use crate::scheduler::Policy;
-use crate::scheduler::Role::{Cache, Duty, Queue};
-use crate::types::TopicPartition;
+use crate::runtime::scheduler::Policy;
+use crate::runtime::scheduler::Role::{Cache, Duty, Queue};
 
 /// The number of [blocking queues](super::blocking), and so of the calls that can sync at once.
 pub(super) const BLOCKING_QUEUES: usize = 16;

@@ -7,12 +7,12 @@ use std::sync::atomic::Ordering;
 use super::error::Result;
 use super::topic::catalog::{Catalog, Directory, Reserve};
 use super::topic::partition::Partition;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::Log;
 use crate::logs::core::CoreJob;
-use crate::scheduler::Due;
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::runtime::scheduler::Due;
+use crate::sys::threshold::Threshold;
 
 /// Closing a store can expire transactional ids. It does so again only after a partition of `__transaction_state` has
 /// gained at least this many records.

@@ -7,7 +7,7 @@ use super::broker::requests::Requests;
 use super::recovery::unfinished;
 use crate::compaction::{CleanerMetrics, StoreCleaner};
 use crate::coordinator::{CoordinatorError, Durations, Shard, StandbyStatus};
-use crate::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
+use crate::format::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
 
 /// Upper bounds of the histogram buckets, in seconds.
 const BUCKETS: [f64; 13] = [0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0];

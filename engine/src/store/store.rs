@@ -18,11 +18,11 @@ use super::task::block_on;
 use super::topic::Topic;
 use super::topic::catalog::{Directory, Reserve, TopicState};
 use super::topic::partition::Partition;
-use crate::error::MissingRecords;
-use crate::lock_order::MappedOrderedGuard;
+use crate::format::error::MissingRecords;
 use crate::log::create_owed_markers;
 use crate::log_dir::files::Uuid;
-use crate::machine::fork::ProcessBound;
+use crate::sys::lock_order::MappedOrderedGuard;
+use crate::sys::machine::fork::ProcessBound;
 
 /// A transactional log store in a Kafka log directory. The [crate documentation](crate) has an example.
 ///

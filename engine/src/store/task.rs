@@ -7,8 +7,8 @@ use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::durability::Unpark;
-use crate::machine::sync::{Event, Mutex, OnceLock};
+use crate::runtime::durability::Unpark;
+use crate::sys::machine::sync::{Event, Mutex, OnceLock};
 
 pub(crate) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 

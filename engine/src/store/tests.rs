@@ -4,15 +4,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::StoreError;
-use crate::batch::{BatchBuilder, NewRecord};
 use crate::coordinator::{Leadership, ProducerIdFile, Shard};
-use crate::error::{Error, error_code};
-use crate::io::crash::{CrashFault, CrashStorage};
-use crate::io::{Storage, memory::MemoryStorage};
+use crate::format::batch::{BatchBuilder, NewRecord};
+use crate::format::error::{Error, error_code};
+use crate::format::transaction_log::{TRANSACTION_STATE_TOPIC, encode_key};
+use crate::format::types::{Offset, ProducerId, TopicPartition};
 use crate::log::{AppendError, LeaderRequest, Log, LogConfig, LogState};
 use crate::replay::Replay;
-use crate::transaction_log::{TRANSACTION_STATE_TOPIC, encode_key};
-use crate::types::{Offset, ProducerId, TopicPartition};
+use crate::sys::io::Storage;
+use crate::sys::io::crash::{CrashFault, CrashStorage};
+use crate::sys::io::memory::MemoryStorage;
 
 fn open(storage: Arc<dyn Storage>, root: &str) -> Log {
     let partition = TopicPartition::new(TRANSACTION_STATE_TOPIC, 0);

@@ -20,10 +20,10 @@ use super::table::Tables;
 use super::topic::catalog::Catalog;
 use super::topic::partition::Partition;
 use crate::coordinator::{Attempt, StandbyTask};
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::logs::core::{CoreJob, JobResult, STARTUP_DELAY};
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::scheduler::{Due, Failure, Occasion, Runner};
+use crate::runtime::scheduler::{Due, Failure, Occasion, Runner};
 
 #[cfg(feature = "metrics")]
 const METRICS_INTERVAL: Duration = Duration::from_secs(10);

@@ -79,7 +79,7 @@ const SAFETY_LINES: usize = 14;
 #[test]
 fn unsafe_code_is_in_one_module_and_has_safety_comments() {
     let word = concat!("un", "safe");
-    let machine = root().join("engine/src/machine");
+    let machine = root().join("engine/src/sys/machine");
     let mut blocks = 0;
     for (path, text) in files(&[".rs"]) {
         let lines: Vec<&str> = text.lines().collect();

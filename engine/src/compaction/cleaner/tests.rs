@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use super::*;
-use crate::io::memory::MemoryStorage;
+use crate::format::types::TopicPartition;
 use crate::log::append::CoordinatorRecord;
 use crate::log::{CleanupPolicy, LogState};
 use crate::read_committed::Isolation;
-use crate::types::TopicPartition;
+use crate::sys::io::memory::MemoryStorage;
 
 const NOW: i64 = 1_700_000_000_000;
 

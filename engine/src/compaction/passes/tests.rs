@@ -5,12 +5,12 @@ use std::path::Path;
 use std::thread;
 
 use super::*;
-use crate::io::memory::MemoryStorage;
+use crate::format::types::Offset;
 use crate::log::append::CoordinatorRecord;
 use crate::log::{CleanupPolicy, LogConfig};
 use crate::log_dir::{OpenOptions, open_like_kafka};
-use crate::machine::thread_probe::eventually;
-use crate::types::Offset;
+use crate::sys::io::memory::MemoryStorage;
+use crate::sys::machine::thread_probe::eventually;
 
 const NOW: i64 = 1_700_000_000_000;
 const RECORD: CoordinatorRecord<'_> =

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use super::*;
 use crate::compaction::Cleaner;
-use crate::io::Storage;
-use crate::io::memory::MemoryStorage;
+use crate::format::types::TopicPartition;
 use crate::log::append::CoordinatorRecord;
 use crate::log::core::Reclaim;
 use crate::log::{CleanupPolicy, KeptTombstones, LogConfig};
 use crate::log_dir::{OpenOptions, open_like_kafka};
-use crate::machine::thread_probe::{eventually, spawn_until_blocked};
-use crate::types::TopicPartition;
+use crate::sys::io::Storage;
+use crate::sys::io::memory::MemoryStorage;
+use crate::sys::machine::thread_probe::{eventually, spawn_until_blocked};
 
 const NOW: i64 = 1_700_000_000_000;
 const MB: u64 = 1_000_000;

@@ -9,12 +9,12 @@ use std::ops::ControlFlow;
 
 use super::followed_log::{Attempt, FollowedLog, LOG_END, Resume};
 use super::loaded_log::LoadedLog;
-use crate::error::Error;
-use crate::io::storage::remove_if_there;
+use crate::format::error::Error;
 use crate::log::Log;
 use crate::replay::{Cancel, Checkpoints, remove_id_offsets};
-use crate::scheduler::Occasion;
-use crate::throttle::Throttle;
+use crate::runtime::scheduler::Occasion;
+use crate::runtime::throttle::Throttle;
+use crate::sys::io::storage::remove_if_there;
 
 impl FollowedLog {
     /// Whether [`checkpoint_id_offsets`](Self::checkpoint_id_offsets) has work. It does no I/O.

@@ -10,10 +10,10 @@ use super::metrics::OpenWindow;
 use crate::coordinator::services::has_passed;
 use crate::coordinator::shard::{Leadership, Shard};
 use crate::coordinator::state_machine::CoordinatorError;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::TopicPartition;
 use crate::log::Log;
 use crate::replay::{Cancel, Progress, Replay};
-use crate::types::TopicPartition;
 
 /// Settings of a [`TransactionStateManager`](super::TransactionStateManager).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -29,13 +29,13 @@ use super::id_offsets::IdOffsetsUpkeep;
 use super::loaded_log::LoadedLog;
 use super::schedule::CheckpointSchedule;
 use crate::coordinator::shard::Shard;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::{Log, LogVersion};
-use crate::machine::sync::Mutex;
 use crate::replay::{Cancel, Checkpoints, Observer, Replay};
-use crate::scheduler::Occasion;
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::runtime::scheduler::Occasion;
+use crate::sys::machine::sync::Mutex;
+use crate::sys::threshold::Threshold;
 
 /// On the leader, the index advances only in steps of this many offsets. It can lag there, because the shard that
 /// serves the partition has the newer state in memory.

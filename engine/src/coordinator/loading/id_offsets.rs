@@ -4,14 +4,14 @@
 //! After a crash, a load uses that file to serve requests without replaying the whole log.
 
 use super::loaded_log::LoadedLog;
-use crate::error::Error;
-use crate::lock_order::{IdOffsetsFile, IdOffsetsState, OrderedMutex};
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::Log;
+use crate::replay::scan::checkpoint::Anchor;
 use crate::replay::{Checkpoints, IdOffsetsWriter, remove_id_offsets};
-use crate::scan::checkpoint::Anchor;
-use crate::threshold::Threshold;
-use crate::throttle::Pacer;
-use crate::types::Offset;
+use crate::runtime::throttle::Pacer;
+use crate::sys::lock_order::{IdOffsetsFile, IdOffsetsState, OrderedMutex};
+use crate::sys::threshold::Threshold;
 
 /// A step takes two syncs, so it waits until the log has grown by this multiple of `checkpoint_bytes_min`.
 const STEP_FACTOR: u64 = 4;

@@ -4,12 +4,12 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use crate::coordinator::shard::PreparedTransactions;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::log::segment::Frame;
 use crate::log::{Log, LogChange};
 use crate::replay::{OpenLogLoad, has_only_grown};
-use crate::segment::Frame;
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::sys::threshold::Threshold;
 
 /// A new election reuses a load if at most this many offsets have been appended since.
 const APPENDED_MAX: Threshold<i64> = Threshold::new(50_000, &[5]);

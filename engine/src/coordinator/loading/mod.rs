@@ -35,5 +35,5 @@ pub use state_manager::TransactionStateManager;
 // `held` imports these through its parent so that the loom test can substitute them.
 use super::services::{catch_panic, has_passed};
 use super::{shard::Shard, state_machine::CoordinatorError};
-use crate::machine::sync::Mutex;
+use crate::sys::machine::sync::Mutex;
 use crossbeam::channel::bounded;

@@ -14,7 +14,7 @@ use super::loaded_log::LoadedLog;
 use super::state_manager::{LedPartitions, TransactionStateManager};
 use crate::coordinator::shard::{Leadership, Shard, TakeOvers};
 use crate::coordinator::state_machine::CoordinatorError;
-use crate::error::{Error, Reason};
+use crate::format::error::{Error, Reason};
 use crate::log::Log;
 use crate::replay::{Cancel, Observer, Progress, Replay, has_only_grown};
 

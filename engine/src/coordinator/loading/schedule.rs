@@ -4,9 +4,9 @@
 //! checkpoint adds a *debt* in proportion to its size: a number of bytes that must be appended to the log before the
 //! next checkpoint. After a checkpoint of 1 MiB, for example, the log must grow by 8 MiB.
 
+use crate::format::types::Offset;
 use crate::replay::CheckpointStatus;
-use crate::scheduler::{Occasion, Payoff};
-use crate::types::Offset;
+use crate::runtime::scheduler::{Occasion, Payoff};
 
 /// The debt for each byte of a checkpoint, in log bytes.
 const LOG_BYTES_PER_BYTE: u64 = 8;

@@ -12,15 +12,15 @@ use super::election::{Election, LedPartition, LoadState, StateManagerConfig};
 use super::followed_log::FollowedLog;
 use super::held::{HeldRequest, HoldQueue};
 use super::metrics::Windows;
-use crate::cold::ColdCollect;
 use crate::coordinator::producer_ids::ProducerIds;
 use crate::coordinator::shard::{Arrival, Boundary, PinnedIds, Shard};
 use crate::coordinator::state_machine::{CoordinatorError, transactional_id};
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::transaction_log::partition_for;
+use crate::format::types::Offset;
 use crate::log::Log;
-use crate::machine::sync::Mutex;
-use crate::transaction_log::partition_for;
-use crate::types::Offset;
+use crate::sys::cold::ColdCollect;
+use crate::sys::machine::sync::Mutex;
 
 /// The `__transaction_state` partitions that a store leads, and the state of their loads. A partition is served only
 /// when it is completely loaded.

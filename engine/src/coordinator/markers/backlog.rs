@@ -4,8 +4,8 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use crate::coordinator::shard::{DecidedTransaction, Shard};
-use crate::machine::sync::{AtomicBool, Mutex};
-use crate::types::TopicPartition;
+use crate::format::types::TopicPartition;
+use crate::sys::machine::sync::{AtomicBool, Mutex};
 
 /// A backlog is divided one *window* at a time, which has this many times `markers_max` markers. That bounds the
 /// memory and the time that a division takes.

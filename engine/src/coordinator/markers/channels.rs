@@ -18,16 +18,15 @@ use super::backlog::{Backlog, MarkedTransaction, Markers, Rejection};
 use super::sender::{
     Answers, Codes, MarkerRequestId, MarkerResponse, MarkerSender, Ownership, PartitionLeader,
 };
-use crate::coordinator::services::Notify;
-use crate::coordinator::services::catch_panic;
+use crate::coordinator::services::{Notify, catch_panic};
 use crate::coordinator::shard::{DecidedTransaction, Shard};
 use crate::coordinator::state_machine::PartitionSet;
-use crate::error::kafka;
-use crate::lock_order::{MarkerDeliveries, OrderedMutex};
+use crate::format::error::kafka;
+use crate::format::types::TopicPartition;
 use crate::log_dir::EndedTransaction;
-use crate::machine::sync::{AtomicBool, Mutex, SegQueue};
-use crate::threshold::Threshold;
-use crate::types::TopicPartition;
+use crate::sys::lock_order::{MarkerDeliveries, OrderedMutex};
+use crate::sys::machine::sync::{AtomicBool, Mutex, SegQueue};
+use crate::sys::threshold::Threshold;
 
 /// The longest time in ms between two lookups of a waiting marker's leader. It also limits the backoff after a retriable
 /// failure, because a broker that has restarted or caught up looks the same as before.

@@ -5,9 +5,9 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use crate::coordinator::services::Notify;
+use crate::format::types::TopicPartition;
 use crate::log_dir::EndedTransaction;
-use crate::machine::sync::SegQueue;
-use crate::types::TopicPartition;
+use crate::sys::machine::sync::SegQueue;
 
 /// The leader of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

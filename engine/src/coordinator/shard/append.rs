@@ -14,12 +14,12 @@ use super::shard::{
 };
 use crate::coordinator::services::has_passed;
 use crate::coordinator::state_machine::{AppendFailure, Completed, CoordinatorError};
-use crate::durability::Ticket;
-use crate::error::{Error, kafka};
+use crate::format::error::{Error, kafka};
+use crate::format::transaction_log::TransactionState::Ongoing;
+use crate::format::types::Offset;
 use crate::log::AppendError;
-use crate::threshold::Threshold;
-use crate::transaction_log::TransactionState::Ongoing;
-use crate::types::Offset;
+use crate::runtime::durability::Ticket;
+use crate::sys::threshold::Threshold;
 
 /// Maximum key and value bytes in one append. A `Threshold` has a default, and then the values that tests may use.
 const APPEND_BYTES_MAX: Threshold<usize> = Threshold::new(256 << 10, &[100]);

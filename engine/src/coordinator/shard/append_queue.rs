@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use super::replies::Reply;
 use crate::coordinator::state_machine::TransitMetadata;
+use crate::format::transaction_log::{ValueVersion, encode_key};
 use crate::log::append::CoordinatorRecord;
-use crate::transaction_log::{ValueVersion, encode_key};
 
 /// A transition whose record is in flight.
 pub(super) struct IdChange {

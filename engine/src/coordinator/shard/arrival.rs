@@ -9,10 +9,10 @@ use std::collections::HashSet;
 use std::sync::{Arc, Weak};
 
 use super::ids::DecodedId;
-use crate::machine::sync::Mutex;
+use crate::format::transaction_log::TransactionState::{self, Empty, Ongoing};
+use crate::format::types::Offset;
 use crate::replay::canonical;
-use crate::transaction_log::TransactionState::{self, Empty, Ongoing};
-use crate::types::Offset;
+use crate::sys::machine::sync::Mutex;
 
 /// The kind of record that makes a held request outdated.
 #[derive(Clone, Copy, Debug)]

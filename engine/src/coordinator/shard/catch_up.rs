@@ -2,13 +2,13 @@
 
 use std::ops::ControlFlow;
 
-use crate::batch::Decompressor;
-use crate::error::{Error, Reason};
+use crate::format::batch::Decompressor;
+use crate::format::error::{Error, Reason};
+use crate::format::state_record::{self, StateValue};
+use crate::format::transaction_log::{Key, TransactionMetadata};
+use crate::format::types::Offset;
 use crate::log::Log;
-use crate::segment::Frame;
-use crate::state_record::{self, StateValue};
-use crate::transaction_log::{Key, TransactionMetadata};
-use crate::types::Offset;
+use crate::log::segment::Frame;
 
 /// Calls `see` in log order for each record at or after `from`, with `None` for a tombstone. Validates as replay does,
 /// but decodes every value, so it suits few records.

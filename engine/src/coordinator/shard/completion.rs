@@ -8,9 +8,9 @@ use super::append_queue::IdChange;
 use super::ids::IdStatus;
 use super::replies::Replies;
 use super::shard::{Shard, ShardState};
-use crate::batch::TransactionMarker;
 use crate::coordinator::state_machine::{Completion, PartitionSet, TransactionVersion};
-use crate::transaction_log::TransactionState::{PrepareAbort, PrepareCommit};
+use crate::format::batch::TransactionMarker;
+use crate::format::transaction_log::TransactionState::{PrepareAbort, PrepareCommit};
 
 /// A committed or aborted transaction whose marker must be written to its partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]

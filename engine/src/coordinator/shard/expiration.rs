@@ -13,15 +13,15 @@ use std::time::{Duration, Instant};
 use super::expired::BatchKey;
 use super::ids::SlotHasher;
 use super::shard::{AppendedRecord, ENTRIES_PER_CHUNK, Shard, ShardState, UnacknowledgedRecord};
-use crate::batch::{BatchBuilder, BuildError, HEADER_LEN, NewRecord};
 use crate::coordinator::state_machine::{Expiry, TransactionStateMachine};
+use crate::format::batch::{BatchBuilder, BuildError, HEADER_LEN, NewRecord};
+use crate::format::transaction_log::TransactionState::Ongoing;
+use crate::format::transaction_log::encode_key;
+use crate::format::types::Offset;
 use crate::log::validate::AppendOrigin;
 use crate::log::{AppendError, LeaderRequest};
 use crate::replay::{ReplayedPartition, TransactionEntry, canonical};
-use crate::threshold::Threshold;
-use crate::transaction_log::TransactionState::Ongoing;
-use crate::transaction_log::encode_key;
-use crate::types::Offset;
+use crate::sys::threshold::Threshold;
 
 /// Expiration pauses while more records than this are unreplicated.
 const UNACKNOWLEDGED_MAX: Threshold<usize> = Threshold::new(16_384, &[1]);

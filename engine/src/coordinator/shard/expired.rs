@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use crate::coordinator::state_machine::Expiry;
-use crate::types::Offset;
+use crate::format::types::Offset;
 
 /// Identifies a batch.
 #[derive(Clone, Copy)]

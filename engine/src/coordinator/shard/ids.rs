@@ -10,11 +10,11 @@ use hashbrown::hash_table::Entry;
 use super::expired::ExpiredRecords;
 use super::last_epochs::LastEpochs;
 use crate::coordinator::state_machine::TransactionStateMachine;
-use crate::error::Error;
-use crate::hash::IdHasher;
-use crate::machine::cpu::CpuKind;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::replay::{ReplayedPartition, TransactionEntry, canonical};
-use crate::types::Offset;
+use crate::sys::hash::IdHasher;
+use crate::sys::machine::cpu::CpuKind;
 
 /// An id whose state is in memory.
 pub(super) struct DecodedId {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::Offset;
+use crate::format::types::Offset;
 
 const OFFSETS_PER_BLOCK: i64 = u128::BITS as i64;
 

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use super::ids::{DecodedId, IdStatus};
 use super::shard::{ENTRIES_PER_CHUNK, Shard};
-use crate::cold::ColdSort;
 use crate::coordinator::pattern::IdPattern;
 use crate::coordinator::state_machine::CoordinatorError;
+use crate::format::transaction_log::TransactionState::{self, Dead};
+use crate::format::transaction_log::decode_utf8;
+use crate::format::types::ProducerId;
 use crate::replay::{ReplayedPartition, canonical};
-use crate::transaction_log::TransactionState::{self, Dead};
-use crate::transaction_log::decode_utf8;
-use crate::types::ProducerId;
+use crate::sys::cold::ColdSort;
 
 /// The filters of a ListTransactions request. A transaction must pass all of them.
 #[derive(Clone, Debug, PartialEq, Eq)]

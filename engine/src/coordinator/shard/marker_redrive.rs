@@ -10,9 +10,9 @@ use std::sync::atomic::Ordering;
 
 use super::prepared::PreparedTransactions;
 use super::shard::{ENTRIES_PER_CHUNK, Shard};
-use crate::error::Error;
-use crate::threshold::Threshold;
-use crate::transaction_log::TransactionState::{self, Ongoing};
+use crate::format::error::Error;
+use crate::format::transaction_log::TransactionState::{self, Ongoing};
+use crate::sys::threshold::Threshold;
 
 /// Take-overs find this many decided transactions in about 0.1 s. The new commits of their shards wait no longer for those of
 /// other shards.

@@ -19,11 +19,11 @@ use crate::coordinator::state_machine::{
     AppendFailure, Completion, CoordinatorError, PartitionSet, ProducerIdAndEpoch, Step,
     TransactionStateMachine, TransitMetadata, known as require_known,
 };
-use crate::error::kafka;
+use crate::format::error::kafka;
+use crate::format::transaction_log::{TransactionState, encode_key};
+use crate::format::types::{Offset, ProducerId};
 use crate::log::append::CoordinatorRecord;
 use crate::log::{AppendError, MarkerRequest};
-use crate::transaction_log::{TransactionState, encode_key};
-use crate::types::{Offset, ProducerId};
 
 /// An upper bound for a batch's framing plus the bytes by which a PrepareCommit record exceeds the Ongoing record.
 const RECORD_OVERHEAD: usize = 128;

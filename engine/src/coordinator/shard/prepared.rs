@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use super::catch_up::read_from;
 use crate::coordinator::state_machine::TransactionStateMachine;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::Log;
 use crate::replay::{ReplayedPartition, canonical};
-use crate::types::Offset;
 
 /// The ids in PrepareCommit or PrepareAbort as of an offset.
 #[derive(Clone)]

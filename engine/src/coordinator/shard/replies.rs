@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use crate::coordinator::state_machine::{CoordinatorError, ProducerIdAndEpoch};
-use crate::error::panic_message;
-use crate::machine::sync::{Mutex, OnceLock};
+use crate::format::error::panic_message;
+use crate::sys::machine::sync::{Mutex, OnceLock};
 
 /// A callback that receives a request's result once. It runs immediately if the request writes no record, and when the
 /// record is acknowledged if it does.

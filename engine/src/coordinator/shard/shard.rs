@@ -26,15 +26,15 @@ use crate::coordinator::state_machine::{
     InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine,
     TransactionVersion, exhausted_epoch, is_valid_transition, known as require_known, transactional_id,
 };
-use crate::durability::Ticket;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::transaction_log::STRING_BYTES_MAX;
+use crate::format::transaction_log::TransactionState::Dead;
+use crate::format::types::{Offset, ProducerId};
 use crate::log::Log;
-use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex, OnceLock, RecursiveRwLock};
 use crate::replay::{ReplayedPartition, TransactionEntry, canonical};
-use crate::threshold::Threshold;
-use crate::transaction_log::STRING_BYTES_MAX;
-use crate::transaction_log::TransactionState::Dead;
-use crate::types::{Offset, ProducerId};
+use crate::runtime::durability::Ticket;
+use crate::sys::machine::sync::{AtomicBool, AtomicUsize, Mutex, OnceLock, RecursiveRwLock};
+use crate::sys::threshold::Threshold;
 
 /// An id stays decoded for at least this long after a change.
 const ACTIVE_MS: i64 = 1000;

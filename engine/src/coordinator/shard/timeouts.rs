@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use super::replies::Replies;
 use super::shard::Shard;
 use crate::coordinator::state_machine::TransactionStateMachine;
-use crate::transaction_log::TransactionState::Ongoing;
+use crate::format::transaction_log::TransactionState::Ongoing;
 
 /// The result of a check for timed-out transactions.
 pub(crate) struct Timeouts {

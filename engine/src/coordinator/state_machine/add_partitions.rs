@@ -5,7 +5,7 @@
 use super::{
     CoordinatorError, PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine, TransactionVersion,
 };
-use crate::transaction_log::TransactionState::{
+use crate::format::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit, PrepareEpochFence,
 };
 

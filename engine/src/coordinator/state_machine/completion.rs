@@ -6,8 +6,8 @@ use super::{
     CoordinatorConfig, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch,
     TransactionStateMachine, TransactionVersion, TransitMetadata,
 };
-use crate::batch::{EndTransactionMarker, TransactionMarker};
-use crate::transaction_log::TransactionState::{
+use crate::format::batch::{EndTransactionMarker, TransactionMarker};
+use crate::format::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Dead, PrepareAbort, PrepareCommit,
 };
 

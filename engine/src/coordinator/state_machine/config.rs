@@ -1,6 +1,6 @@
 //! The transaction protocol's versions, and the broker settings that the state machine applies.
 
-use crate::transaction_log::ValueVersion;
+use crate::format::transaction_log::ValueVersion;
 
 /// The transaction version of a cluster or client (Kafka's `transaction.version` feature).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -11,10 +11,10 @@ use super::{
     CoordinatorError, IllegalTransition, ProducerIdAndEpoch, Step, TransactionStateMachine,
     TransactionVersion,
 };
-use crate::transaction_log::TransactionState::{
+use crate::format::transaction_log::TransactionState::{
     self, CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit, PrepareEpochFence,
 };
-use crate::types::ProducerId;
+use crate::format::types::ProducerId;
 
 impl TransactionStateMachine {
     /// Commits or aborts the transaction of `producer`. `client` is the

@@ -1,7 +1,7 @@
 //! The errors of coordinator requests, and the Kafka error codes that clients get for them.
 
-use crate::error::kafka;
-use crate::transaction_log::TransactionState;
+use crate::format::error::kafka;
+use crate::format::transaction_log::TransactionState;
 
 /// The reason a request failed. Variants are named after Kafka's errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -6,10 +6,10 @@ use super::{
     CoordinatorConfig, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch, Step,
     TransactionStateMachine, TransactionVersion,
 };
-use crate::transaction_log::TransactionState::{
+use crate::format::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit, PrepareEpochFence,
 };
-use crate::types::{NO_TIMESTAMP, ProducerId};
+use crate::format::types::{NO_TIMESTAMP, ProducerId};
 
 /// Two-phase commit transactions never time out.
 const NO_TIMEOUT: i32 = i32::MAX;

@@ -4,12 +4,12 @@
 
 use super::state_machine::NO_EPOCH;
 use super::{PartitionSet, TransactionStateMachine, TransactionVersion};
-use crate::transaction_log::TransactionState::{CompleteAbort, CompleteCommit, Empty};
-use crate::transaction_log::value::TAG_LAST_PRODUCER_EPOCH;
-use crate::transaction_log::{
+use crate::format::transaction_log::TransactionState::{CompleteAbort, CompleteCommit, Empty};
+use crate::format::transaction_log::value::TAG_LAST_PRODUCER_EPOCH;
+use crate::format::transaction_log::{
     EncodeError, TaggedField, TopicPartitions, TransactionMetadata, ValueVersion, write_unsigned_varint,
 };
-use crate::types::ProducerId;
+use crate::format::types::ProducerId;
 
 /// The longest topic name that `encode` writes directly. It is Kafka's maximum.
 const TOPIC_BYTES_MAX: usize = 249;

@@ -1,9 +1,9 @@
 //! The fields of a transactional id's state, and their getters. The sibling files add the transitions.
 
 use super::{PartitionSet, TransactionVersion};
-use crate::threshold::Threshold;
-use crate::transaction_log::TransactionState;
-use crate::types::ProducerId;
+use crate::format::transaction_log::TransactionState;
+use crate::format::types::ProducerId;
+use crate::sys::threshold::Threshold;
 
 pub(super) const NO_EPOCH: i16 = -1;
 

@@ -6,10 +6,10 @@ use super::{
     AppendFailure, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch,
     TransactionStateMachine,
 };
-use crate::transaction_log::TransactionState::{
+use crate::format::transaction_log::TransactionState::{
     self, CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit, PrepareEpochFence,
 };
-use crate::types::{NO_TIMESTAMP, ProducerId};
+use crate::format::types::{NO_TIMESTAMP, ProducerId};
 
 /// The action that an operation requires.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,11 +6,11 @@ use std::path::Path;
 
 use super::finding::FindingKind;
 use super::report::{Findings, Location};
+use crate::format::offsets_log::load_check::LoadCheck;
+use crate::format::offsets_log::{Key, partition_for};
+use crate::format::transaction_log::decode_utf8;
+use crate::format::types::Offset;
 use crate::inspect::assignment::check_metadata_record;
-use crate::offsets_log::load_check::LoadCheck;
-use crate::offsets_log::{Key, partition_for};
-use crate::transaction_log::decode_utf8;
-use crate::types::Offset;
 
 /// The check that a partition's records get.
 #[derive(Debug)]

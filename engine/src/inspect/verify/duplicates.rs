@@ -5,12 +5,12 @@
 //! the copy's first batch, both files load and each record is served once. But a truncation shortens only the copy, and
 //! leaves the removed records in the original.
 
+use crate::format::types::Offset;
 use crate::inspect::batches::ACCESS;
-use crate::io::Storage;
-use crate::io::storage::read_full_at;
 use crate::log::SegmentInfo;
-use crate::segment::{Frame, Next, SegmentReader};
-use crate::types::Offset;
+use crate::log::segment::{Frame, Next, SegmentReader};
+use crate::sys::io::Storage;
+use crate::sys::io::storage::read_full_at;
 
 const CHUNK_BYTES: u64 = 64 << 10;
 

@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::batch::{BatchFrame, ControlRecord, Decompressor, EndTransactionMarker, Limits};
-use crate::producer_hash::ProducerHash;
-use crate::producer_state::AbortedTransaction;
-use crate::producer_state::transactions::CompletedTransaction;
-use crate::types::{Offset, ProducerId};
+use crate::format::batch::{BatchFrame, ControlRecord, Decompressor, EndTransactionMarker, Limits};
+use crate::format::types::{Offset, ProducerId};
+use crate::log::producer_state::AbortedTransaction;
+use crate::log::producer_state::transactions::CompletedTransaction;
+use crate::sys::producer_hash::ProducerHash;
 
 /// Tracks how transactions end: which are open at the current batch, and which were aborted in the current segment.
 /// Takes about 40 bytes per producer.

@@ -4,10 +4,10 @@
 //! index entry or a snapshot. A run therefore ends at the next index entry, producer snapshot or leader epoch, and at
 //! the first unusual batch.
 
-use crate::batch::{HEADER_LEN, SingleRecord, single_record};
+use crate::format::batch::{HEADER_LEN, SingleRecord, single_record};
+use crate::format::types::Offset;
 use crate::inspect::scan::Scan;
-use crate::machine::cpu::{Cpu, Work, loops};
-use crate::types::Offset;
+use crate::sys::machine::cpu::{Cpu, Work, loops};
 
 /// Byte positions in a batch header.
 const LEADER_EPOCH: usize = 12;

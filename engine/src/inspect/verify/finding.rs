@@ -3,11 +3,11 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use crate::batch::{ControlError, CrcMismatch, FrameError, RecordError};
+use crate::format::batch::{ControlError, CrcMismatch, FrameError, RecordError};
+use crate::format::types::{Offset, ProducerId, TopicPartition};
 use crate::log::CheckpointError;
+use crate::log::producer_state::SnapshotError;
 use crate::log_dir::files::IdentityError;
-use crate::producer_state::SnapshotError;
-use crate::types::{Offset, ProducerId, TopicPartition};
 
 /// Severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 
 use super::finding::{FindingKind, Severity};
 use super::report::{Findings, Location};
-use crate::io::Storage;
-use crate::io::storage::read_small;
-use crate::segment::index::{OffsetIndexEntry, TimeIndexEntry};
-use crate::types::Offset;
+use crate::format::types::Offset;
+use crate::log::segment::index::{OffsetIndexEntry, TimeIndexEntry};
+use crate::sys::io::Storage;
+use crate::sys::io::storage::read_small;
 
 /// Maximum index size in bytes. Kafka's default is 10 MiB.
 const INDEX_BYTES_MAX: usize = 256 << 20;

@@ -7,19 +7,19 @@ use std::path::{Path, PathBuf};
 use super::finding::{FindingKind, Severity};
 use super::report::{Findings, Location};
 use super::walk::kind_of;
-use crate::batch::{Decompressor, Limits};
-use crate::cold::ColdCollect;
-use crate::error::{Error, Reason};
+use crate::format::batch::{Decompressor, Limits};
+use crate::format::error::{Error, Reason};
+use crate::format::types::{Offset, TopicPartition};
 use crate::inspect::assignment::{DIRECTORY_ID_MIN, METADATA_LOG, check_metadata_record, snapshot_id};
 use crate::inspect::batches::{corrupt, each_batch, records_of};
-use crate::io::Storage;
-use crate::io::storage::read_small;
 use crate::log::{LogListing, RecoveryState, SegmentInfo};
 use crate::log_dir::LogDir;
 use crate::log_dir::files::identity::json_member;
 use crate::log_dir::files::layout::{META_PROPERTIES, PARTITION_METADATA};
 use crate::log_dir::files::{PartitionMetadata, Uuid};
-use crate::types::{Offset, TopicPartition};
+use crate::sys::cold::ColdCollect;
+use crate::sys::io::Storage;
+use crate::sys::io::storage::read_small;
 
 /// The records that a controller writes to a new metadata log. It is read at every startup.
 pub(super) const BOOTSTRAP: &str = "bootstrap.checkpoint";

@@ -18,28 +18,26 @@ use super::report::{Findings, Location, PartitionReport, VerifyCounts};
 use super::root::RootOffsets;
 use super::snapshots::Snapshots;
 use super::walk::{LogWalk, SegmentFacts, StartOffsets, VerifyContext, kind_of};
-use crate::cold::ColdSort;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::types::Offset;
 use crate::inspect::assignment::METADATA_LOG;
 use crate::inspect::inspector::RETRY_PAUSES;
 use crate::inspect::scan::Scan;
 use crate::inspect::server_nodes::is_installing_snapshot;
-use crate::io::storage::file_exists;
-use crate::io::storage::read_small;
-use crate::io::{EntryKind, Storage};
-use crate::journal::WITNESS;
-use crate::log::UNREPLICATED;
+use crate::log::journal::WITNESS;
 use crate::log::manifest::{MANIFEST, MANIFEST_WITNESS, Manifest};
+use crate::log::segment::{OPENING_WITNESS, SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::log::{
     LeaderEpochCheckpoint, LeaderEpochFileCache, LogListing, RecoveryPoint, RecoveryState, SegmentInfo,
+    UNREPLICATED,
 };
 use crate::log_dir::files::PartitionMetadata;
 use crate::log_dir::files::layout::{LEADER_EPOCHS, PARTITION_METADATA};
 use crate::log_dir::{LogDir, Notice, NoticeKind, PartitionDir, PinnedLog};
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::segment::OPENING_WITNESS;
-use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::types::Offset;
+use crate::sys::cold::ColdSort;
+use crate::sys::io::storage::{file_exists, read_small};
+use crate::sys::io::{EntryKind, Storage};
 
 /// Half a million epochs.
 const LEADER_EPOCHS_BYTES_MAX: usize = 16 << 20;

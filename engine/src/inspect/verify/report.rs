@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use super::finding::{Finding, FindingKind, Severity};
-use crate::cold::ColdSort;
-use crate::error::MissingRecords;
-use crate::io::FileChanged;
-use crate::types::{Offset, TopicPartition};
+use crate::format::error::MissingRecords;
+use crate::format::types::{Offset, TopicPartition};
+use crate::sys::cold::ColdSort;
+use crate::sys::io::FileChanged;
 
 /// Findings listed per file. Further ones are only counted, except the first error of each kind.
 const FINDINGS_PER_FILE_MAX: u64 = 20;

@@ -7,11 +7,10 @@ use std::path::Path;
 use super::finding::{FindingKind, Severity};
 use super::kraft::{BOOTSTRAP, check_snapshot};
 use super::report::{Findings, Location};
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::{Offset, TopicPartition};
 use crate::inspect::assignment::{METADATA_LOG, has_metadata_log};
 use crate::inspect::server_nodes::RAFT_SNAPSHOT;
-use crate::io::Storage;
-use crate::io::storage::read_small;
 use crate::log::without_remedy;
 use crate::log_dir::files::guard::GUARD;
 use crate::log_dir::files::layout::{
@@ -20,7 +19,8 @@ use crate::log_dir::files::layout::{
 use crate::log_dir::files::{IdentityError, MetaProperties, OffsetCheckpoint};
 use crate::log_dir::view::Origin;
 use crate::log_dir::{FileFault, JournalRecovery, JournalStatus, LogDir, NoticeKind, ORIGIN_FILES};
-use crate::types::{Offset, TopicPartition};
+use crate::sys::io::Storage;
+use crate::sys::io::storage::read_small;
 
 /// Checkpoints whose offsets must not exceed the log end offset. The log start offset is checked separately.
 const BOUNDED_BY_LOG_END: [&str; 3] = [RECOVERY_POINTS, HIGH_WATERMARKS, CLEANER_OFFSETS];

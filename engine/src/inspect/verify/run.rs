@@ -16,20 +16,20 @@ use super::partition::verify_partition;
 use super::report::{Findings, Location, PartitionReport, VerifyReport};
 use super::root::{RootOffsets, check_absent_partitions};
 use super::walk::VerifyContext;
-use crate::batch::Limits;
-use crate::cold::{ColdCollect, ColdSort};
-use crate::error::Error;
+use crate::format::batch::Limits;
+use crate::format::error::Error;
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::TopicPartition;
 use crate::inspect::assignment::{Assignments, METADATA_LOG};
 use crate::inspect::scan::{Scan, Watch};
-use crate::io::Storage;
 use crate::log::LeaderEpochCheckpoint;
 use crate::log_dir::files::layout::LEADER_EPOCHS;
 use crate::log_dir::view::Origin;
 use crate::log_dir::{Cluster, DirectoryName, LogDir, NoticeKind, PartitionDir};
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::pool::map_with_progress;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::TopicPartition;
+use crate::runtime::pool::map_with_progress;
+use crate::sys::cold::{ColdCollect, ColdSort};
+use crate::sys::io::Storage;
 
 /// Kafka accepts a timestamp this far ahead of its clock (`message.timestamp.after.max.ms` from 4.0).
 const CLOCK_SKEW_MS: i64 = 3_600_000;

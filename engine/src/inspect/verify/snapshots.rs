@@ -18,14 +18,14 @@ use std::path::{Path, PathBuf};
 
 use super::finding::FindingKind;
 use super::report::{Findings, Location, VerifyCounts};
-use crate::batch::BatchFrame;
-use crate::io::Storage;
-use crate::io::storage::read_small;
-use crate::producer_state::transactions::CompletedTransaction;
-use crate::producer_state::{
+use crate::format::batch::BatchFrame;
+use crate::format::types::{Offset, ProducerId};
+use crate::log::producer_state::transactions::CompletedTransaction;
+use crate::log::producer_state::{
     ProducerEntry, ProducerRejection, ProducerSnapshot, ProducerStateEntry, ProducerStateManager,
 };
-use crate::types::{Offset, ProducerId};
+use crate::sys::io::Storage;
+use crate::sys::io::storage::read_small;
 
 /// Maximum snapshot size in bytes, about 5.8 million producers.
 const SNAPSHOT_BYTES_MAX: usize = 256 << 20;

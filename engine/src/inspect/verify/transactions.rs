@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use super::endings::{Endings, IndexDifference};
 use super::finding::{FindingKind, Severity};
 use super::report::{Findings, Location, VerifyCounts};
-use crate::io::Storage;
-use crate::io::storage::read_small;
-use crate::producer_state::AbortedTransaction;
-use crate::segment::index::{IndexError, TransactionIndex};
-use crate::types::Offset;
+use crate::format::types::Offset;
+use crate::log::producer_state::AbortedTransaction;
+use crate::log::segment::index::{IndexError, TransactionIndex};
+use crate::sys::io::Storage;
+use crate::sys::io::storage::read_small;
 
 /// Maximum index size in bytes, about 8 million aborted transactions.
 const INDEX_BYTES_MAX: usize = 256 << 20;

@@ -18,20 +18,20 @@ use super::indexes::{IndexedBatch, Indexes};
 use super::report::{Findings, Location, VerifyCounts};
 use super::snapshots::Snapshots;
 use super::transactions::{self, StableOffsets, Walked};
-use crate::batch::legacy::LegacyMessage;
-use crate::batch::{
+use crate::format::batch::legacy::LegacyMessage;
+use crate::format::batch::{
     BatchFrame, CRC_START, ControlRecord, CrcMismatch, Decompressor, FrameError, HEADER_LEN, LOG_OVERHEAD,
     Limits, RecordsError,
 };
-use crate::error::{Error, Reason};
+use crate::format::error::{Error, Reason};
+use crate::format::types::Offset;
 use crate::inspect::batches::ACCESS;
 use crate::inspect::scan::Scan;
-use crate::io::Storage;
-use crate::io::storage::read_full_at;
 use crate::log::LeaderEpochFileCache;
-use crate::machine::cpu::CpuKind;
-use crate::segment::{Frame, Next, SegmentReader, Survivor, crc_of_range, find_survivor, search_budget};
-use crate::types::Offset;
+use crate::log::segment::{Frame, Next, SegmentReader, Survivor, crc_of_range, find_survivor, search_budget};
+use crate::sys::io::Storage;
+use crate::sys::io::storage::read_full_at;
+use crate::sys::machine::cpu::CpuKind;
 
 const FAST_RUN_BYTES_MAX: u64 = 8 << 10;
 /// The steps in which progress is reported.

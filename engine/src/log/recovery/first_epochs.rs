@@ -7,13 +7,13 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::LeaderEpochFileCache;
 use crate::log::leader_epoch_file::LeaderEpochEntry;
 use crate::log::log::Log;
-use crate::segment::Frame;
-use crate::segment::segment::Segment;
-use crate::types::Offset;
+use crate::log::segment::Frame;
+use crate::log::segment::segment::Segment;
 
 impl Log {
     /// Rebuilds the leader epochs from the batches if the log has none. A follower needs them to find where it has diverged.

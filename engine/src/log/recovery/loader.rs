@@ -15,7 +15,7 @@
 //! In a store and in `Logs`, an intact active segment is only scanned. It *keeps its files*: recovery writes neither its
 //! indexes nor a producer snapshot, and leaves the syncs to [`inherited`](crate::log::inherited).
 //!
-//! A store's [journal](crate::journal) records how far each log was acknowledged. A store refuses any repair that would
+//! A store's [journal](crate::log::journal) records how far each log was acknowledged. A store refuses any repair that would
 //! change acknowledged bytes. Batch lengths and base offsets have no checksum, so a flipped bit can look like a torn
 //! write, an overlap or an offset overflow, and the repair would lose valid records.
 
@@ -30,36 +30,36 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use self::entries::Entries;
-use super::checkpoint_source::RecoveryCheckpointHealth;
 use super::log_state::LogState;
 use super::opener::{Damage, Keeps, LogPlan, Opener};
 use super::overlap::{self, OverlapRepair};
-use super::recovery_checkpoint::{self, CheckpointFile, RecoveryCheckpoint};
 use super::report::{LogRecovery, RecoveryReason};
 use super::split::split;
 use super::temporary_files::{Tidied, tidy_up};
-use crate::batch::coordinator::CoordinatorBatches;
-use crate::error::Error;
-use crate::io::storage::file_exists;
-use crate::io::{Entry, EntryKind, SYNC_FAILED, Storage};
+use crate::format::batch::coordinator::CoordinatorBatches;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::LogConfig;
 use crate::log::abort_counts::AbortCounts;
+use crate::log::checkpoint_source::RecoveryCheckpointHealth;
 use crate::log::directory_storage::DirectoryStorage;
 use crate::log::manifest::{MANIFEST_WITNESS, Manifest};
+use crate::log::producer_state::{MarkerGroup, ProducerStateManager};
+use crate::log::recovery_checkpoint::{self, CheckpointFile, RecoveryCheckpoint};
+use crate::log::segment::config::SegmentConfig;
+use crate::log::segment::failed_syncs::create_owed_marker;
+use crate::log::segment::segment::Segment;
+use crate::log::segment::{
+    IndexCheck, NeedsRecovery, ResumePoint, SegmentFileKind, SegmentFileName, SegmentFileState,
+};
 use crate::log::state_files::{read_epochs, remove_snapshot, snapshot_crc};
 use crate::log::unreplicated::UNREPLICATED;
 use crate::log::validate::leader::LogValidator;
 use crate::log::writer::{
     DeferredSnapshot, UnreplicatedFile, Writer, can_rebuild_snapshot, jitter, segment_config,
 };
-use crate::producer_state::{MarkerGroup, ProducerStateManager};
-use crate::segment::config::SegmentConfig;
-use crate::segment::failed_syncs::create_owed_marker;
-use crate::segment::segment::Segment;
-use crate::segment::{
-    IndexCheck, NeedsRecovery, ResumePoint, SegmentFileKind, SegmentFileName, SegmentFileState,
-};
-use crate::types::Offset;
+use crate::sys::io::storage::file_exists;
+use crate::sys::io::{Entry, EntryKind, SYNC_FAILED, Storage};
 
 /// The result of recovering one segment.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -230,7 +230,7 @@ impl LogLoader {
         self.remove_orphaned_indexes(&orphans)
     }
 
-    /// Looks for the [marker of a failed sync](crate::io::failed_syncs). The segments must be open, because they tell
+    /// Looks for the [marker of a failed sync](crate::sys::io::failed_syncs). The segments must be open, because they tell
     /// whether this process still owes it.
     fn look_for_failed_sync(&mut self) -> Result<(), Error> {
         create_owed_marker(&*self.storage, &self.directory, &self.segments)?;

@@ -1,6 +1,6 @@
 //! The inputs to opening a log that come from its caller.
 
-use crate::types::Offset;
+use crate::format::types::Offset;
 
 /// A partition's entries in the log directory's checkpoint files, and the current time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,22 +4,22 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::checkpoint_source::RecoveryCheckpointHealth;
 use super::loader::LogLoader;
 use super::log_state::LogState;
 use super::opener::{LogPlan, Opener};
 use super::report::LogRecovery;
-use crate::error::Error;
-use crate::io::Storage;
-use crate::journal::WITNESS;
+use crate::format::error::Error;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::TopicPartition;
+use crate::log::checkpoint_source::RecoveryCheckpointHealth;
+use crate::log::journal::WITNESS;
 use crate::log::manifest::MANIFEST_WITNESS;
 use crate::log::manifest_file::Recording;
+use crate::log::segment::OPENING_WITNESS;
+use crate::log::segment::failed_syncs::note_if_failed_sync;
 use crate::log::unreplicated::UNREPLICATED;
 use crate::log::{Log, LogConfig};
-use crate::segment::OPENING_WITNESS;
-use crate::segment::failed_syncs::note_if_failed_sync;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::TopicPartition;
+use crate::sys::io::Storage;
 
 impl Log {
     /// Opens or creates a partition directory, and recovers the log by Kafka's rules. That takes no lock and notices no lost

@@ -8,10 +8,10 @@ use std::path::PathBuf;
 
 use self::Damage::{BadBatch, Gap, Hole, LostEnd, NoDirectory, Unflushed, Unrecorded};
 use self::Opener::{Kafka, Logs, Replica, Standalone, Store};
-use crate::error::{Error, MissingRecords};
-use crate::journal::LogEnd;
+use crate::format::error::{Error, MissingRecords};
+use crate::format::types::Offset;
+use crate::log::journal::LogEnd;
 use crate::log::manifest_file::Recording;
-use crate::types::Offset;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Opener {

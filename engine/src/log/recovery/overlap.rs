@@ -11,13 +11,13 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::batch::cursor::{BatchCursor, FrameAt};
-use crate::error::Error;
-use crate::io::Storage;
-use crate::io::storage::{exists, remove_if_there};
-use crate::segment::segment::Segment;
-use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::types::Offset;
+use crate::format::batch::cursor::{BatchCursor, FrameAt};
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::log::segment::segment::Segment;
+use crate::log::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
+use crate::sys::io::Storage;
+use crate::sys::io::storage::{exists, remove_if_there};
 
 pub(crate) enum OverlapRepair {
     /// The later segment was deleted or renamed. Its index files remain.

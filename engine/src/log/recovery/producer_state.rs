@@ -4,16 +4,16 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::cleaned_transactions::drop_compacted_transactions;
-use super::producer_replay::{Extent, ProducerReport, load, replay};
-use crate::error::Error;
-use crate::io::Storage;
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::log::cleaned_transactions::drop_compacted_transactions;
+use crate::log::producer_replay::{Extent, ProducerReport, load, replay};
+use crate::log::producer_state::ProducerStateManager;
+use crate::log::producer_state::reload::{gets_snapshot_on_rebuild, stray_snapshots};
+use crate::log::segment::segment::Segment;
 use crate::log::state_files::{read_snapshot, remove_snapshot, write_producers};
 use crate::log::writer::Writer;
-use crate::producer_state::ProducerStateManager;
-use crate::producer_state::reload::{gets_snapshot_on_rebuild, stray_snapshots};
-use crate::segment::segment::Segment;
-use crate::types::Offset;
+use crate::sys::io::Storage;
 
 /// Rebuilds the producer state for a log that has these `snapshots`. Those that are beyond the log, or cannot be used, are removed.
 pub(crate) fn rebuild_producers(

@@ -1,8 +1,8 @@
 //! The report that opening a log returns: which files were repaired or removed, and whether records were lost.
 
-use super::producer_replay::ProducerReport;
-use crate::segment::{NeedsRecovery, SegmentFileKind, Truncation};
-use crate::types::Offset;
+use crate::format::types::Offset;
+use crate::log::producer_replay::ProducerReport;
+use crate::log::segment::{NeedsRecovery, SegmentFileKind, Truncation};
 
 /// A report of the recovery that opening a log needed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -8,14 +8,14 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use super::cleaned_transactions::drop_compacted_transactions;
-use super::producer_replay::{Extent, load, replay};
-use crate::error::Error;
-use crate::io::Storage;
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::log::cleaned_transactions::drop_compacted_transactions;
+use crate::log::producer_replay::{Extent, load, replay};
+use crate::log::producer_state::ProducerStateManager;
 use crate::log::state_files::{list_snapshots, snapshot_path};
 use crate::log::{Log, LogOffsets};
-use crate::producer_state::ProducerStateManager;
-use crate::types::Offset;
+use crate::sys::io::Storage;
 
 impl Log {
     /// Replaces the producer state and the last stable offset of a log that was just opened on an overlay. `files` is

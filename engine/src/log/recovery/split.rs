@@ -5,12 +5,12 @@ use std::ops::{ControlFlow, Range};
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::error::{BrokerView, Corruption, Error, Reason};
-use crate::io::Storage;
-use crate::io::storage::remove_if_there;
-use crate::segment::segment::Segment;
-use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::types::Offset;
+use crate::format::error::{BrokerView, Corruption, Error, Reason};
+use crate::format::types::Offset;
+use crate::log::segment::segment::Segment;
+use crate::log::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
+use crate::sys::io::Storage;
+use crate::sys::io::storage::remove_if_there;
 
 /// Bytes copied at once.
 const COPY_BYTES: u64 = 1 << 20;

@@ -7,15 +7,15 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::cold::ColdSort;
-use crate::error::Error;
-use crate::io::storage::{list_names, remove_if_there};
-use crate::io::{Entry, EntryKind, Storage};
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::log::segment::SegmentFileState::{Cleaned, Deleted, Live, Swap};
+use crate::log::segment::segment::Segment;
+use crate::log::segment::{SegmentFileKind, SegmentFileName, resolve_swaps};
 use crate::log::state_files::{read_epochs, write_epochs};
-use crate::segment::SegmentFileState::{Cleaned, Deleted, Live, Swap};
-use crate::segment::segment::Segment;
-use crate::segment::{SegmentFileKind, SegmentFileName, resolve_swaps};
-use crate::types::Offset;
+use crate::sys::cold::ColdSort;
+use crate::sys::io::storage::{list_names, remove_if_there};
+use crate::sys::io::{Entry, EntryKind, Storage};
 
 /// The changes that `tidy_up` has made.
 pub(crate) struct Tidied {

@@ -2,12 +2,12 @@
 //! CRCs and offsets are checked.
 
 use super::AppendRejection;
-use crate::batch::cursor::{BatchCursor, Frame};
-use crate::batch::{BatchFrame, FrameError, FramePrefix, LOG_OVERHEAD};
+use crate::format::batch::cursor::{BatchCursor, Frame};
+use crate::format::batch::{BatchFrame, FrameError, FramePrefix, LOG_OVERHEAD};
+use crate::format::types::Offset;
 use crate::log::LogConfig;
-use crate::machine::prefetch::prefetch_ahead;
-use crate::segment::writer::BatchFacts;
-use crate::types::Offset;
+use crate::log::segment::writer::BatchFacts;
+use crate::sys::machine::prefetch::prefetch_ahead;
 
 /// The prefetch distance in bytes. Each header gives the position of the next, so the CPU cannot read ahead by itself.
 const AHEAD_BYTES: usize = 2048;

@@ -2,14 +2,14 @@
 
 use super::follower::{check_append_size, next_batch};
 use super::{AppendRejection, InvalidBatch, RECORDS_LISTED_MAX, RecordRejection, RejectedRecord};
-use crate::batch::cursor::{BatchCursor, Frame};
-use crate::batch::mutable::MutableBatch;
-use crate::batch::{
+use crate::format::batch::cursor::{BatchCursor, Frame};
+use crate::format::batch::mutable::MutableBatch;
+use crate::format::batch::{
     BatchBuilder, BatchFrame, BuildError, Compression, CompressionError, Decompressor, Limits, NewRecord,
     Record, Records, RecordsError, TimestampType,
 };
+use crate::format::types::Offset;
 use crate::log::LogConfig;
-use crate::types::Offset;
 
 /// The origin of an append to a leader (Kafka's AppendOrigin).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

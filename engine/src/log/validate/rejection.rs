@@ -1,8 +1,8 @@
 //! The reasons for rejecting an append, with the error codes that Kafka returns for them.
 
-use crate::batch::{Compression, CompressionError, CrcMismatch, FrameError, RecordError};
-use crate::error::kafka;
-use crate::types::Offset;
+use crate::format::batch::{Compression, CompressionError, CrcMismatch, FrameError, RecordError};
+use crate::format::error::kafka;
+use crate::format::types::Offset;
 
 /// The maximum number of records that [`AppendRejection::Records`] lists. It still counts all of them.
 pub const RECORDS_LISTED_MAX: usize = 1 << 16;

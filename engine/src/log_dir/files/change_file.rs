@@ -16,9 +16,9 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use super::identity::Uuid;
-use crate::error::Error;
-use crate::io::Storage;
-use crate::io::storage::{read_small, remove_if_there, replace_file};
+use crate::format::error::Error;
+use crate::sys::io::Storage;
+use crate::sys::io::storage::{read_small, remove_if_there, replace_file};
 
 const NAME: &str = "redrive-topic-change";
 const HEADER: &str = "version=1";

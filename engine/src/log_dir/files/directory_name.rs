@@ -1,6 +1,6 @@
 //! The names of partition directories. A suffix such as `-delete` marks a directory that a broker does not serve.
 
-use crate::types::TopicPartition;
+use crate::format::types::TopicPartition;
 
 /// The role of a partition directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,10 +8,10 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use super::layout::META_PROPERTIES;
-use crate::checkpoint::StoreFileKind;
-use crate::error::Error;
-use crate::io::Storage;
-use crate::io::storage::{read_small, replace_file};
+use crate::format::error::Error;
+use crate::runtime::checkpoint::StoreFileKind;
+use crate::sys::io::Storage;
+use crate::sys::io::storage::{read_small, replace_file};
 
 /// The whole content of the guard.
 pub const GUARD: &str = "version=This directory belongs to redrive, and Kafka must not start on it.\n";

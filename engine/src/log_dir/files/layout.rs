@@ -4,10 +4,10 @@ use std::ffi::OsStr;
 use std::path::Path;
 
 use super::directory_name::DirectoryName;
-use crate::error::Error;
-use crate::io::storage::list_names;
-use crate::io::{Entry, EntryKind, Storage};
-use crate::segment::SegmentFileName;
+use crate::format::error::Error;
+use crate::log::segment::SegmentFileName;
+use crate::sys::io::storage::list_names;
+use crate::sys::io::{Entry, EntryKind, Storage};
 
 /// The marker of a clean shutdown.
 pub const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::fmt::Write;
 
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::CheckpointError;
 use crate::log::leader_epoch_file::{fields, head, read_entries};
-use crate::types::{Offset, TopicPartition};
 
 /// Offsets by partition, from one of the four files of a log directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

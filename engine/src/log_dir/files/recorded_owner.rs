@@ -16,9 +16,9 @@ use std::path::Path;
 
 use super::settings_file;
 use super::topic_policy::TopicPolicy;
-use crate::error::Error;
-use crate::io::Storage;
-use crate::io::storage::{read_full_at, replace_file};
+use crate::format::error::Error;
+use crate::sys::io::Storage;
+use crate::sys::io::storage::{read_full_at, replace_file};
 
 /// The newest version of the settings file.
 pub(crate) const SETTINGS_VERSION_MAX: u32 = 2;

@@ -8,14 +8,14 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::layout::CHECKPOINT_BYTES_MAX;
-use crate::checkpoint::StoreFileKind;
-use crate::cold::ColdCollect;
-use crate::error::Error;
-use crate::io::Storage;
-use crate::io::storage::read_small;
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::TopicPartition;
+use crate::format::error::Error;
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::TopicPartition;
+use crate::runtime::checkpoint::StoreFileKind;
+use crate::sys::cold::ColdCollect;
+use crate::sys::io::Storage;
+use crate::sys::io::storage::read_small;
 
 /// The first line of the file of a store without replicas.
 pub(crate) const SETTINGS_HEADER: &str = "version=1";

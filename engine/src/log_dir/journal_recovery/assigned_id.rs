@@ -6,10 +6,10 @@
 
 use std::io::ErrorKind;
 
-use crate::error::Error;
-use crate::io::storage::list_names;
+use crate::format::error::Error;
 use crate::log_dir::files::Uuid;
 use crate::log_dir::view::LogDir;
+use crate::sys::io::storage::list_names;
 
 const METADATA_LOG: &str = "__cluster_metadata-0";
 

@@ -4,7 +4,7 @@
 //! directory is safe to open if each log reaches the end that the journal has recorded, by itself or after the
 //! journal's bytes are added.
 //!
-//! The cases differ in whether another program may have changed the logs. The [witness file](crate::journal::WITNESS)
+//! The cases differ in whether another program may have changed the logs. The [witness file](crate::log::journal::WITNESS)
 //! tells that. One case cannot be checked completely: see [`Findings::crashed_then_written`].
 //!
 //! `docs/design/crash-recovery.md` lists the refusals for users.
@@ -14,16 +14,16 @@ use std::path::{Path, PathBuf};
 
 use super::comparison::{Comparison, ExistingBytes, Patch, Scan, is_recreated};
 use super::witness::{SwappedSizes, Witness};
-use crate::cold::ColdSort;
-use crate::error::Error;
-use crate::journal::{Contents, LogEnd, LogEntry, StoredJournal};
+use crate::format::error::Error;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::{Offset, TopicPartition};
+use crate::log::journal::{Contents, LogEnd, LogEntry, StoredJournal};
 use crate::log::{Damage, Opener};
 use crate::log_dir::files::change_file::{self, Action, Change};
 use crate::log_dir::view::LogDir;
-use crate::pool::map_on_threads;
-use crate::threshold::Threshold;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::{Offset, TopicPartition};
+use crate::runtime::pool::map_on_threads;
+use crate::sys::cold::ColdSort;
+use crate::sys::threshold::Threshold;
 
 /// The bytes that are checked in full after a crash, divided equally among the logs. A log within its share is checked
 /// from its start. In a larger log, damage to flushed batches is found only when they are read, so that the time to

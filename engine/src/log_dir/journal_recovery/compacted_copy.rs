@@ -9,14 +9,14 @@
 //! - It has the *compaction marker*, an empty file which says that records below some offset may have been removed.
 //! - Each of its sealed segments ends exactly where the next one begins, which shows that none is lost.
 
-use crate::batch::BatchBuilder;
-use crate::error::Error;
-use crate::io::Storage;
-use crate::io::storage::list_names;
+use crate::format::batch::BatchBuilder;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::manifest_file::discard_manifest;
 use crate::log::{LogListing, SegmentInfo, compacting_below, raise_marker};
 use crate::log_dir::view::{LogDir, PartitionDir, end_of};
-use crate::types::Offset;
+use crate::sys::io::Storage;
+use crate::sys::io::storage::list_names;
 
 /// Gives both signs to a closed partition that was compacted below `compacted_end`. The caller syncs the files.
 ///

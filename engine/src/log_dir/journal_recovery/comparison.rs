@@ -13,20 +13,20 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use super::compacted_copy::is_compacted_copy;
-use crate::batch::BatchFrame;
-use crate::batch::cursor::{BatchCursor, Frame};
-use crate::error::Error;
-use crate::io::storage::{file_exists, read_full_at, read_or_map};
-use crate::io::{EntryKind, Region, SYNC_FAILED, Storage, failed_syncs};
-use crate::journal::{Expected, LogEnd, OWN_IDS_FROM};
+use crate::format::batch::BatchFrame;
+use crate::format::batch::cursor::{BatchCursor, Frame};
+use crate::format::error::Error;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::{Offset, TopicPartition};
+use crate::log::journal::{Expected, LogEnd, OWN_IDS_FROM};
+use crate::log::segment::index::{OffsetIndex, OffsetIndexEntry};
+use crate::log::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::log::{LogListing, SegmentInfo, list_snapshots, read_epochs, resume_point};
 use crate::log_dir::files::PartitionMetadata;
 use crate::log_dir::view::{Lengths, ListedSegments, LogDir, PartitionDir, end_of, marker_of};
-use crate::machine::mapping::prefetch_pages;
-use crate::segment::index::{OffsetIndex, OffsetIndexEntry};
-use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::{Offset, TopicPartition};
+use crate::sys::io::storage::{file_exists, read_full_at, read_or_map};
+use crate::sys::io::{EntryKind, Region, SYNC_FAILED, Storage, failed_syncs};
+use crate::sys::machine::mapping::prefetch_pages;
 
 /// A walk over at most this many bytes prefetches exactly its pages. A longer walk gains from the kernel's read-ahead.
 const SHORT_WALK_BYTES: usize = 1 << 20;

@@ -21,19 +21,18 @@ use super::comparison::{Patch, Scan};
 use super::policies;
 use super::repairs::{Repair, Repairs};
 use super::witness::{Witness, remove_durably};
-use crate::checkpoint::StoreFileKind;
-use crate::cold::{ColdCollect, ColdSort};
-use crate::error::Error;
-use crate::io::Storage;
-use crate::journal::{Contents, JournalFiles, StoredJournal};
-use crate::log::RECOVERY_CHECKPOINT;
+use crate::format::error::Error;
+use crate::format::types::{Offset, ProducerId, TopicPartition};
+use crate::log::journal::{Contents, JournalFiles, StoredJournal};
 use crate::log::manifest_file::discard_manifest;
-use crate::log::{Damage, Opener};
+use crate::log::segment::failed_syncs::note_if_failed_sync;
+use crate::log::{Damage, Opener, RECOVERY_CHECKPOINT};
 use crate::log_dir::files::layout::{CLEAN_SHUTDOWN, CLEANER_OFFSETS, LEADER_EPOCHS, RECOVERY_POINTS};
 use crate::log_dir::view::{LogDir, RootOwner, lock_root, refuse_symlink};
-use crate::pool::{map_on_threads, threads_for_syncs};
-use crate::segment::failed_syncs::note_if_failed_sync;
-use crate::types::{Offset, ProducerId, TopicPartition};
+use crate::runtime::checkpoint::StoreFileKind;
+use crate::runtime::pool::{map_on_threads, threads_for_syncs};
+use crate::sys::cold::{ColdCollect, ColdSort};
+use crate::sys::io::Storage;
 
 /// The state of a directory's commit journal, from [`LogDir::journal_status`].
 #[derive(Debug)]

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use super::comparison::{Comparison, ExistingBytes, is_recreated};
 use super::witness::Witness;
-use crate::error::Error;
-use crate::journal::{Contents, JournalFiles, StoredJournal};
+use crate::format::error::Error;
+use crate::format::types::TopicPartition;
+use crate::log::journal::{Contents, JournalFiles, StoredJournal};
 use crate::log::{Damage, Opener};
 use crate::log_dir::view::{LogDir, RootOwner};
-use crate::types::TopicPartition;
 
 impl LogDir {
     /// Those of `partitions` that do not reach the end which the journal has recorded. A running store has none, because

@@ -5,7 +5,7 @@
 //! any other program removes it when it opens that partition. While the file exists, only the store has written to the
 //! logs, so the journal and its facts are current.
 //!
-//! [`journal`](crate::journal) explains frames, facts and bypasses, [`segment`](crate::segment) explains sealed
+//! [`journal`](crate::log::journal) explains frames, facts and bypasses, [`segment`](crate::segment) explains sealed
 //! segments, and [`compaction`](crate::compaction) explains swaps.
 //!
 //! | file | job |

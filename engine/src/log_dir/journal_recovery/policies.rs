@@ -12,14 +12,14 @@
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 
-use crate::error::Error;
-use crate::io::Storage;
-use crate::journal::{Contents, Expirations};
+use crate::format::error::Error;
+use crate::format::types::TopicPartition;
+use crate::log::journal::{Contents, Expirations};
 use crate::log_dir::files::Uuid;
 use crate::log_dir::files::recorded_owner::RecordedOwner;
 use crate::log_dir::files::settings_file::{self, properties, sections, stored_topic};
-use crate::machine::crc::crc32c;
-use crate::types::TopicPartition;
+use crate::sys::io::Storage;
+use crate::sys::machine::crc::crc32c;
 
 const PROPERTIES: [&str; 5] =
     ["cleanup.policy", "retention.ms", "retention.bytes", "delete.retention.ms", "min.compaction.lag.ms"];

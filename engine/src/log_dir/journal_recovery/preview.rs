@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::io::{Entry, FileId, Overlay, Storage, StorageFile};
+use crate::sys::io::{Entry, FileId, Overlay, Storage, StorageFile};
 
 /// A read-only storage that takes the repaired files from an overlay, and all others from the disk. An overlay alone would
 /// give the same answers, but it needs several system calls under its lock for each file.

@@ -29,13 +29,14 @@ use super::comparison::Comparison;
 use super::policies::{describe_expirations, stored_topic_id, with_expirations};
 use super::preview::Preview;
 use super::witness::remove_durably;
-use crate::batch::cursor::{BatchCursor, Frame};
-use crate::cold::ColdCollect;
-use crate::error::Error;
-use crate::io::storage::{file_exists, read_or_map, read_small, replace_file};
-use crate::io::{Overlay, Region, Storage};
-use crate::journal::{AbortDigest, Contents, Expected, Expirations, Facts};
+use crate::format::batch::cursor::{BatchCursor, Frame};
+use crate::format::error::Error;
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::LeaderEpochFileCache;
+use crate::log::journal::{AbortDigest, Contents, Expected, Expirations, Facts};
+use crate::log::segment::failed_syncs::note_if_failed_sync;
+use crate::log::segment::index::TransactionIndex;
+use crate::log::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, PARTITION_METADATA,
     PARTITIONS_ADDED, RECOVERY_POINTS,
@@ -43,11 +44,10 @@ use crate::log_dir::files::layout::{
 use crate::log_dir::files::settings_file::{self, stored_topic};
 use crate::log_dir::files::{LeaderEpochCheckpoint, OffsetCheckpoint, PartitionMetadata, Uuid};
 use crate::log_dir::view::{Lengths, LogDir, PartitionDir, end_of, refuse_symlink};
-use crate::pool::map_on_threads;
-use crate::segment::failed_syncs::note_if_failed_sync;
-use crate::segment::index::TransactionIndex;
-use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::types::{Offset, TopicPartition};
+use crate::runtime::pool::map_on_threads;
+use crate::sys::cold::ColdCollect;
+use crate::sys::io::storage::{file_exists, read_or_map, read_small, replace_file};
+use crate::sys::io::{Overlay, Region, Storage};
 
 /// A checkpoint file of the log directory. A partition's entry in it is an `Option<Offset>`. The comparisons in this
 /// file rely on `None`, for no entry, being less than every offset.

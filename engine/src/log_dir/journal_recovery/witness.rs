@@ -20,16 +20,16 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use crate::error::Error;
-use crate::io::Storage;
-use crate::io::storage::{file_exists, read_small, remove_if_there, replace_file};
-use crate::journal::{WITNESS, create_witness};
+use crate::format::error::Error;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::{Offset, TopicPartition};
+use crate::log::journal::{WITNESS, create_witness};
+use crate::log::segment::OPENING_WITNESS;
 use crate::log_dir::files::OffsetCheckpoint;
 use crate::log_dir::files::layout::CHECKPOINT_BYTES_MAX;
 use crate::log_dir::view::LogDir;
-use crate::segment::OPENING_WITNESS;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::{Offset, TopicPartition};
+use crate::sys::io::Storage;
+use crate::sys::io::storage::{file_exists, read_small, remove_if_there, replace_file};
 
 /// For each log with an interrupted swap, the bytes in its sealed segments once recovery has completed the swap.
 pub(super) type SwappedSizes = BTreeMap<TopicPartition, u64>;

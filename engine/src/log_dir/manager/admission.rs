@@ -7,16 +7,16 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use crate::error::{Error, MissingRecords};
-use crate::io::storage::file_exists;
+use crate::format::error::{Error, MissingRecords};
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::manifest::MANIFEST_WITNESS;
+use crate::log::segment::SegmentFileKind;
 use crate::log::{Action, Damage, Keeps, Log, LogRecovery, Opener};
 use crate::log_dir::AcknowledgedEnds;
 use crate::log_dir::files::layout::{HIGH_WATERMARKS, LEADER_EPOCHS, RECOVERY_POINTS};
 use crate::log_dir::view::{Examined, LogDir, PartitionDir};
-use crate::pool::map_on_threads;
-use crate::segment::SegmentFileKind;
-use crate::types::{Offset, TopicPartition};
+use crate::runtime::pool::map_on_threads;
+use crate::sys::io::storage::file_exists;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Admission<'a> {

@@ -4,11 +4,11 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 
 use super::log_manager::LogManager;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::TopicPartition;
 use crate::log::{Log, LogConfig, LogPlan, LogState, Opener};
 use crate::log_dir::files::Uuid;
-use crate::pool::{map_on_threads, threads_for_syncs};
-use crate::types::TopicPartition;
+use crate::runtime::pool::{map_on_threads, threads_for_syncs};
 
 impl LogManager {
     /// Like [`create`](Self::create), for partitions that are not open. They share one sync of the log directory, and

@@ -16,13 +16,13 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use crate::error::Error;
-use crate::io::Storage;
+use crate::format::error::Error;
 use crate::log_dir::files::directory_name::DirectoryName;
 use crate::log_dir::files::guard::{self, Identity};
 use crate::log_dir::files::recorded_owner::{RecordedOwner, TopicPolicies};
 use crate::log_dir::files::settings_file;
 use crate::log_dir::view::{LogDir, Origin, RaftState};
+use crate::sys::io::Storage;
 
 /// The kind of store that opens a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,13 +7,13 @@ use std::path::Path;
 
 use super::inactive::InactiveLog;
 use super::log_manager::LogManager;
-use crate::error::Error;
-use crate::io::storage::{exists, temporary_path, write_temporary};
+use crate::format::error::Error;
 use crate::log::create_owed_markers;
 use crate::log_dir::files::CleanShutdown;
 use crate::log_dir::files::layout::CLEAN_SHUTDOWN;
 use crate::log_dir::view::NoticeKind;
-use crate::pool::{map_on_threads, threads_for_syncs};
+use crate::runtime::pool::{map_on_threads, threads_for_syncs};
+use crate::sys::io::storage::{exists, temporary_path, write_temporary};
 
 impl LogManager {
     /// Closes the logs in parallel, writes the checkpoints and then the clean-shutdown marker, and releases the lock.

@@ -8,13 +8,13 @@ use parking_lot::ReentrantMutexGuard;
 
 use super::directories::{is_immovable, remove_in_place, unlink_tree};
 use super::log_manager::{LogManager, PendingRemoval};
-use crate::error::Error;
-use crate::io::storage::{exists, list_names};
-use crate::io::{EntryKind, Freeing};
+use crate::format::error::Error;
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::Log;
 use crate::log::owner::LogOwner;
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState, deleted_name};
-use crate::types::{Offset, TopicPartition};
+use crate::sys::io::storage::{exists, list_names};
+use crate::sys::io::{EntryKind, Freeing};
 
 impl LogManager {
     /// Deletes a partition and returns whether it existed. Cancels a running compaction pass, waits for it, and renames

@@ -4,16 +4,15 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::cold::ColdSort;
-use crate::error::Error;
-use crate::io::storage::{list_names, remove_if_there};
-use crate::io::{Entry, EntryKind, Freeing, Storage};
+use crate::format::error::Error;
+use crate::format::types::TopicPartition;
 use crate::log::manifest_file::discard_manifest;
 use crate::log_dir::files::directory_name::deleted_name;
-use crate::log_dir::files::layout::check_level;
-use crate::log_dir::files::layout::{has_log_files, is_partition_file};
+use crate::log_dir::files::layout::{check_level, has_log_files, is_partition_file};
 use crate::log_dir::view::{LogDir, RootOwner};
-use crate::types::TopicPartition;
+use crate::sys::cold::ColdSort;
+use crate::sys::io::storage::{list_names, remove_if_there};
+use crate::sys::io::{Entry, EntryKind, Freeing, Storage};
 
 /// Durably creates a directory in an existing one, unless it is there.
 pub(crate) fn create_directory(storage: &dyn Storage, path: &Path) -> Result<(), Error> {

@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::offset_checkpoints::{CheckpointedOffsets, lower};
-use crate::error::Error;
-use crate::io::Storage;
+use crate::format::error::Error;
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::{Log, LogConfig, LogState};
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
 use crate::log_dir::view::{NoticeKind, refuse_symlink};
-use crate::types::{Offset, TopicPartition};
+use crate::sys::io::Storage;
 
 /// An inactive log that needs crash recovery.
 #[derive(Debug)]

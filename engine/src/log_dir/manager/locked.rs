@@ -15,11 +15,11 @@ use std::sync::Arc;
 
 use super::directories::create_log_directory;
 use super::offset_checkpoints::{CheckpointedOffsets, Entries, read_checkpoint};
-use crate::error::Error;
-use crate::io::{FileLock, Storage};
+use crate::format::error::Error;
 use crate::log::Opener;
 use crate::log_dir::files::layout::{CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS};
 use crate::log_dir::view::{LogDir, RootOwner, lock_root};
+use crate::sys::io::{FileLock, Storage};
 
 /// A log directory whose lock this process holds, and whose logs are not open yet.
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! A writable log directory (one directory of Kafka's LogManager): opens, creates and reopens its logs, and writes its
 //! checkpoint files.
 //!
-//! A store's [journal](crate::journal) keeps the log start and cleaner offsets as facts. `Log::queue_fact` queues a
+//! A store's [journal](crate::log::journal) keeps the log start and cleaner offsets as facts. `Log::queue_fact` queues a
 //! fact for the journal, and `Log::sync_facts` makes it durable. For a log without a journal, both do nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,21 +17,21 @@ use super::admission::{Admitted, OpenPlan};
 use super::inactive::InactiveLog;
 use super::locked::{ExaminedDirectory, LockedDirectory};
 use super::offset_checkpoints::{CheckpointFile, CheckpointedOffsets, Entries, OffsetCheckpoints};
-use crate::durability::{Durability, Syncer};
-use crate::error::{Error, MissingRecords};
-use crate::io::Storage;
-use crate::io::storage::{list_names, read_small, remove_if_there, replace_file};
-use crate::journal::Fact;
+use crate::format::error::{Error, MissingRecords};
+use crate::format::types::{Offset, TopicPartition};
+use crate::log::journal::Fact;
 use crate::log::manifest_file::Recording;
 use crate::log::{Log, LogConfig, LogPlan, LogRecovery, LogState, Opener};
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
 use crate::log_dir::files::layout::{CLEAN_SHUTDOWN, CLEANER_OFFSETS};
 use crate::log_dir::files::{PartitionMetadata, Uuid};
 use crate::log_dir::view::{LogDir, Notice, NoticeKind, PartitionDir};
-use crate::machine::fork::Process;
-use crate::machine::sync::{AtomicUsize, Mutex, OnceLock, ReentrantMutex, RwLock};
-use crate::pool::{map_on_threads, threads_for_syncs};
-use crate::types::{Offset, TopicPartition};
+use crate::runtime::durability::{Durability, Syncer};
+use crate::runtime::pool::{map_on_threads, threads_for_syncs};
+use crate::sys::io::Storage;
+use crate::sys::io::storage::{list_names, read_small, remove_if_there, replace_file};
+use crate::sys::machine::fork::Process;
+use crate::sys::machine::sync::{AtomicUsize, Mutex, OnceLock, ReentrantMutex, RwLock};
 
 /// Options for opening a [`LogManager`].
 pub struct OpenOptions<'a> {

@@ -9,18 +9,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::cold::ColdCollect;
-use crate::error::Error;
-use crate::io::storage::{read_small, replace_file, replace_file_unsynced};
-use crate::io::{FileLock, Storage};
+use crate::format::error::Error;
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::owner::LogOwner;
 use crate::log_dir::files::OffsetCheckpoint;
 use crate::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
 };
-use crate::machine::sync::{AtomicBool, Mutex};
-use crate::pool::map_on_threads;
-use crate::types::{Offset, TopicPartition};
+use crate::runtime::pool::map_on_threads;
+use crate::sys::cold::ColdCollect;
+use crate::sys::io::storage::{read_small, replace_file, replace_file_unsynced};
+use crate::sys::io::{FileLock, Storage};
+use crate::sys::machine::sync::{AtomicBool, Mutex};
 
 pub(super) type Entries = BTreeMap<TopicPartition, Offset>;
 

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use super::admission::{Admission, Admitted, OpenPlan};
 use super::locked::LockedDirectory;
 use super::log_manager::{LogDirRecovery, LogManager, OpenOptions};
-use crate::error::Error;
-use crate::io::Storage;
+use crate::format::error::Error;
 use crate::log::{Damage, Opener};
 use crate::log_dir::JournalRecovery;
 use crate::log_dir::view::{LogDir, PartitionDir};
+use crate::sys::io::Storage;
 
 impl LockedDirectory {
     /// The first half of [`open_like_kafka`], for a caller that changes files before the logs are recovered.

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use super::admission::{Admission, Admitted, OpenPlan};
 use super::log_manager::LogManager;
-use crate::error::Error;
-use crate::io::storage::{exists, list_names};
+use crate::format::error::Error;
+use crate::format::types::TopicPartition;
 use crate::log::manifest_file::Recording;
 use crate::log::owner::LogOwner;
 use crate::log::{Damage, Log, LogPlan, LogState, Opener};
 use crate::log_dir::view::{LogDir, PartitionDir};
-use crate::types::TopicPartition;
+use crate::sys::io::storage::{exists, list_names};
 
 impl LogManager {
     /// Recovers a [poisoned](Log::is_poisoned) log from its files and returns the new log. Returns a healthy log as it

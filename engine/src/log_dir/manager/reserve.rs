@@ -6,10 +6,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::log_manager::LogManager;
-use crate::error::Error;
-use crate::io::storage::remove_if_there;
-use crate::io::{Storage, WritableFile};
-use crate::threshold::Threshold;
+use crate::format::error::Error;
+use crate::sys::io::storage::remove_if_there;
+use crate::sys::io::{Storage, WritableFile};
+use crate::sys::threshold::Threshold;
 
 const NAME: &str = "redrive-reserve";
 /// The smallest reserve. A `Threshold` has a default, and then the values that tests may use.

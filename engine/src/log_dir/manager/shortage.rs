@@ -12,13 +12,13 @@ use nix::sys::statvfs::statvfs;
 
 use super::offset_checkpoints::read_checkpoint;
 use super::reserve;
-use crate::error::Error;
-use crate::io::{Entry, EntryKind, SYNC_FAILED, Storage, failed_syncs};
-use crate::journal::is_journal_file;
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::log::journal::is_journal_file;
+use crate::log::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::log_dir::files::directory_name::DirectoryName;
 use crate::log_dir::files::layout::RECOVERY_POINTS;
-use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::types::Offset;
+use crate::sys::io::{Entry, EntryKind, SYNC_FAILED, Storage, failed_syncs};
 
 /// The files that a partition may gain in an open: indexes, a snapshot, the manifest and its witness, and small state files.
 const PARTITION_INODES: u64 = 8;

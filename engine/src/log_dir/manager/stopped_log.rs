@@ -14,16 +14,16 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::batch::BatchFrame;
-use crate::error::Error;
-use crate::io::storage::{read_small, remove_if_there};
-use crate::io::{FileLock, Overlay, Storage};
+use crate::format::batch::BatchFrame;
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::log::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::log::{AppendError, Log, LogOffsets, MarkerRequest, ReadUpTo, read_epochs};
 use crate::log_dir::JournalRecovery;
 use crate::log_dir::files::layout::CLEAN_SHUTDOWN;
 use crate::log_dir::view::{LogCopy, LogDir, PartitionDir, RootOwner, lock_root, refuse_symlink};
-use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::types::Offset;
+use crate::sys::io::storage::{read_small, remove_if_there};
+use crate::sys::io::{FileLock, Overlay, Storage};
 
 /// A stopped broker's log, open for appending markers. It holds the directory lock until it is dropped.
 #[derive(Debug)]

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use super::log_dir::{LogDir, PartitionDir};
 use super::notice::{Notice, NoticeKind};
 use super::segments;
-use crate::cold::ColdSort;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::LeaderEpochEntry;
+use crate::log::segment::SegmentEnd;
 use crate::log_dir::files::PartitionMetadata;
 use crate::log_dir::files::layout::PARTITION_METADATA;
-use crate::segment::SegmentEnd;
-use crate::types::{Offset, TopicPartition};
+use crate::sys::cold::ColdSort;
 
 /// The partitions in a set of log directories, each with its replicas.
 #[derive(Clone, Debug)]

@@ -4,14 +4,14 @@
 
 use std::ops::ControlFlow;
 
-use crate::batch::{BatchFrame, ControlRecord, Decompressor, Limits, TransactionMarker};
-use crate::error::Error;
+use crate::format::batch::{BatchFrame, ControlRecord, Decompressor, Limits, TransactionMarker};
+use crate::format::error::Error;
+use crate::format::transaction_log::TransactionMetadata;
+use crate::format::types::{Offset, ProducerId};
+use crate::log::producer_state::{ProducerStateEntry, ProducerStateManager};
+use crate::log::segment::Frame;
 use crate::log::{LogView, ReadUpTo};
 use crate::log_dir::{LogCopy, WrittenMarker};
-use crate::producer_state::{ProducerStateEntry, ProducerStateManager};
-use crate::segment::Frame;
-use crate::transaction_log::TransactionMetadata;
-use crate::types::{Offset, ProducerId};
 
 /// The first transaction version that bumps the producer epoch at the end of every transaction (KIP-890).
 pub const EPOCH_FOR_EACH_TRANSACTION: i16 = 2;
@@ -186,8 +186,8 @@ pub(crate) fn marker_of(frame: &BatchFrame<'_>) -> Option<WrittenMarker> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::format::transaction_log::TransactionState;
     use crate::log_dir::test_log::{ABORT, COMMIT, NOW_MS, PRODUCER, TestLog};
-    use crate::transaction_log::TransactionState;
 
     /// A transaction version under which a producer's transactions share an epoch.
     const SHARED_EPOCH: i16 = 0;

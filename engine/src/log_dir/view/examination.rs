@@ -10,11 +10,11 @@ use std::sync::OnceLock;
 
 use super::log_dir::{LogDir, PartitionDir, SMALL_FILE_BYTES_MAX};
 use super::remembered::ExaminedFiles;
-use crate::error::Error;
-use crate::io::Entry;
-use crate::io::storage::{list_names, read_small};
+use crate::format::error::Error;
 use crate::log_dir::files::layout::{LEADER_EPOCHS, PARTITION_METADATA};
 use crate::log_dir::files::{LeaderEpochCheckpoint, LeaderEpochEntry};
+use crate::sys::io::Entry;
+use crate::sys::io::storage::{list_names, read_small};
 
 /// Limit on repeated listings of a partition that a running broker keeps changing.
 const LISTINGS_MAX: usize = 20;

@@ -7,13 +7,13 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use crate::error::Error;
-use crate::io::storage::list_names;
-use crate::io::{Entry, Storage};
+use crate::format::error::Error;
+use crate::format::types::TopicPartition;
 use crate::log_dir::files::change_file::{self, Action, Change};
 use crate::log_dir::files::layout::{PARTITION_METADATA, has_log_files, is_partition_file};
 use crate::log_dir::files::settings_file;
-use crate::types::TopicPartition;
+use crate::sys::io::storage::list_names;
+use crate::sys::io::{Entry, Storage};
 
 /// Returns those of the `candidates` in a store's directory that are not partitions.
 pub(super) fn find_foreign(

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use super::log_dir::{LogDir, PartitionDir};
 use super::remembered::ParsedHighWatermarks;
-use crate::error::Error;
-use crate::io::storage::read_small;
-use crate::io::{FileCache, Overlay, Storage};
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::{Log, LogConfig, LogListing, LogRecovery, LogState, RecoveryPoint, retry_if_changed};
 use crate::log_dir::files::OffsetCheckpoint;
 use crate::log_dir::files::layout::{CHECKPOINT_BYTES_MAX, HIGH_WATERMARKS};
-use crate::types::Offset;
+use crate::sys::io::storage::read_small;
+use crate::sys::io::{FileCache, Overlay, Storage};
 
 /// Commands open a log on each thread, so one log gets only this fraction of a process's open files.
 const OPEN_FILES_DIVISOR: usize = 8;

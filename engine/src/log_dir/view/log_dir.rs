@@ -15,11 +15,9 @@ use super::foreign_directories::find_foreign;
 use super::notice::{Notice, NoticeKind};
 use super::remembered::{ExaminedFiles, ParsedHighWatermarks};
 use super::segments::{NamedFile, segments};
-use crate::checkpoint::StoreFileKind;
-use crate::cold::ColdSort;
-use crate::error::Error;
-use crate::io::storage::{list_names, read_small};
-use crate::io::{Entry, EntryKind, FileLock, Storage};
+use crate::format::error::Error;
+use crate::format::types::{Offset, TopicPartition};
+use crate::log::segment::{Listing, SegmentFileName};
 use crate::log::{LogListing, RecoveryPoint, RecoveryState};
 use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState, NAME_LEN_MAX};
 use crate::log_dir::files::layout::{
@@ -27,8 +25,10 @@ use crate::log_dir::files::layout::{
     META_PROPERTIES, RECOVERY_POINTS, ROOT_FILES,
 };
 use crate::log_dir::files::{MetaProperties, OffsetCheckpoint, layout};
-use crate::segment::{Listing, SegmentFileName};
-use crate::types::{Offset, TopicPartition};
+use crate::runtime::checkpoint::StoreFileKind;
+use crate::sys::cold::ColdSort;
+use crate::sys::io::storage::{list_names, read_small};
+use crate::sys::io::{Entry, EntryKind, FileLock, Storage};
 
 /// Directories that Kafka creates but that are not topic partitions.
 const OTHER_DIRECTORIES: [&str; 2] = ["remote-log-index-cache", "__cluster_metadata-0"];

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
+use crate::format::types::{Offset, TopicPartition};
 use crate::log_dir::files::directory_name::DirectoryState;
-use crate::types::{Offset, TopicPartition};
 
 /// A remark about a file or directory, usually one that was skipped.
 #[derive(Clone, Debug, PartialEq, Eq)]

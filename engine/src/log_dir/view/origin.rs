@@ -13,14 +13,14 @@ use std::io::ErrorKind;
 
 use super::log_dir::LogDir;
 use super::raft_state::{RAFT_LOG, RAFT_STATE};
-use crate::checkpoint::StoreFileKind;
-use crate::error::Error;
-use crate::io::{Entry, EntryKind};
-use crate::journal::JournalFiles;
+use crate::format::error::Error;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::log::journal::JournalFiles;
 use crate::log_dir::files::guard::Identity;
 use crate::log_dir::files::recorded_owner::RecordedOwner;
 use crate::log_dir::files::settings_file;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::runtime::checkpoint::StoreFileKind;
+use crate::sys::io::{Entry, EntryKind};
 
 /// The program that wrote a log directory, according to the files that it keeps there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

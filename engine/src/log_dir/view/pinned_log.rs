@@ -5,12 +5,12 @@ use std::sync::Arc;
 use super::log_dir::{Lengths, ListedSegments, LogDir, PartitionDir};
 use super::notice::Notice;
 use super::segments::open_at_tail;
-use crate::batch::LOG_OVERHEAD;
-use crate::error::Error;
-use crate::io::{FileChanged, Storage};
+use crate::format::batch::LOG_OVERHEAD;
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::log::segment::{Listing, Next, nonzero_end};
 use crate::log::{LogListing, RecoveryPoint, SegmentInfo, retry_if_changed};
-use crate::segment::{Listing, Next, nonzero_end};
-use crate::types::Offset;
+use crate::sys::io::{FileChanged, Storage};
 
 /// Kafka's minimum `segment.bytes`. A shorter file cannot be preallocated, so if its broker is stopped, zeros at its
 /// end come from a crash.

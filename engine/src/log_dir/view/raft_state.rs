@@ -3,9 +3,9 @@
 use std::io::{self, ErrorKind};
 
 use super::log_dir::LogDir;
-use crate::error::Error;
-use crate::io::storage::read_small;
-use crate::offsets_log::wire::Reader;
+use crate::format::error::Error;
+use crate::format::offsets_log::wire::Reader;
+use crate::sys::io::storage::read_small;
 
 pub(crate) const RAFT_STATE: &str = "redrive-raft-state";
 pub(crate) const RAFT_LOG: &str = "redrive-raft-log";

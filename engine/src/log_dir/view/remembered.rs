@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::sync::OnceLock;
 
-use crate::io::Entry;
-use crate::types::{Offset, TopicPartition};
+use crate::format::types::{Offset, TopicPartition};
+use crate::sys::io::Entry;
 
 /// What an examination has read of one partition.
 #[derive(Debug, Default)]

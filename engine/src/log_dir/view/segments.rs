@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use crate::cold::{ColdCollect, ColdSort};
-use crate::error::Error;
-use crate::io::Storage;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::SegmentInfo;
-use crate::segment::index::OffsetIndexEntry;
-use crate::segment::index::stored::count_while;
-use crate::segment::{
+use crate::log::segment::index::OffsetIndexEntry;
+use crate::log::segment::index::stored::count_while;
+use crate::log::segment::{
     Access, Frame, Next, SegmentEnd, SegmentFileKind, SegmentFileName, SegmentFileState, SegmentReader,
     resolve_swaps,
 };
-use crate::types::Offset;
+use crate::sys::cold::{ColdCollect, ColdSort};
+use crate::sys::io::Storage;
 
 /// A regular file of a partition's directory with a segment file's name.
 pub(crate) struct NamedFile {

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use super::core::LogsCore;
 use super::job::{CoreJob, LogWork, OwnerJob};
-use crate::error::Error;
-use crate::journal::Journal;
+use crate::format::error::Error;
+use crate::format::types::NO_BROKER_EPOCH;
+use crate::log::journal::Journal;
 use crate::log::{Log, create_owed_markers};
 use crate::log_dir::LogManager;
-use crate::scheduler::{Due, Occasion};
-use crate::types::NO_BROKER_EPOCH;
+use crate::runtime::scheduler::{Due, Occasion};
 
 impl<J: OwnerJob> LogsCore<J> {
     /// Compacts the overdue logs, and schedules retention.

@@ -7,14 +7,14 @@ use super::garbage::Garbage;
 use super::job::{CoreJob, LogWork, OwnerJob};
 use super::settings::CoreSettings;
 use crate::compaction::{BeforePass, StoreCleaner};
-use crate::durability::Syncer;
-use crate::error::Error;
-use crate::io::{FileCache, Freeing};
+use crate::format::error::Error;
+use crate::format::types::TopicPartition;
 use crate::log::Log;
 use crate::log_dir::LogManager;
-use crate::machine::sync::Mutex;
-use crate::scheduler::{Due, Policy, Runner, Scheduler};
-use crate::types::TopicPartition;
+use crate::runtime::durability::Syncer;
+use crate::runtime::scheduler::{Due, Policy, Runner, Scheduler};
+use crate::sys::io::{FileCache, Freeing};
+use crate::sys::machine::sync::Mutex;
 
 /// Heavy work that can wait does not start until this long after the open, so that a coordinator's loads get the cores.
 pub(crate) const STARTUP_DELAY: Duration = Duration::from_secs(1);

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::machine::sync::Mutex;
+use crate::sys::machine::sync::Mutex;
 
 /// The shortest time between two checks of whether an item's readers are done.
 const WAIT_MIN: Duration = Duration::from_millis(20);

@@ -1,4 +1,4 @@
-//! The jobs that every directory of logs needs, and the policy with which the [scheduler](crate::scheduler) runs each.
+//! The jobs that every directory of logs needs, and the policy with which the [scheduler](crate::runtime::scheduler) runs each.
 //!
 //! | lane | job | started by | work |
 //! |---|---|---|---|
@@ -10,8 +10,8 @@
 
 use std::sync::Arc;
 
-use crate::scheduler::{Due, Failure, Job};
-use crate::types::TopicPartition;
+use crate::format::types::TopicPartition;
+use crate::runtime::scheduler::{Due, Failure, Job};
 
 /// The result of a job: when it should run again, if at all.
 pub(crate) type JobResult = Result<Option<Due>, Failure>;

@@ -1,17 +1,17 @@
 //! Decides when a log gets a recovery checkpoint.
 //!
-//! Crash recovery has to scan each log's [tail](crate::checkpoint), so the recovery checkpoints bound its work. *The
+//! Crash recovery has to scan each log's [tail](crate::runtime::checkpoint), so the recovery checkpoints bound its work. *The
 //! minimum* in the constants below is the setting `redrive.checkpoint.min.bytes`.
 
 use std::cmp::Reverse;
 
 use super::core::LogsCore;
 use super::job::OwnerJob;
-use crate::cold::ColdSort;
-use crate::error::Error;
+use crate::format::error::Error;
 use crate::log::Log;
-use crate::scheduler::{Due, Occasion};
-use crate::threshold::Threshold;
+use crate::runtime::scheduler::{Due, Occasion};
+use crate::sys::cold::ColdSort;
+use crate::sys::threshold::Threshold;
 
 /// Before the close, a recovery checkpoint is written only once the tail is this many times the minimum, because the
 /// checkpoint delays commits by several syncs.

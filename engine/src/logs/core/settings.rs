@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::job::{CoreJob, LogWork};
-use crate::clock::Clock;
 use crate::compaction::LogCleanerConfig;
-use crate::scheduler::Role::{Cache, Duty, Queue};
-use crate::scheduler::{Policy, WallClock};
+use crate::runtime::scheduler::Role::{Cache, Duty, Queue};
+use crate::runtime::scheduler::{Policy, WallClock};
+use crate::sys::clock::Clock;
 
 /// The longest *tick*. Ticks come at a fixed interval. When a log changes, the background work that follows from the
 /// change starts at the next tick.

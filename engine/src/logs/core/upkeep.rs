@@ -7,10 +7,10 @@ use super::core::{LogsCore, STARTUP_DELAY};
 use super::job::{CoreJob, JobResult, LogWork, OwnerJob};
 use super::settings::FLUSH_INTERVAL_MS;
 use crate::compaction::{Interest, Step};
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::TopicPartition;
 use crate::log::{Log, LogConfig};
-use crate::scheduler::{Due, Occasion};
-use crate::types::TopicPartition;
+use crate::runtime::scheduler::{Due, Occasion};
 
 /// A new leader epoch is written this much later, by when the election's marker re-drive has usually ended. The syncs
 /// would compete with it.

@@ -28,8 +28,8 @@ use super::fast_apply::FastPathTable;
 use super::fields::UNIT;
 use super::table::OffsetTable;
 use super::update::{RecordBuffers, Update};
-use crate::machine::cpu::{Cpu, Work, loops};
-use crate::machine::prefetch::prefetch_at;
+use crate::sys::machine::cpu::{Cpu, Work, loops};
+use crate::sys::machine::prefetch::prefetch_at;
 
 /// The number of ticks between two stages of an update. Together they should take as long as a cache miss.
 const DISTANCE: usize = 12;

@@ -1,4 +1,4 @@
-//! Fills the map of a partition of `__consumer_offsets`, with [steps](crate::scan) from any number of threads.
+//! Fills the map of a partition of `__consumer_offsets`, with [steps](crate::replay::scan) from any number of threads.
 //!
 //! The updates of transactions that are still undecided are held back, and the others are applied.
 
@@ -11,11 +11,11 @@ use super::shared_tables::SharedTables;
 use super::table::OffsetTable;
 use super::transactions::{Ended, LogSpan, ProducerEvent, TransactionSpans, UndecidedTransaction};
 use super::update::{RecordBuffers, Update};
-use crate::error::Error;
+use crate::format::error::Error;
 use crate::log::LogListing;
-use crate::machine::sync::Mutex;
-use crate::producer_hash::ProducerHash;
-use crate::scan::{LoadContext, MapBuilder, PartitionContext, ScannedChunk};
+use crate::replay::scan::{LoadContext, MapBuilder, PartitionContext, ScannedChunk};
+use crate::sys::machine::sync::Mutex;
+use crate::sys::producer_hash::ProducerHash;
 
 /// The map of a partition of `__consumer_offsets` while it loads.
 #[derive(Debug)]

@@ -6,7 +6,7 @@ use super::repeats::{RepeatFilter, StemRun};
 use super::shape::Shapes;
 use super::transactions::{DataBatch, Ended, ProducerEvent};
 use super::update::Update;
-use crate::batch::BatchFrame;
+use crate::format::batch::BatchFrame;
 
 /// The updates of a part of the log.
 #[derive(Debug, Default)]

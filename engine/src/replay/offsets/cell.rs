@@ -19,7 +19,7 @@
 //! no cell.
 
 use super::fields::{OffsetRank, UNIT, read_u32, write_u32};
-use crate::types::Offset;
+use crate::format::types::Offset;
 
 // The positions of the fields in the drawing.
 const VALUE_RANK: usize = 0;

@@ -10,9 +10,9 @@ use super::fields::{OffsetRank, UNIT};
 use super::row::{self, OffsetRow};
 use super::slot::{bucket, position, tag};
 use super::update::{Effect, RecordBuffers, Update};
-use crate::machine::cpu::{BLOCK, Cpu};
-use crate::machine::lines::{Line, WORDS};
-use crate::machine::prefetch::prefetch_at;
+use crate::sys::machine::cpu::{BLOCK, Cpu};
+use crate::sys::machine::lines::{Line, WORDS};
+use crate::sys::machine::prefetch::prefetch_at;
 
 /// The size of a view of a record, row or cell. If one of these starts closer than this to the end of its buffer, the
 /// update takes the slow path.

@@ -52,12 +52,12 @@ use super::row::row_hash;
 use super::shape::{RECORD_BYTES_MIN, RecordView};
 use super::transactions::ProducerEvent;
 use super::update::{Effect, Update};
-use crate::batch::{BatchFrame, Compression, ControlRecord, HEADER_LEN, Records, has_valid_crc};
-use crate::hash::{IdHasher, finish_quick};
-use crate::machine::cpu::{BLOCK, Cpu, Work, loops};
-use crate::machine::prefetch::{fault_ahead, prefetch_far};
-use crate::scan::{BatchScanner, FastRead};
-use crate::types::Offset;
+use crate::format::batch::{BatchFrame, Compression, ControlRecord, HEADER_LEN, Records, has_valid_crc};
+use crate::format::types::Offset;
+use crate::replay::scan::{BatchScanner, FastRead};
+use crate::sys::hash::{IdHasher, finish_quick};
+use crate::sys::machine::cpu::{BLOCK, Cpu, Work, loops};
+use crate::sys::machine::prefetch::{fault_ahead, prefetch_far};
 
 /// The bounds of the distance at which the log is prefetched.
 const AHEAD_MIN: usize = 8 << 10;

@@ -2,7 +2,7 @@
 //!
 //! Rows and cells are plain bytes in the table's arena.
 
-use crate::types::Offset;
+use crate::format::types::Offset;
 
 /// Rows and cells start at a multiple of this many bytes, so 32 bits can refer to any within 128 GiB.
 pub(super) const UNIT: usize = 32;

@@ -15,12 +15,12 @@ use super::shared_tables::table_of;
 use super::slot;
 use super::stored::{CommittedGroups, OffsetRef, SortedOffsets, SplitValue, StoredOffset, StoredPending};
 use super::table::OffsetTable;
-use crate::cold::ColdSort;
-use crate::hash::IdHasher;
-use crate::offsets_log::{GroupType, Key, OffsetKey, encode_group_key};
-use crate::pool::map_on_threads;
-use crate::transaction_log::decode_utf8;
-use crate::types::TopicPartition;
+use crate::format::offsets_log::{GroupType, Key, OffsetKey, encode_group_key};
+use crate::format::transaction_log::decode_utf8;
+use crate::format::types::TopicPartition;
+use crate::runtime::pool::map_on_threads;
+use crate::sys::cold::ColdSort;
+use crate::sys::hash::IdHasher;
 
 /// While the index is built, the key of the row this many places ahead is prefetched.
 const PREFETCH_ROWS: usize = 16;

@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use super::builder::{BuiltOffsets, OffsetsBuilder};
 use super::map::OffsetMap;
-use crate::error::Error;
-use crate::io::Cache;
+use crate::format::error::Error;
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::types::TopicPartition;
 use crate::log::LogListing;
 use crate::log_dir::Notice;
-use crate::machine::cpu::CpuPath;
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::replay::job::PartitionJob;
 use crate::replay::log_kind::{LogKind, OutcomeSummary};
 use crate::replay::omission::Omission;
-use crate::scan::stats::PartitionStats;
-use crate::scan::{Finished, IoUsed, LoadContext, ScanStart};
-use crate::types::TopicPartition;
+use crate::replay::scan::stats::PartitionStats;
+use crate::replay::scan::{Finished, IoUsed, LoadContext, ScanStart};
+use crate::sys::io::Cache;
+use crate::sys::machine::cpu::CpuPath;
 
 /// The result of loading one partition of `__consumer_offsets`.
 #[derive(Debug)]

@@ -14,10 +14,10 @@ use super::row::{OffsetRow, hash_key};
 use super::shared_tables::table_of;
 use super::table::OffsetTable;
 use super::transactions::UndecidedTransaction;
-use crate::hash::IdHasher;
-use crate::offsets_log::{ClassicGroup, GroupType, Key, OffsetCommit, OffsetKey};
-use crate::transaction_log::decode_utf8;
-use crate::types::{Offset, ProducerId};
+use crate::format::offsets_log::{ClassicGroup, GroupType, Key, OffsetCommit, OffsetKey};
+use crate::format::transaction_log::decode_utf8;
+use crate::format::types::{Offset, ProducerId};
+use crate::sys::hash::IdHasher;
 
 /// A group's offset in one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]

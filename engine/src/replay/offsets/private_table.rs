@@ -13,7 +13,7 @@ use super::apply::Apply;
 use super::shared_tables::SharedTables;
 use super::table::OffsetTable;
 use super::update::{RecordBuffers, Update};
-use crate::scan::PartitionContext;
+use crate::replay::scan::PartitionContext;
 
 /// A private table pays for its merge once each key gets this many updates, on average.
 const UPDATES_PER_KEY_MIN: u64 = 8;

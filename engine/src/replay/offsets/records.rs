@@ -19,22 +19,24 @@ use super::fast_path::ReadOffsetBatches;
 use super::row::hash_key;
 use super::transactions::ProducerEvent;
 use super::update::{Effect, Update};
-use crate::batch::{Batch, ControlRecord, Record};
-use crate::error::Reason;
-use crate::hash::IdHasher;
-use crate::offsets_log::tables::group_record;
-use crate::offsets_log::{
+use crate::format::batch::{Batch, ControlRecord, Record};
+use crate::format::error::Reason;
+use crate::format::offsets_log::tables::group_record;
+use crate::format::offsets_log::{
     ClassicGroup, FormatError, GroupType, Key, OffsetCommit, OffsetKey, encode_group_key,
 };
-use crate::scan::stats::UnknownKind;
-use crate::scan::{BatchFailure, BatchScanner, Candidates, FastRead, ScanError, ScanWindow, SegmentContext};
-use crate::transaction_log::decode_utf8;
-use crate::types::{Offset, ProducerId};
+use crate::format::transaction_log::decode_utf8;
+use crate::format::types::{Offset, ProducerId};
+use crate::replay::scan::stats::UnknownKind;
+use crate::replay::scan::{
+    BatchFailure, BatchScanner, Candidates, FastRead, ScanError, ScanWindow, SegmentContext,
+};
+use crate::sys::hash::IdHasher;
 
 /// The record types of the members of consumer, share and streams groups.
 const MEMBER_RECORDS: [i16; 3] = [5, 10, 19];
 
-/// With this many [held](super::transactions) updates, copying them costs more than a short [step](crate::scan) saves.
+/// With this many [held](super::transactions) updates, copying them costs more than a short [step](crate::replay::scan) saves.
 /// It is about a twentieth of a short step's records.
 const HELD_UPDATES_MAX: usize = 128;
 /// The size of a short step of the scan.
@@ -217,7 +219,7 @@ fn read_control_record(
 }
 
 impl Candidates for OffsetCandidates {
-    /// The size of a [step](crate::scan) of the scan, in bytes. A short step keeps its records in the L2 cache until
+    /// The size of a [step](crate::replay::scan) of the scan, in bytes. A short step keeps its records in the L2 cache until
     /// they are applied. But the end of each step copies the commits of all open transactions. If those are many, it is
     /// faster to scan the whole range that the thread has claimed in one step.
     fn step_bytes(&self) -> usize {

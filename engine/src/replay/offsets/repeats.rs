@@ -1,4 +1,4 @@
-//! Drops the commits that a later commit of the same [step](crate::scan) supersedes, before they reach a table.
+//! Drops the commits that a later commit of the same [step](crate::replay::scan) supersedes, before they reach a table.
 //!
 //! A log is huge because a few consumers commit the same keys over and over. This filter goes backwards through a step's
 //! updates, and keeps only the first commit that it meets for each key. The map also counts the values of each
@@ -22,8 +22,8 @@ use std::ops::Range;
 
 use super::row::{self, COLUMNS};
 use super::update::{Effect, Update};
-use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
-use crate::machine::prefetch::prefetch_at;
+use crate::sys::machine::cpu::{Cpu, CpuKind, Work, loops};
+use crate::sys::machine::prefetch::prefetch_at;
 
 /// The size of the direct-mapped cache of stems. A stem whose place is taken keeps all its updates.
 const PLACES: usize = 4096;
@@ -284,7 +284,7 @@ fn find_or_add_stem<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Offset;
+    use crate::format::types::Offset;
 
     /// Filters a step of 60 commits of one key, which the fast path has read in runs of this length.
     fn filter_step(filter: &mut RepeatFilter, run_len: u32) {

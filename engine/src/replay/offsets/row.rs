@@ -15,9 +15,9 @@
 use super::cell::{self, Cell, Head, SUFFIX_BYTES, ValueSuffix};
 use super::fields::{OffsetRank, UNIT, read_u32, read_u64, write_u32, write_u64};
 use super::update::Update;
-use crate::hash::IdHasher;
-use crate::machine::cpu::{BLOCK, Cpu};
-use crate::types::Offset;
+use crate::format::types::Offset;
+use crate::sys::hash::IdHasher;
+use crate::sys::machine::cpu::{BLOCK, Cpu};
 
 /// The position of the number of values in the log for this row, including superseded and aborted ones.
 const VALUES: usize = 0;

@@ -35,9 +35,9 @@
 //! ```
 
 use super::update::{Effect, Update};
-use crate::batch::{read_varint, read_varlong};
-use crate::machine::cpu::{BLOCK, Cpu};
-use crate::offsets_log::{Key, OffsetCommit};
+use crate::format::batch::{read_varint, read_varlong};
+use crate::format::offsets_log::{Key, OffsetCommit};
+use crate::sys::machine::cpu::{BLOCK, Cpu};
 
 /// The largest record that has a shape.
 const RECORD_BYTES_MAX: usize = 4 * BLOCK;
@@ -250,7 +250,7 @@ impl Shapes {
         let lead = u64::from_be_bytes(*record.first_chunk()?) & LEAD_MASK;
         let group_length = [record[GROUP_LENGTH_LOW_AT], record[GROUP_LENGTH_LOW_AT + 1]];
         let cache_key = lead | u64::from(u16::from_be_bytes(group_length));
-        let slot = &mut self.0[crate::hash::mix(cache_key) as usize % CACHED_SHAPES];
+        let slot = &mut self.0[crate::sys::hash::mix(cache_key) as usize % CACHED_SHAPES];
         let found = match slot {
             [Some(shape), _] if shape.matches(cpu, record) => 0,
             [_, Some(shape)] if shape.matches(cpu, record) => 1,

@@ -10,8 +10,8 @@ use super::apply::Apply;
 use super::slot::{position, tag, tag_of};
 use super::table::OffsetTable;
 use super::update::{RecordBuffers, Update};
-use crate::machine::cpu::CpuKind;
-use crate::machine::sync::Mutex;
+use crate::sys::machine::cpu::CpuKind;
+use crate::sys::machine::sync::Mutex;
 
 const TABLES_PER_THREAD: usize = 4;
 const TABLES_MAX: usize = 64;

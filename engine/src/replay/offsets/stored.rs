@@ -3,9 +3,9 @@
 //! [`CommittedGroups`] lets the coordinator read them in the same way from a replayed map and from a checkpoint.
 
 use super::cell::{HEAD_BYTES, Head};
-use crate::offsets_log::OffsetCommit;
-use crate::transaction_log::decode_utf8;
-use crate::types::{Offset, ProducerId, TopicPartition};
+use crate::format::offsets_log::OffsetCommit;
+use crate::format::transaction_log::decode_utf8;
+use crate::format::types::{Offset, ProducerId, TopicPartition};
 
 /// The value of a record that was checked, and its offset in the log.
 #[derive(Clone, Debug)]

@@ -16,9 +16,9 @@ use super::fields::{OffsetRank, UNIT};
 use super::row::{self, COLUMNS, NO_CELL, OffsetRow};
 use super::slot::{self, bucket, position, tag};
 use super::update::{Effect, RecordBuffers, Update};
-use crate::machine::lines::{Lines, WORDS};
-use crate::machine::pages::Pages;
-use crate::machine::prefetch::prefetch_at;
+use crate::sys::machine::lines::{Lines, WORDS};
+use crate::sys::machine::pages::Pages;
+use crate::sys::machine::prefetch::prefetch_at;
 
 /// The table doubles when it has this many rows for each bucket.
 const ROWS_PER_BUCKET: usize = 5;

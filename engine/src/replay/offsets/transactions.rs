@@ -1,4 +1,4 @@
-//! Matches transactional offset commits with their markers, while the scan's [steps](crate::scan) arrive in any order.
+//! Matches transactional offset commits with their markers, while the scan's [steps](crate::replay::scan) arrive in any order.
 //!
 //! A *value* is the record of an offset commit. It has the effect `Commit` from the start, even while it is undecided.
 //! The producer's next marker decides a value, and is usually in the same step. What a step leaves undecided is
@@ -28,8 +28,8 @@ use std::collections::hash_map::{Entry, HashMap};
 use std::ops::Range;
 
 use super::update::{Effect, RecordBuffers, Update};
-use crate::producer_hash::ProducerHash;
-use crate::types::{Offset, ProducerId};
+use crate::format::types::{Offset, ProducerId};
+use crate::sys::producer_hash::ProducerHash;
 
 /// The number and size of the buffers that a thread keeps for reuse.
 const SPARE_MAX: usize = 1024;

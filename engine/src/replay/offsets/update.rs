@@ -2,7 +2,7 @@
 //!
 //! It does not own its key and value. They are either in the scan's window or in a buffer of copies.
 
-use crate::types::Offset;
+use crate::format::types::Offset;
 
 /// What a record does to its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

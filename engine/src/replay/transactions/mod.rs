@@ -1,4 +1,4 @@
-//! The load of `__transaction_state`. It builds on [`scan`](crate::scan), which explains chunks, windows, candidates
+//! The load of `__transaction_state`. It builds on [`scan`](crate::replay::scan), which explains chunks, windows, candidates
 //! and addresses. An id's state is that of its record with the highest address, so threads can apply the chunks of a
 //! partition in any order.
 //!
@@ -17,11 +17,15 @@
 //! 3. `index` is the hash table from an id to the address of its newest record.
 //! 4. `loaded` publishes the finished index as a map.
 //! 5. `query` looks an id up, and reads its value back from the log.
-//! 6. `resume` lets a later load continue from a checkpoint or from this map.
+//! 6. `resume` lets a later load continue from a checkpoint or from this map, and `checkpoint` is that file's format.
+//!
+//! `live` tells a sequential reader which records are current.
 
 pub(crate) mod batches;
-mod fill;
+pub(crate) mod checkpoint;
+pub(crate) mod fill;
 mod index;
+mod live;
 pub(crate) mod loaded;
 pub(crate) mod query;
 pub(crate) mod resume;

@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use super::markers::{partition_that_may_sync, write_markers};
 use super::requests::Requests;
-use crate::cold::ColdSort;
 use crate::coordinator::{
     Boundary, CoordinatorError, InitProducerIdRequest, Listing, PartitionLeader, PartitionSet,
     ProducerIdAndEpoch, TransactionCoordinator, TransactionFilter, TransactionStateMachine,
     TransactionVersion,
 };
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::TopicPartition;
 use crate::log_dir::EndedTransaction;
 use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::Partition;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::TopicPartition;
+use crate::sys::cold::ColdSort;
 
 /// Kafka's requests on a [`Store`](crate::store::Store), without the wire format. Open the store with
 /// [`keep_open_transactions`](crate::StoreOptions::keep_open_transactions), because its clients survive a restart.

@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 
 use super::broker::Broker;
 use crate::coordinator::{PartitionSet, ProducerIdAndEpoch, TransactionVersion};
-use crate::error::kafka;
+use crate::format::error::kafka;
+use crate::format::offsets_log::OffsetCommit;
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::epochs::EpochEndOffset;
-use crate::offsets_log::OffsetCommit;
-use crate::producer_state::Isolation;
+use crate::log::producer_state::Isolation;
 use crate::store::error::{Result, StoreError};
 use crate::store::offsets::FetchedOffset;
 use crate::store::topic::catalog::{is_internal, warn_of_stale_offsets};
 use crate::store::topic::partition::Partition;
-use crate::types::{Offset, TopicPartition};
 
 /// Kafka's default `offset.metadata.max.bytes`.
 const OFFSET_METADATA_BYTES_MAX: usize = 4096;

@@ -4,17 +4,17 @@ use std::pin::pin;
 
 use super::broker::Broker;
 use super::checks::isolation_of;
-use crate::cold::ColdSort;
-use crate::error::kafka;
-use crate::io::Region;
+use crate::format::error::kafka;
+use crate::format::types::Offset;
 use crate::log::epochs::EpochEndOffset;
+use crate::log::producer_state::{AbortedTransaction, Isolation};
 use crate::log::{FetchLimits, LogOffsets};
-use crate::producer_state::{AbortedTransaction, Isolation};
 use crate::store::error::{Result, StoreError};
 use crate::store::task::unless;
 use crate::store::topic::partition::Partition;
 use crate::store::topic::wait_set::WaitSet;
-use crate::types::Offset;
+use crate::sys::cold::ColdSort;
+use crate::sys::io::Region;
 
 /// The fields of a consumer's Fetch request that apply to all of its partitions. There is no replica id, because
 /// followers use [`Broker::fetch_for_follower`].

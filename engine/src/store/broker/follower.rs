@@ -6,14 +6,14 @@
 //! the copy again.
 
 use super::fetch::FetchedPartition;
-use crate::batch::BatchFrame;
-use crate::error::kafka;
+use crate::format::batch::BatchFrame;
+use crate::format::error::kafka;
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::epochs::EpochEndOffset;
 use crate::log::{FetchLimits, LogOffsets};
 use crate::log_dir::files::Uuid;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::{Following, LagStart, Partition};
-use crate::types::{Offset, TopicPartition};
 
 /// The last epoch of a log without records.
 pub(super) const NO_EPOCH: i32 = -1;

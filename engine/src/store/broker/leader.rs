@@ -3,15 +3,15 @@
 use super::broker::Broker;
 use super::fetch::FetchedPartition;
 use super::follower::{FollowerFetch, NO_EPOCH};
-use crate::batch::BatchFrame;
-use crate::error::kafka;
+use crate::format::batch::BatchFrame;
+use crate::format::error::kafka;
+use crate::format::types::Offset;
 use crate::log::epochs::EpochEndOffset;
 use crate::log::{LogOffsets, LogView, ReadUpTo};
 use crate::store::error::{Result, StoreError};
 use crate::store::task::{unless, until};
 use crate::store::topic::partition::{Partition, Role};
 use crate::store::topic::wait_set::first_ready;
-use crate::types::Offset;
 
 impl Broker {
     /// Handles a [follower's Fetch](FollowerFetch), and returns a result for each partition, in order.

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use super::broker::Broker;
 use super::checks::isolation_of;
-use crate::error::kafka;
+use crate::format::error::kafka;
 use crate::log::ReadUpTo;
-use crate::producer_state::Isolation;
-use crate::segment::TimestampedRecord;
+use crate::log::producer_state::Isolation;
+use crate::log::segment::TimestampedRecord;
 use crate::store::error::{Result, StoreError};
 
 /// The timestamps that ask for something other than a time.

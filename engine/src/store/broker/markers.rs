@@ -10,19 +10,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use crate::batch::marker::MARKER_LEN;
-use crate::durability::{Durability, Ticket};
-use crate::error::kafka;
+use crate::format::batch::marker::MARKER_LEN;
+use crate::format::error::kafka;
+use crate::format::types::{Offset, TopicPartition};
+use crate::log::producer_state::ProducerRejection;
 use crate::log::{MarkerRequest, MarkersAppended};
 use crate::log_dir::EndedTransaction;
-use crate::producer_state::ProducerRejection;
+use crate::runtime::durability::{Durability, Ticket};
 use crate::store::context::Context;
 use crate::store::error::Result;
 use crate::store::task::unless;
 use crate::store::topic::catalog::Catalog;
 use crate::store::topic::moment::Marking;
 use crate::store::topic::partition::{Partition, Role};
-use crate::types::{Offset, TopicPartition};
 
 /// The longest time in ms for which a request waits for replication. It covers a follower's round trip of 100 ms, because a
 /// repetition costs the coordinator a round trip of its own.

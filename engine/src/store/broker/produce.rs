@@ -2,10 +2,10 @@
 
 use super::broker::Broker;
 use super::verification::UnverifiedBatch;
-use crate::batch::{BatchFrame, Compression, FrameError};
 use crate::coordinator::{CoordinatorError, TransactionVersion};
-use crate::error::kafka;
-use crate::producer_state::VerificationGuard;
+use crate::format::batch::{BatchFrame, Compression, FrameError};
+use crate::format::error::kafka;
+use crate::log::producer_state::VerificationGuard;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::catalog::is_internal;
 use crate::store::topic::leader_writes::Ack;

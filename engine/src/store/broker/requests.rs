@@ -17,11 +17,11 @@ use crate::coordinator::{
     Arrival, Boundary, Change, CoordinatorError, InitProducerIdRequest, PartitionSet, PendingAnswer,
     ProducerIdAndEpoch, Shard, TransactionCoordinator, TransactionVersion,
 };
+use crate::format::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
 use crate::store::error::{Result, StoreError};
 use crate::store::job::Job;
 use crate::store::offsets::Offsets;
 use crate::store::topic::catalog::Catalog;
-use crate::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
 
 /// Sends one principal's requests to the coordinator of a store.
 #[derive(Clone)]

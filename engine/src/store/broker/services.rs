@@ -15,9 +15,11 @@ use crate::coordinator::{
     CoordinatorError, CoordinatorObserver, MarkerResponse, MarkerSender, Owner, PartitionLeader,
     ProducerIdFile, ProducerIds, Services, Shard,
 };
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::{ProducerId, TopicPartition};
 use crate::log_dir::EndedTransaction;
-use crate::scheduler::Due;
+use crate::runtime::scheduler::Due;
 use crate::store::config::options::StoreOptions;
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
@@ -25,8 +27,6 @@ use crate::store::job::Job;
 use crate::store::recovery::consistency::OWN_IDS_FROM;
 use crate::store::topic::catalog::Catalog;
 use crate::store::topic::partition::Partition;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::{ProducerId, TopicPartition};
 
 /// The marker requests that a store may have in flight to its own partitions. With several, new markers join the next sync
 /// instead of waiting for the previous request.

@@ -17,21 +17,21 @@ use std::time::Instant;
 
 use super::broker::Broker;
 use super::requests::Requests;
-use crate::batch::BatchFrame;
 use crate::coordinator::{
     CoordinatorError, PartitionLeader, PartitionSet, ProducerIdAndEpoch, Shard, TransactionVersion,
 };
-use crate::error::kafka;
+use crate::format::batch::BatchFrame;
+use crate::format::error::kafka;
+use crate::format::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
+use crate::format::types::TopicPartition;
 use crate::log::AppendError;
-use crate::producer_state::VerificationGuard;
+use crate::log::producer_state::VerificationGuard;
 use crate::store::config::verification_sender::{
     VerificationRequest, VerificationResponse, VerificationSender,
 };
 use crate::store::error::{Result, StoreError};
 use crate::store::task::{oneshot, unless};
 use crate::store::topic::partition::Partition;
-use crate::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
-use crate::types::TopicPartition;
 
 /// A transactional batch that waits to be appended.
 #[derive(Clone, Copy)]

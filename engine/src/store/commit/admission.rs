@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Poll, Waker};
 
-use crate::machine::sync::{AtomicUsize, Mutex};
+use crate::sys::machine::sync::{AtomicUsize, Mutex};
 
 /// A set of topics, each named by the serial number that the store has given it.
 pub(crate) type Topics = BTreeSet<usize>;

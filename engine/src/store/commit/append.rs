@@ -8,16 +8,16 @@ use std::collections::VecDeque;
 
 use super::admission::Claim;
 use super::buffer::{LARGE_BYTES, Placed, Write};
-use crate::batch::increment_sequence;
 use crate::coordinator::ProducerIdAndEpoch;
+use crate::format::batch::increment_sequence;
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::types::Offset;
 use crate::log::{AppendInfo, Verified};
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::store::error::{Result, StoreError};
 use crate::store::task::yield_now;
 use crate::store::topic::leader_writes::Ack;
 use crate::store::topic::partition::{FirstOffset, Partition, Role};
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::sys::threshold::Threshold;
 
 /// The most bytes that a transaction without replicas appends before it waits for an acknowledgement. This bounds how
 /// long it can delay the syncs of other writers.

@@ -18,20 +18,20 @@ use std::time::Instant;
 use super::buffer::{Placed, Write, partition_set};
 use super::check::Checker;
 use super::reads::TransactionReads;
-use crate::batch::increment_sequence;
 use crate::coordinator::{OrderedTransaction, ProducerIdAndEpoch};
-use crate::journal::Journal;
+use crate::format::batch::increment_sequence;
+use crate::format::transaction_log::TransactionState::{
+    CompleteAbort, CompleteCommit, Ongoing, PrepareAbort, PrepareCommit,
+};
+use crate::format::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
+use crate::format::types::Offset;
 use crate::log::MarkerRequest;
+use crate::log::journal::Journal;
 use crate::store::broker::requests::Requests;
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::moment::Marking;
 use crate::store::topic::partition::Partition;
-use crate::transaction_log::TransactionState::{
-    CompleteAbort, CompleteCommit, Ongoing, PrepareAbort, PrepareCommit,
-};
-use crate::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
-use crate::types::Offset;
 
 /// A commit before step 1. Nothing of it is in any log.
 pub(crate) struct NewCommit {
@@ -133,7 +133,7 @@ impl<'a> CommitBatch<'a> {
     /// Returns a verdict for each commit, in order.
     ///
     /// The steps need no sync between them. Each step adds its appends to the journal's queue, and after any crash the
-    /// logs are recovered to [a prefix of that queue](crate::journal). So a step cannot be durable without all of the
+    /// logs are recovered to [a prefix of that queue](crate::log::journal). So a step cannot be durable without all of the
     /// previous step, even if another thread flushes the journal in the middle of a step.
     ///
     /// # Errors

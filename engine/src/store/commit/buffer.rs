@@ -11,19 +11,19 @@ use std::sync::Arc;
 
 use bytes::BufMut;
 
-use crate::batch::varint::{varint_len, write_varint, write_varlong};
-use crate::batch::{
+use crate::coordinator::{PartitionSet, ProducerIdAndEpoch};
+use crate::format::batch::varint::{varint_len, write_varint, write_varlong};
+use crate::format::batch::{
     BatchFrame, CRC_START, Compression, HEADER_LEN, LOG_OVERHEAD, NewRecord, Records, TimestampType,
     increment_sequence,
 };
-use crate::coordinator::{PartitionSet, ProducerIdAndEpoch};
 use crate::log::validate::{AppendRejection, RecordRejection, RejectedRecord};
 use crate::log::{AppendError, LogConfig};
-use crate::machine::crc::crc32c;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::catalog::TopicState;
 use crate::store::topic::partition::Partition;
-use crate::threshold::Threshold;
+use crate::sys::machine::crc::crc32c;
+use crate::sys::threshold::Threshold;
 
 /// The size of a record's attributes, which are always 0.
 const ATTRIBUTES_LEN: usize = 1;

@@ -25,12 +25,12 @@ use std::ops::{ControlFlow, Range};
 use super::admission::Topics;
 use super::buffer::{AppendBuffer, Write};
 use super::reads::{TableReads, TransactionReads};
-use crate::batch::{Decompressor, Limits};
+use crate::format::batch::{Decompressor, Limits};
+use crate::format::types::Offset;
 use crate::read_committed::ConsumeOptions;
 use crate::read_committed::Isolation::{ReadCommitted, ReadUncommitted};
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::Partition;
-use crate::types::Offset;
 
 /// The offsets of the record batches that a commit has appended before its check. Only a large commit has any.
 type OwnBatches = [(Partition, Range<i64>)];

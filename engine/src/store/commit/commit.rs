@@ -52,14 +52,14 @@ use crate::coordinator::CoordinatorError::{
 };
 use crate::coordinator::ProducerIdAndEpoch;
 use crate::coordinator::TransactionVersion::V2;
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::types::Offset;
 use crate::log::Verified;
-use crate::machine::sync::AtomicBool;
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
 use crate::store::producer::holder::Holder;
 use crate::store::producer::requests::{ATTEMPTS, is_fenced, renew, until_idle, with_retries};
-use crate::types::Offset;
+use crate::sys::machine::sync::AtomicBool;
 
 /// The contents of a transaction.
 #[derive(Debug, Default)]

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use crate::machine::sync::{Event, Mutex};
 use crate::store::task::until;
+use crate::sys::machine::sync::{Event, Mutex};
 
 /// A commit either enters before the deletion, which then waits for it, or learns that the topic is deleted.
 #[derive(Debug, Default)]

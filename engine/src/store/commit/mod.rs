@@ -1,6 +1,6 @@
 //! Commits: from the buffered records of a transaction to its markers.
 //!
-//! Commits rely on the [journal](crate::journal), which makes appends durable in their order, and on the coordinator's
+//! Commits rely on the [journal](crate::log::journal), which makes appends durable in their order, and on the coordinator's
 //! [shards](crate::coordinator::Shard). A *claim* is a lock on topics, which keeps conflicting commits from
 //! overlapping. Concurrent commits run as one batch, and each gets a *verdict*, its result in that batch.
 //!

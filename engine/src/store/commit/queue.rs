@@ -9,13 +9,13 @@ use std::sync::Arc;
 use super::admission::Admission;
 use super::batch::{CommitBatch, CommitVerdict, Submission};
 use super::reads::TransactionReads;
-use crate::lock_order::{OrderedMutex, RunningBatch};
-use crate::machine::sync::Mutex;
 use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
 use crate::store::producer::liveness::LivenessChecks;
 use crate::store::task::{Sender, oneshot};
-use crate::threshold::Threshold;
+use crate::sys::lock_order::{OrderedMutex, RunningBatch};
+use crate::sys::machine::sync::Mutex;
+use crate::sys::threshold::Threshold;
 
 /// A batch takes no more commits once it has this many bytes of records.
 const BATCH_BYTES: Threshold<usize> = Threshold::new(1 << 20, &[1, 400]);

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::own_writes::{OwnWrites, Writes};
+use crate::format::types::Offset;
 use crate::store::error::{Result, StoreError};
 use crate::store::table::{KeyVersion, TableReader};
 use crate::store::topic::partition::Partition;
-use crate::types::Offset;
 
 /// Everything that one transaction has read.
 #[derive(Debug, Default)]

@@ -7,20 +7,20 @@ use std::num::NonZero;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use crate::batch::TimestampType;
 use crate::compaction::LogCleanerConfig;
 use crate::coordinator::{Leadership, StandbyConfig, TransactionCoordinatorConfig, TransactionVersion};
+use crate::format::batch::TimestampType;
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::log::config::CompressionType;
 use crate::log::core::Reclaim;
 use crate::log::{CleanupPolicy, Log, LogConfig};
 use crate::log_dir::DirectoryName;
 use crate::log_dir::files::Uuid;
 use crate::logs::core::may_compact_early;
-use crate::machine::sync::OnceLock;
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::replay::Checkpoints;
 use crate::store::error::{Result, StoreError};
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::sys::machine::sync::OnceLock;
 
 pub(crate) type Properties = BTreeMap<String, String>;
 

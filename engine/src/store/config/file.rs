@@ -17,12 +17,12 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use super::config::{Properties, Settings, TopicConfig};
-use crate::error::Error;
-use crate::io::Storage;
-use crate::io::storage::{read_small, replace_file};
+use crate::format::error::Error;
 use crate::log_dir::Claim;
 use crate::log_dir::files::recorded_owner::{RecordedOwner, SETTINGS_VERSION_MAX};
 use crate::store::error::{Result, StoreError};
+use crate::sys::io::Storage;
+use crate::sys::io::storage::{read_small, replace_file};
 
 pub(crate) const NAME: &str = "redrive-store.conf";
 /// The file's whole content while a backup is being written, so that no store opens an incomplete backup.
@@ -229,7 +229,7 @@ fn write(storage: &dyn Storage, directory: &Path, text: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::memory::MemoryStorage;
+    use crate::sys::io::memory::MemoryStorage;
 
     #[test]
     fn settings_count_as_stored_after_a_topic_was_set() -> Result<()> {

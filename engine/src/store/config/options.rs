@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use super::config::Properties;
 use super::verification_sender::VerificationSender;
-use crate::clock::{Clock, SystemClock};
 use crate::coordinator::{Authorizer, CoordinatorObserver, MarkerSender, ProducerIds};
-use crate::durability::{Durability, GroupCommit};
-use crate::io::{FileSystem, Storage};
+use crate::format::types::{Offset, TopicPartition};
 use crate::log_dir::StoreRole;
-use crate::types::{Offset, TopicPartition};
+use crate::runtime::durability::{Durability, GroupCommit};
+use crate::sys::clock::{Clock, SystemClock};
+use crate::sys::io::{FileSystem, Storage};
 
 type OnAppend = dyn Fn(&TopicPartition) + Send + Sync;
 

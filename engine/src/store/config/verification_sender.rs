@@ -1,8 +1,8 @@
 //! The transport with which a partition's leader asks a transaction coordinator on another broker.
 
 use crate::coordinator::ProducerIdAndEpoch;
+use crate::format::types::TopicPartition;
 use crate::store::task::Sender;
-use crate::types::TopicPartition;
 
 /// Carries a leader's questions to the coordinators on other brokers (Kafka's AddPartitionsToTxnManager).
 ///

@@ -7,14 +7,14 @@ use super::group_partition::{GroupPartition, OffsetsTransaction};
 use super::groups::FetchedOffset;
 use super::registry::Offsets;
 use super::shard::OffsetsShard;
-use crate::batch::HEADER_LEN;
 use crate::coordinator::{CoordinatorError, PartitionSet, ProducerIdAndEpoch, TransactionVersion};
-use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit};
+use crate::format::batch::HEADER_LEN;
+use crate::format::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit};
+use crate::format::types::TopicPartition;
 use crate::store::broker::Broker;
 use crate::store::broker::verification::UnverifiedBatch;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::Partition;
-use crate::types::TopicPartition;
 
 /// More than the size of an offset's record without its strings.
 const FIXED_BYTES_MAX: usize = 100;

@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::machine::sync::Mutex;
-use crate::scheduler::Due;
+use crate::runtime::scheduler::Due;
+use crate::sys::machine::sync::Mutex;
 
 /// A job starts at most once in this multiple of its running time, and so takes at most this fraction of a core.
 const COOLDOWN_FACTOR: u32 = 8;

@@ -4,7 +4,7 @@
 //! without a gap, because a gap may have held a tombstone or a marker. After a gap, a truncation of applied records or
 //! a change of the log start offset, the partition is loaded again.
 //!
-//! A load resumes from the partition's checkpoint and applies the [tail](crate::checkpoint). Without a usable
+//! A load resumes from the partition's checkpoint and applies the [tail](crate::runtime::checkpoint). Without a usable
 //! checkpoint it replays the whole log. A checkpoint's blocks are read on demand, so damage may show late, and then
 //! also causes a replay. A [replay](mod@crate::replay) is much faster per record than applying the records one by one.
 
@@ -16,19 +16,19 @@ use std::time::Instant;
 use super::cooldown::Cooldown;
 use super::groups::Groups;
 use super::tree::{GroupTree, OffsetsCheckpoint};
-use crate::checkpoint::{BYTES_PER_SEEK, Mismatch, Updatable};
-use crate::error::{Error, Reason};
-use crate::lock_order::{CommittedOffsets, MappedOrderedGuard, OrderedGuard, OrderedMutex};
+use crate::format::error::{Error, Reason};
+use crate::format::types::Offset;
+use crate::log::segment::Frame;
 use crate::log::{Log, LogChange, LogVersion, LogView};
 use crate::read_committed::{ConsumeOptions, Isolation};
+use crate::replay::scan::checkpoint::Anchor;
 use crate::replay::{CommittedGroups, GroupedMap, Wanted, load_offsets_on};
-use crate::scan::checkpoint::Anchor;
-use crate::segment::Frame;
+use crate::runtime::checkpoint::{BYTES_PER_SEEK, Mismatch, Updatable};
 use crate::store::context::Context;
 use crate::store::error::StoreError;
 use crate::store::topic::partition::{Partition, Role};
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::sys::lock_order::{CommittedOffsets, MappedOrderedGuard, OrderedGuard, OrderedMutex};
+use crate::sys::threshold::Threshold;
 
 /// Applying one record takes about as long as replaying this much of the log.
 const REPLAYED_BYTES_PER_RECORD: u64 = 3 << 10;

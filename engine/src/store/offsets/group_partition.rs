@@ -9,18 +9,18 @@ use std::sync::atomic::Ordering;
 
 use super::groups::FetchedOffset;
 use super::shard::OffsetsShard;
-use crate::batch::{BatchBuilder, HEADER_LEN, NewRecord};
 use crate::coordinator::{CoordinatorError, ProducerIdAndEpoch};
+use crate::format::batch::{BatchBuilder, HEADER_LEN, NewRecord};
+use crate::format::offsets_log::{ClassicGroup, FormatError, OffsetCommit, OffsetKey, encode_group_key};
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::AppendError;
+use crate::log::producer_state::VerificationGuard;
 use crate::log::validate::AppendOrigin;
-use crate::offsets_log::{ClassicGroup, FormatError, OffsetCommit, OffsetKey, encode_group_key};
-use crate::producer_state::VerificationGuard;
 use crate::replay::Wanted;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::leader_writes::Ack;
 use crate::store::topic::partition::{Partition, Role};
-use crate::threshold::Threshold;
-use crate::types::{Offset, TopicPartition};
+use crate::sys::threshold::Threshold;
 
 /// The most bytes that a record takes besides its key and value.
 const RECORD_OVERHEAD: usize = 24;

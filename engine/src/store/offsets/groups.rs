@@ -12,17 +12,17 @@ use super::layer::{OFFSET_BYTES, OffsetsLayer};
 use super::topic_groups::TopicGroups;
 use super::tree::Mergeable;
 use super::user_records::is_untyped;
-use crate::batch::ControlRecord;
-use crate::cold::ColdCollect;
-use crate::offsets_log::{ClassicGroup, GroupType, Key, OffsetCommit};
+use crate::format::batch::ControlRecord;
+use crate::format::offsets_log::{ClassicGroup, GroupType, Key, OffsetCommit};
+use crate::format::transaction_log::decode_utf8;
+use crate::format::types::{ProducerId, TopicPartition};
 use crate::read_committed::ConsumedRecord;
 use crate::replay::{
     CommittedGroups, OffsetRef, StoredOffset, StoredPending, Wanted, awaits_marker, check_offsets_record,
     replaces_group,
 };
-use crate::threshold::Threshold;
-use crate::transaction_log::decode_utf8;
-use crate::types::{ProducerId, TopicPartition};
+use crate::sys::cold::ColdCollect;
+use crate::sys::threshold::Threshold;
 
 /// The size of an offset's key without its two names.
 const KEY_BYTES: usize = 10;

@@ -10,11 +10,11 @@ use std::iter;
 use std::sync::Arc;
 
 use super::tree::{GroupChange, GroupTree, Mergeable, PACKED_OFFSET_BYTES};
-use crate::checkpoint::{BLOCK_BYTES, Mismatch};
-use crate::cold::ColdSort;
+use crate::format::types::TopicPartition;
 use crate::replay::{CommittedGroups, OffsetRef, SortedOffsets, StoredOffset, Wanted};
-use crate::throttle::Pacer;
-use crate::types::TopicPartition;
+use crate::runtime::checkpoint::{BLOCK_BYTES, Mismatch};
+use crate::runtime::throttle::Pacer;
+use crate::sys::cold::ColdSort;
 
 /// The estimated memory of a changed group, and of a changed offset, without their strings.
 const GROUP_BYTES: usize = 900;

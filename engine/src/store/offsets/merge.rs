@@ -9,8 +9,8 @@
 //! So requests wait only for steps 1 and 3, which copy no committed offset. Only one merge runs at a time. In the
 //! background, steps 2 and 4 are throttled, and end when the store stops or the topic is deleted.
 //!
-//! The checkpoint shortens the [tail](crate::checkpoint) that the next load has to apply, and its
-//! [anchor](crate::scan::checkpoint::anchor) ties it to this log.
+//! The checkpoint shortens the [tail](crate::runtime::checkpoint) that the next load has to apply, and its
+//! [anchor](crate::replay::scan::checkpoint::anchor) ties it to this log.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -19,15 +19,15 @@ use std::time::Duration;
 
 use super::followed::{AppliedLog, Followed};
 use super::tree::{GroupTree, Mergeable, OffsetsCheckpoint, WrittenTree};
-use crate::checkpoint::{BLOCK_BYTES, Placement};
-use crate::error::Error;
-use crate::lock_order::{MappedOrderedGuard, OrderedGuard};
+use crate::format::error::Error;
 use crate::log::LogChange;
-use crate::scan::checkpoint::Anchor;
-use crate::scheduler::{Discount, Due, Occasion, Payoff};
+use crate::replay::scan::checkpoint::Anchor;
+use crate::runtime::checkpoint::{BLOCK_BYTES, Placement};
+use crate::runtime::scheduler::{Discount, Due, Occasion, Payoff};
+use crate::runtime::throttle::{Pacer, UNPACED};
 use crate::store::topic::catalog::TopicState;
-use crate::threshold::Threshold;
-use crate::throttle::{Pacer, UNPACED};
+use crate::sys::lock_order::{MappedOrderedGuard, OrderedGuard};
+use crate::sys::threshold::Threshold;
 
 /// Changes are merged once their memory exceeds both this minimum and the state's size divided by
 /// [`CHANGED_FRACTION`]. During the pause after a merge, they may instead grow to the state's whole size.

@@ -7,7 +7,9 @@ use std::slice;
 use std::sync::Arc;
 
 use super::{FetchedOffset, Offsets};
-use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, OffsetKey};
+use crate::format::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, OffsetKey};
+use crate::format::transaction_log::STRING_BYTES_MAX;
+use crate::format::types::TopicPartition;
 use crate::read_committed::Isolation::ReadUncommitted;
 use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
@@ -16,8 +18,6 @@ use crate::store::store::Store;
 use crate::store::task::block_on;
 use crate::store::topic::Topic;
 use crate::store::topic::catalog::warn_of_stale_offsets;
-use crate::transaction_log::STRING_BYTES_MAX;
-use crate::types::TopicPartition;
 
 impl Transaction {
     /// Sets the offset at which `reader` resumes a partition, if this transaction commits (Kafka's

@@ -11,17 +11,17 @@ use std::time::Duration;
 
 use super::followed::Followed;
 use super::shard::OffsetsShard;
-use crate::machine::sync::Mutex;
-use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, partition_for};
+use crate::format::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, partition_for};
+use crate::format::types::TopicPartition;
 use crate::replay::Wanted;
-use crate::scheduler::{Due, Occasion};
+use crate::runtime::scheduler::{Due, Occasion};
 use crate::store::config::TopicConfig;
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
 use crate::store::job::Work;
 use crate::store::topic::catalog::{Catalog, TopicState};
 use crate::store::topic::partition::Partition;
-use crate::types::TopicPartition;
+use crate::sys::machine::sync::Mutex;
 
 /// Kafka's default for `offsets.topic.num.partitions`.
 const KAFKA_PARTITIONS: i32 = 50;

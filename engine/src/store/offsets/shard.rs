@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use super::followed::{AppliedLog, FollowError, Followed};
 use super::groups::GroupListing;
-use crate::error::Error;
-use crate::lock_order::MappedOrderedGuard;
-use crate::machine::sync::{Mutex, OnceLock};
+use crate::format::error::Error;
+use crate::format::types::{Offset, TopicPartition};
 use crate::replay::Wanted;
-use crate::scheduler::Due;
+use crate::runtime::scheduler::Due;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::{Partition, Role};
-use crate::types::{Offset, TopicPartition};
+use crate::sys::lock_order::MappedOrderedGuard;
+use crate::sys::machine::sync::{Mutex, OnceLock};
 
 /// The time after which a load is repeated if it has failed with an I/O error.
 const RETRY_MS: i64 = 10_000;

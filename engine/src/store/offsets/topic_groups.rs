@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use crate::machine::sync::Mutex;
+use crate::format::transaction_log::decode_utf8;
 use crate::replay::CommittedGroups;
-use crate::threshold::Threshold;
-use crate::transaction_log::decode_utf8;
+use crate::sys::machine::sync::Mutex;
+use crate::sys::threshold::Threshold;
 
 /// A topic with more groups than this gets no list, which bounds the memory. Deleting such a topic visits all groups.
 const LISTED_GROUPS_MAX: Threshold<usize> = Threshold::new(32, &[1]);

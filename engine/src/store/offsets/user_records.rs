@@ -5,10 +5,10 @@
 //! read. Every other record must be well-formed, because a single malformed record would make all offsets in its
 //! partition unreadable.
 
-use crate::batch::{BatchFrame, CompressionError, Decompressor, Limits, RecordsError};
+use crate::format::batch::{BatchFrame, CompressionError, Decompressor, Limits, RecordsError};
+use crate::format::offsets_log::{CONSUMER_OFFSETS_TOPIC, Key};
 use crate::log::AppendError;
 use crate::log::validate::AppendRejection;
-use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, Key};
 use crate::replay::check_offsets_record;
 use crate::store::error::{Result, StoreError};
 
@@ -59,8 +59,8 @@ pub(crate) fn check_batch(batch: &[u8], limits: &Limits) -> Result<()> {
 #[cfg(all(test, feature = "lz4"))]
 mod tests {
     use super::*;
-    use crate::batch::{BatchBuilder, Compression, NewRecord};
-    use crate::types::Offset;
+    use crate::format::batch::{BatchBuilder, Compression, NewRecord};
+    use crate::format::types::Offset;
 
     #[test]
     fn a_batch_that_is_too_large_to_check_is_rejected() {

@@ -9,10 +9,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use crate::coordinator::{CoordinatorError, ProducerIdAndEpoch};
-use crate::machine::fork::Process;
-use crate::machine::sync::{AtomicBool, AtomicUsize, Mutex};
 use crate::store::error::Result;
 use crate::store::task::Promise;
+use crate::sys::machine::fork::Process;
+use crate::sys::machine::sync::{AtomicBool, AtomicUsize, Mutex};
 
 /// The producer id and epoch that a commit leaves for the next commit, or why the producer cannot continue.
 pub(crate) type NextIdentity = Arc<Promise<Result<ProducerIdAndEpoch>>>;

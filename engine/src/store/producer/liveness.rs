@@ -7,8 +7,8 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::machine::sync::{AtomicU64, Event};
 use crate::store::task::until;
+use crate::sys::machine::sync::{AtomicU64, Event};
 
 #[derive(Default)]
 pub(crate) struct LivenessChecks {

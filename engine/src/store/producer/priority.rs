@@ -24,12 +24,12 @@ use std::time::{Duration, Instant};
 use super::holder::Holder;
 use super::liveness::LastAnswer;
 use super::running::RunningCommit;
-use crate::machine::sync::Mutex;
 use crate::store::commit::admission::{Access, Claim, Topics};
 use crate::store::commit::queue::{CallMode, CommitQueue};
 use crate::store::error::Result;
 use crate::store::task::{Promise, Sender, oneshot, unless};
 use crate::store::topic::partition::Partition;
+use crate::sys::machine::sync::Mutex;
 
 /// The topics that a priority covers.
 #[derive(Clone, Default)]

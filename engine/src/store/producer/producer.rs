@@ -12,9 +12,11 @@ use std::sync::Arc;
 use super::holder::{self, Holder};
 use super::requests;
 use super::running::RunningCommit;
-use crate::batch::NewRecord;
 use crate::coordinator::{ProducerIdAndEpoch, TransactionVersion};
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::batch::NewRecord;
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::transaction_log::STRING_BYTES_MAX;
+use crate::format::types::TopicPartition;
 use crate::store::commit::Buffered;
 use crate::store::commit::buffer::{Partitioning, Placed, Write, size_bound};
 use crate::store::commit::gate::{CommitGate, Pass};
@@ -27,8 +29,6 @@ use crate::store::task::{block_on, oneshot};
 use crate::store::topic::Topic;
 use crate::store::topic::partition::Partition;
 use crate::store::topic::partitioner::partition_for;
-use crate::transaction_log::STRING_BYTES_MAX;
-use crate::types::TopicPartition;
 
 /// The holder of a transactional id, from [`Store::producer`](crate::store::Store::producer).
 ///

@@ -5,8 +5,9 @@
 use std::sync::Arc;
 
 use super::producer::Transaction;
-use crate::io::Region;
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::{Offset, TopicPartition};
 use crate::store::commit::Buffered;
 use crate::store::commit::own_writes::OwnWrites;
 use crate::store::commit::reads::TableReads;
@@ -16,8 +17,7 @@ use crate::store::table::Table;
 use crate::store::topic::Topic;
 use crate::store::topic::moment::wait_for_whole_commits;
 use crate::store::topic::partitioner::partition_for;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::{Offset, TopicPartition};
+use crate::sys::io::Region;
 
 /// The memory that a read key needs besides its bytes: its slot in a map that may be half full, and two allocations.
 const READ_OVERHEAD: usize = 192;

@@ -11,10 +11,10 @@ use std::time::Instant;
 use super::holder::Holder;
 use crate::coordinator::CoordinatorError::{ConcurrentTransactions, CoordinatorNotAvailable, ProducerFenced};
 use crate::coordinator::{InitProducerIdRequest, ProducerIdAndEpoch, Shard, TransactionStateMachine};
-use crate::machine::sync::AtomicBool;
+use crate::format::transaction_log::TransactionState::{CompleteAbort, Empty, PrepareAbort};
 use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
-use crate::transaction_log::TransactionState::{CompleteAbort, Empty, PrepareAbort};
+use crate::sys::machine::sync::AtomicBool;
 
 /// Kafka's default `transaction.timeout.ms`. It applies only to a commit without a journal, and counts from the start
 /// of that commit.

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 
 use super::priority::{Priority, PriorityOutcome, Scope};
 use super::producer::{Producer, Transaction};
+use crate::format::types::Offset;
 use crate::store::commit::Buffered;
 use crate::store::commit::check::is_outdated_for_good;
 use crate::store::commit::queue::CallMode;
 use crate::store::error::{Result, StoreError};
 use crate::store::task::block_on;
 use crate::store::topic::partition::Partition;
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::sys::threshold::Threshold;
 
 /// The number of attempts before a call asks for priority.
 const PLAIN_ATTEMPTS: Threshold<usize> = Threshold::new(BACKOFFS.len() + 1, &[1]);

@@ -10,19 +10,18 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::batch::{EndTransactionMarker, TransactionMarker};
-use crate::error::Error;
-use crate::io::Storage;
-pub(crate) use crate::journal::OWN_IDS_FROM;
+use crate::format::batch::{EndTransactionMarker, TransactionMarker};
+use crate::format::error::Error;
+use crate::format::transaction_log::TransactionState::{self, Ongoing};
+use crate::format::transaction_log::{TRANSACTION_STATE_TOPIC, encode_key};
+use crate::format::types::{ProducerId, TopicPartition};
 use crate::log::append::CoordinatorRecord;
-use crate::log::{Damage, Opener};
-use crate::log::{Log, MarkerRequest};
+pub(crate) use crate::log::journal::OWN_IDS_FROM;
+use crate::log::{Damage, Log, MarkerRequest, Opener};
 use crate::log_dir::{LogDir, LogManager, PartitionDir};
 use crate::replay::Replay;
 use crate::store::error::Result;
-use crate::transaction_log::TransactionState::{self, Ongoing};
-use crate::transaction_log::{TRANSACTION_STATE_TOPIC, encode_key};
-use crate::types::{ProducerId, TopicPartition};
+use crate::sys::io::Storage;
 
 /// The coordinator's view of a producer.
 struct Known {

@@ -7,13 +7,13 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use crate::checkpoint::StoreFileKind;
-use crate::error::Error;
-use crate::io::storage::list_names;
-use crate::io::{EntryKind, Storage};
+use crate::format::error::Error;
+use crate::log::segment::failed_syncs::note_if_failed_sync;
 use crate::log_dir::{LogDir, PartitionDir, sync_parent};
-use crate::pool::map_on_threads;
-use crate::segment::failed_syncs::note_if_failed_sync;
+use crate::runtime::checkpoint::StoreFileKind;
+use crate::runtime::pool::map_on_threads;
+use crate::sys::io::storage::list_names;
+use crate::sys::io::{EntryKind, Storage};
 
 /// Syncs a log directory and its partitions: the store's files in them, and the directories themselves.
 pub(super) fn sync_all(dir: &LogDir, partitions: &[PartitionDir], threads: usize) -> Result<(), Error> {

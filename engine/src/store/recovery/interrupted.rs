@@ -20,18 +20,18 @@ use std::collections::HashSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use crate::batch::LOG_OVERHEAD;
-use crate::cold::ColdSort;
-use crate::error::Error;
-use crate::io::storage::{read_full_at, read_small, remove_if_there};
-use crate::io::{EntryKind, Storage};
-use crate::journal::WITNESS;
+use crate::format::batch::LOG_OVERHEAD;
+use crate::format::error::Error;
+use crate::format::types::TopicPartition;
+use crate::log::journal::WITNESS;
 use crate::log_dir::files::change_file::{self, Action, Change};
 use crate::log_dir::files::layout::PARTITION_METADATA;
 use crate::log_dir::files::{PartitionMetadata, Uuid};
 use crate::log_dir::{DirectoryName, LogDir, NoticeKind, PartitionDir, discard_partition, remove_tree};
 use crate::store::config::file::ConfigFile;
-use crate::types::TopicPartition;
+use crate::sys::cold::ColdSort;
+use crate::sys::io::storage::{read_full_at, read_small, remove_if_there};
+use crate::sys::io::{EntryKind, Storage};
 
 /// The remains of the interrupted topic changes in a directory.
 #[derive(Debug, Default)]

@@ -8,10 +8,10 @@ use std::path::Path;
 use nix::sys::statvfs::statvfs;
 
 use super::interrupted::Interrupted;
-use crate::io::{Entry, EntryKind, StorageFile};
+use crate::log::segment::{SegmentFileName, SegmentFileState};
 use crate::log_dir::LogDir;
-use crate::segment::{SegmentFileName, SegmentFileState};
-use crate::threshold::Threshold;
+use crate::sys::io::{Entry, EntryKind, StorageFile};
+use crate::sys::threshold::Threshold;
 
 const FILE_BYTES_MIN: Threshold<u64> = Threshold::new(4 << 20, &[0, 1, 100]);
 /// The most files that are held open, because each takes a descriptor.

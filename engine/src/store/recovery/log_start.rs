@@ -7,11 +7,11 @@
 //! The file of leader epochs has no checksum, so this sign may be wrong. The store therefore only refuses such a
 //! partition, and does not delete the records below that offset by itself.
 
-use crate::batch::cursor::{BatchCursor, Frame};
-use crate::error::Error;
+use crate::format::batch::cursor::{BatchCursor, Frame};
+use crate::format::error::Error;
+use crate::format::types::TopicPartition;
 use crate::log_dir::files::layout::LOG_STARTS;
 use crate::log_dir::{Lengths, LogDir, PartitionDir};
-use crate::types::TopicPartition;
 
 /// Fails if a partition has deleted records, but no log start offset. It is for a partition that neither the settings,
 /// the journal nor the recovery points know, and that was therefore copied in.

@@ -1,6 +1,6 @@
 //! Opening a directory: the checks that refuse it, and the work that a crash left unfinished.
 //!
-//! Start with `recovery`, which has the steps. The store's [journal](crate::journal) shows how far each log must reach.
+//! Start with `recovery`, which has the steps. The store's [journal](crate::log::journal) shows how far each log must reach.
 //! The comparison with the journal is in [`journal_recovery`](crate::log_dir::journal_recovery), which also explains
 //! the witness file.
 //!

@@ -1,18 +1,18 @@
 //! Starts the journal that takes over from the one of the previous run.
 //!
-//! The new journal gets the [facts](crate::journal) with which recovery checks the small files. The
+//! The new journal gets the [facts](crate::log::journal) with which recovery checks the small files. The
 //! [witness file](crate::log_dir::journal_recovery) tells the next open whether that journal is still up to date.
 
 use std::sync::Arc;
 
 use super::policies;
-use crate::error::Error;
-use crate::journal::Journal;
+use crate::format::error::Error;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::log::journal::Journal;
 use crate::log_dir::files::Uuid;
 use crate::log_dir::{LogManager, restore_witness};
 use crate::store::config::file::ConfigFile;
 use crate::store::topic::additions;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 
 /// The topic id that the journal records for a topic that has none.
 const NO_TOPIC_ID: [u8; 16] = [0; 16];

@@ -12,12 +12,12 @@ use super::consistency::StrayLosses;
 use super::phases::Phases;
 use super::recovery::{Purpose, RecoverOptions, Recovered, open_root};
 use super::{new_journal, reserve};
-use crate::io::{Overlay, Storage};
+use crate::format::types::{NO_BROKER_EPOCH, Offset, TopicPartition};
 use crate::log::LogRecovery;
 use crate::log_dir::{LogDir, Notice};
 use crate::store::config::options::StoreOptions;
 use crate::store::error::Result;
-use crate::types::{NO_BROKER_EPOCH, Offset, TopicPartition};
+use crate::sys::io::{Overlay, Storage};
 
 /// The result of a store's recovery.
 #[derive(Debug)]

@@ -1,12 +1,12 @@
-//! Records the settings that delete records or expire ids as [facts](crate::journal) in the journal, so that the next
+//! Records the settings that delete records or expire ids as [facts](crate::log::journal) in the journal, so that the next
 //! open can detect a damaged settings file before it acts on it.
 
-use crate::journal::Fact;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::TopicPartition;
+use crate::log::journal::Fact;
 use crate::log_dir::{LogManager, expirations, policy_checksum};
 use crate::store::config::TopicConfig;
 use crate::store::config::file::ConfigFile;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::TopicPartition;
 
 pub(crate) fn checksum(config: &TopicConfig) -> u32 {
     policy_checksum(config.id, &config.properties)

@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::error::Error;
-use crate::io::Overlay;
+use crate::format::error::Error;
 use crate::store::config::options::StoreOptions;
 use crate::store::engine::Engine;
 use crate::store::error::{Result, StoreError};
+use crate::sys::io::Overlay;
 
 impl StoreOptions {
     /// Opens an existing directory, such as a backup, without changing it or needing permission to. Reads return what

@@ -49,25 +49,25 @@ use super::leftovers::{self, Leftovers};
 use super::phases::Phases;
 use super::topics::{self, FoundTopics};
 use super::{consistency, copied, log_start};
-use crate::error::Error;
-use crate::io::storage::exists;
-use crate::io::{FileCache, Storage};
-use crate::journal::Journal;
+use crate::format::error::Error;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::{Offset, ProducerId, TopicPartition};
+use crate::log::journal::Journal;
 use crate::log::{Damage, Inherited, Keeps, Log, LogConfig, LogRecovery, Opener};
 use crate::log_dir::files::change_file::Change;
 use crate::log_dir::{
     self, AcknowledgedEnds, Admission, Claim, JournalRecovery, LockedDirectory, LogDir, LogManager,
     OpenOptions, OpenPlan, PartitionDir,
 };
-use crate::machine::descriptors::reserve_descriptors;
-use crate::pool::{map_on_threads, threads_for_syncs};
+use crate::runtime::pool::{map_on_threads, threads_for_syncs};
 use crate::store::broker::services::{PRODUCER_IDS, producer_id_file};
 use crate::store::config::Settings;
 use crate::store::config::file::ConfigFile;
 use crate::store::config::options::StoreOptions;
 use crate::store::error::Result;
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::{Offset, ProducerId, TopicPartition};
+use crate::sys::io::storage::exists;
+use crate::sys::io::{FileCache, Storage};
+use crate::sys::machine::descriptors::reserve_descriptors;
 
 /// Checking fewer partitions does not pay for a thread.
 const PARTITIONS_PER_CHECKING_THREAD: usize = 8;

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use crate::io::Storage;
 pub(crate) use crate::log_dir::reserve::{fill, release};
 use crate::log_dir::shortage;
 use crate::store::error::{Result, StoreError};
+use crate::sys::io::Storage;
 
 /// Runs `operation`. If the disk is full, it releases the reserve and runs it again.
 pub(crate) fn retry<T>(

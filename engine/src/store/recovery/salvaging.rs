@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::checkpoint::StoreFileKind;
-use crate::error::Error;
-use crate::io::Storage;
-use crate::io::storage::file_exists;
+use crate::format::error::Error;
+use crate::runtime::checkpoint::StoreFileKind;
+use crate::sys::io::Storage;
+use crate::sys::io::storage::file_exists;
 
 /// The path of `redrive-salvaging`.
 pub(crate) fn salvaging_path(root: &Path) -> PathBuf {

@@ -7,8 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::interrupted::{Interrupted, topic_id};
-use crate::error::Error;
-use crate::io::storage::exists;
+use crate::format::error::Error;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::TopicPartition;
 use crate::log::{Damage, Log, Opener};
 use crate::log_dir::files::layout::PARTITION_METADATA;
 use crate::log_dir::files::{Uuid, change_file};
@@ -17,8 +18,7 @@ use crate::store::config::file::{self as config_file, ConfigFile};
 use crate::store::config::options::StoreOptions;
 use crate::store::config::{Settings, TopicConfig};
 use crate::store::error::{Result, StoreError};
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::TopicPartition;
+use crate::sys::io::storage::exists;
 
 /// Kafka's default for `transaction.state.log.num.partitions`.
 const KAFKA_STATE_PARTITIONS: i32 = 50;

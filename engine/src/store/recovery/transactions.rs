@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::coordinator::{Shard, TransactionFilter};
+use crate::format::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
+use crate::format::transaction_log::decode_utf8;
 use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
-use crate::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
-use crate::transaction_log::decode_utf8;
 
 const POLL: Duration = Duration::from_micros(200);
 

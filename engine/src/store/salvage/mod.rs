@@ -5,7 +5,7 @@
 //! new transaction markers fill it, so that all other records keep their offsets, and consumers' positions stay valid.
 //!
 //! New files are first *staged*: written under names that no store or broker reads. The store's
-//! [journal](crate::journal) is evidence of what the logs had, and is up to date while the
+//! [journal](crate::log::journal) is evidence of what the logs had, and is up to date while the
 //! [witness file](crate::log_dir::journal_recovery) exists.
 //!
 //! | file | job |

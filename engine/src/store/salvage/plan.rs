@@ -6,13 +6,13 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::report::SalvagedLog;
-use crate::batch::TransactionMarker;
-use crate::batch::cursor::{BatchCursor, Frame};
-use crate::error::Error;
-use crate::io::{Region, Storage};
+use crate::format::batch::TransactionMarker;
+use crate::format::batch::cursor::{BatchCursor, Frame};
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::log::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::log_dir::PartitionDir;
-use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::types::Offset;
+use crate::sys::io::{Region, Storage};
 
 /// The most offsets that a segment can span.
 pub(super) const SEGMENT_OFFSETS_MAX: i64 = i32::MAX as i64;

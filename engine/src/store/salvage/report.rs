@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use crate::types::TopicPartition;
+use crate::format::types::TopicPartition;
 
 /// The changes to a store's directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -21,18 +21,18 @@ use super::small_files::SmallFiles;
 use super::staging::{self, names_in, removed_path, sync_directory};
 use super::survey::Survey;
 use super::transactions::end_doubtful;
-use crate::checkpoint::StoreFileKind;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::TopicPartition;
 use crate::inspect::Origin;
-use crate::io::{Overlay, Storage};
-use crate::journal::{Contents, Expected, JournalFiles, StoredJournal};
-use crate::log::LogRecovery;
-use crate::log::{Damage, Opener};
+use crate::log::journal::{Contents, Expected, JournalFiles, StoredJournal};
+use crate::log::{Damage, LogRecovery, Opener};
 use crate::log_dir::changed_files::ChangeTracker;
 use crate::log_dir::files::change_file;
 use crate::log_dir::{
     Admission, JournalRecovery, LogDir, PartitionDir, RootOwner, create_directory, lock_root, refuse_symlink,
 };
+use crate::runtime::checkpoint::StoreFileKind;
 use crate::store::config::file::ConfigFile;
 use crate::store::error::Result;
 use crate::store::recovery::salvaging::{is_unfinished, refuse_unfinished, salvaging_path};
@@ -40,8 +40,7 @@ use crate::store::recovery::{
     Interrupted, RecoverOptions, RepairReasons, StoreRecovery, check_store_recovery, missing_partition_error,
     missing_partitions, recover_and_close, refuse_strays,
 };
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::TopicPartition;
+use crate::sys::io::{Overlay, Storage};
 
 /// Whether a directory belongs to a store without replicas. A replica must be truncated instead, so that it fetches the
 /// rest.

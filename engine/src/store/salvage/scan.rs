@@ -17,10 +17,10 @@ use std::ops::Range;
 use bytes::{Buf, BufMut};
 
 use super::plan::{Edit, SEGMENT_OFFSETS_MAX, SegmentPlan, Stamp};
-use crate::batch::cursor::Frame;
-use crate::batch::marker::MARKER_LEN;
-use crate::batch::{CRC_START, HEADER_LEN, LOG_OVERHEAD};
-use crate::machine::crc::crc32c;
+use crate::format::batch::cursor::Frame;
+use crate::format::batch::marker::MARKER_LEN;
+use crate::format::batch::{CRC_START, HEADER_LEN, LOG_OVERHEAD};
+use crate::sys::machine::crc::crc32c;
 
 const MAGIC: u8 = 2;
 /// The leader epoch of a batch that was written without one. No valid epoch is lower.

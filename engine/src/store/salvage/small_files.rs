@@ -1,6 +1,6 @@
 //! Repairs a damaged store's small files, such as its settings and checkpoints. It handles those whose damage would
 //! make an open fail, and that cannot be rebuilt from the logs. Each replacement is atomic. The journal has
-//! [facts](crate::journal) about some of these files.
+//! [facts](crate::log::journal) about some of these files.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -8,19 +8,19 @@ use std::path::Path;
 
 use super::plan::LogPlan;
 use super::staging::{removed_path, staged_path, sync_directory};
-use crate::checkpoint::StoreFileKind;
-use crate::error::Error;
-use crate::io::Storage;
-use crate::io::storage::{read_small, replace_file};
-use crate::journal::Contents;
+use crate::format::error::Error;
+use crate::log::journal::Contents;
 use crate::log_dir::files::layout::{CHECKPOINT_BYTES_MAX, LOG_STARTS, PARTITION_METADATA};
 use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, Uuid, change_file};
 use crate::log_dir::{JournalRecovery, LogDir, PartitionDir};
+use crate::runtime::checkpoint::StoreFileKind;
 use crate::store::broker::services::PRODUCER_IDS;
 use crate::store::config::file::{self as config_file, ConfigFile};
 use crate::store::error::{Result, StoreError};
 use crate::store::recovery::{RepairReasons, policies, topic_id};
 use crate::store::topic::additions;
+use crate::sys::io::Storage;
+use crate::sys::io::storage::{read_small, replace_file};
 
 type TopicIds = BTreeMap<String, Uuid>;
 

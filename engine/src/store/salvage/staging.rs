@@ -14,17 +14,17 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::plan::{Edit, LogPlan, Part, SegmentPlan, Stamp};
-use crate::batch::cursor::Frame;
-use crate::batch::marker::MarkerBatches;
-use crate::batch::{BatchBuilder, TransactionMarker};
-use crate::checkpoint::{AfterDamage, StoreFileKind};
-use crate::cold::ColdSort;
-use crate::error::Error;
-use crate::io::Storage;
-use crate::io::storage::{file_exists, list_names};
+use crate::format::batch::cursor::Frame;
+use crate::format::batch::marker::MarkerBatches;
+use crate::format::batch::{BatchBuilder, TransactionMarker};
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::marker_path;
-use crate::segment::SegmentFileName;
-use crate::types::Offset;
+use crate::log::segment::SegmentFileName;
+use crate::runtime::checkpoint::{AfterDamage, StoreFileKind};
+use crate::sys::cold::ColdSort;
+use crate::sys::io::Storage;
+use crate::sys::io::storage::{file_exists, list_names};
 
 const STAGED: &str = "redrive-staged-";
 /// Staged files need a suffix, because a broker takes every name that ends with `.log` for a segment.

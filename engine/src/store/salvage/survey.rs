@@ -11,18 +11,18 @@ use std::path::Path;
 use super::plan::{Edit, LogPlan, SegmentPlan, Stamp};
 use super::report::SalvagedLog;
 use super::scan::{Surroundings, scan};
-use crate::batch::LOG_OVERHEAD;
-use crate::batch::cursor::BatchCursor;
-use crate::cold::ColdSort;
-use crate::error::Error;
-use crate::io::storage::{read_full_at, read_small};
-use crate::io::{Entry, Storage};
-use crate::journal::{Expected, LogEntry};
+use crate::format::batch::LOG_OVERHEAD;
+use crate::format::batch::cursor::BatchCursor;
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::log::journal::{Expected, LogEntry};
+use crate::log::segment::index::{AbortedTransaction, OffsetIndex, TransactionIndex};
+use crate::log::segment::{SegmentFileKind, SegmentFileName, SegmentFileState, nonzero_end};
 use crate::log::{LogListing, SegmentInfo, compacting_below};
 use crate::log_dir::{Lengths, LogDir, PartitionDir};
-use crate::segment::index::{AbortedTransaction, OffsetIndex, TransactionIndex};
-use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState, nonzero_end};
-use crate::types::Offset;
+use crate::sys::cold::ColdSort;
+use crate::sys::io::storage::{read_full_at, read_small};
+use crate::sys::io::{Entry, Storage};
 
 const INDEX_BYTES_MAX: usize = 1 << 30;
 

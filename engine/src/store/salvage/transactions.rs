@@ -18,18 +18,18 @@ use std::ops::Range;
 
 use super::plan::{Edit, LogPlan, Part};
 use super::survey::indexed_aborts;
-use crate::batch::cursor::Frame;
-use crate::batch::{
+use crate::format::batch::cursor::Frame;
+use crate::format::batch::{
     BatchFrame, ControlRecord, Decompressor, EndTransactionMarker, Limits, TransactionMarker,
 };
-use crate::cold::ColdSort;
-use crate::error::Error;
-use crate::io::Storage;
-use crate::transaction_log::TransactionState::{
+use crate::format::error::Error;
+use crate::format::transaction_log::TransactionState::{
     self, CompleteAbort, CompleteCommit, Ongoing, PrepareAbort, PrepareCommit,
 };
-use crate::transaction_log::{TRANSACTION_STATE_TOPIC, Value};
-use crate::types::{Offset, ProducerId};
+use crate::format::transaction_log::{TRANSACTION_STATE_TOPIC, Value};
+use crate::format::types::{Offset, ProducerId};
+use crate::sys::cold::ColdSort;
+use crate::sys::io::Storage;
 
 /// A fragment whose marker is in doubt, because a gap or the end of the log comes before any marker.
 struct Fragment {

@@ -3,10 +3,10 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::error::Error;
-use crate::machine::sync::AtomicU64;
+use crate::format::error::Error;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::Partition;
+use crate::sys::machine::sync::AtomicU64;
 
 /// The memory that the parts of one table hold together.
 #[derive(Debug)]

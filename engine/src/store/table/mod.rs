@@ -4,10 +4,10 @@
 //! records, so it sees every commit that has returned. Work that grows with the number of keys runs in the background.
 //!
 //! Readers get a *version*: the immutable index of one partition at one moment, which is a stack of
-//! [layers](crate::table). *Catching up* adds a layer for the new records, and publishes a new version. A *load* makes
+//! [layers](crate::replay::table). *Catching up* adds a layer for the new records, and publishes a new version. A *load* makes
 //! a whole index while readers wait, and a *rebuild* makes one while they still use the old index.
 //!
-//! Each version knows the [placement](crate::table::Placement) of its keys once that is checked, which can let lookups
+//! Each version knows the [placement](crate::replay::table::Placement) of its keys once that is checked, which can let lookups
 //! skip the partition. A *shared key* has records in several partitions. Only the newest of them counts, and its live
 //! records in the other partitions are *hidden*.
 //!

@@ -12,16 +12,16 @@ use std::time::Instant;
 use super::budget::TableBudget;
 use super::options::TableOptions;
 use super::unstable::UnstableKeys;
-use crate::checkpoint::Checkpoint;
-use crate::lock_order::{OrderedMutex, TableMaintenance, TableProgress, TableUnstableKeys};
-use crate::machine::sync::{ArcSwapOption, AtomicBool, AtomicI32};
+use crate::format::types::Offset;
+use crate::replay::table::{Placement, RecentRecords};
 use crate::replay::{TableCheckpoint, TableSettings, TableSnapshot};
+use crate::runtime::checkpoint::Checkpoint;
 use crate::store::error::Result;
 use crate::store::topic::partition::Partition;
 use crate::store::topic::partitioner::partition_for;
-use crate::table::{Placement, RecentRecords};
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::sys::lock_order::{OrderedMutex, TableMaintenance, TableProgress, TableUnstableKeys};
+use crate::sys::machine::sync::{ArcSwapOption, AtomicBool, AtomicI32};
+use crate::sys::threshold::Threshold;
 
 /// Above this many layers, a reader merges some itself. That happens when commits and reads alternate so fast that the
 /// background merges cannot keep up.

@@ -12,12 +12,12 @@ use std::sync::Arc;
 
 use super::partition::Version;
 use super::state::{TablePartitions, TableState};
-use crate::io::Region;
+use crate::format::types::Offset;
+use crate::replay::table::RecentRecords;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::moment::wait_for_whole_commits;
 use crate::store::topic::partition::Partition;
-use crate::table::RecentRecords;
-use crate::types::Offset;
+use crate::sys::io::Region;
 
 /// A table as a commit uses it. Unlike a [`Table`](super::Table), it does not keep the store open.
 pub(crate) struct TableReader(pub(super) Arc<TableState>);

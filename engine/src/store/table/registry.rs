@@ -10,13 +10,13 @@ use super::state::TableState;
 use super::tombstones::kept_tombstones;
 use crate::compaction::BeforePass;
 use crate::log::{KeptTombstones, Log};
-use crate::machine::sync::Mutex;
-use crate::scheduler::{Due, Occasion};
+use crate::runtime::scheduler::{Due, Occasion};
 use crate::store::context::Context;
 use crate::store::error::Result;
 use crate::store::job::Work;
 use crate::store::topic::catalog::{Catalog, TopicState, is_internal};
 use crate::store::topic::partition::Partition;
+use crate::sys::machine::sync::Mutex;
 
 /// The tables by the name of their topic.
 #[derive(Default)]

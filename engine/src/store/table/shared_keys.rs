@@ -14,14 +14,14 @@ use hashbrown::HashTable;
 
 use super::hidden_keys::{Hidden, HiddenKeys};
 use super::partition::Version;
-use crate::io::Region;
+use crate::format::types::Offset;
 use crate::replay::TableRecord;
+use crate::replay::table::Placement;
 use crate::store::error::Result;
 use crate::store::topic::additions::Additions;
 use crate::store::topic::partitioner::partition_for;
-use crate::table::Placement;
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::sys::io::Region;
+use crate::sys::threshold::Threshold;
 
 /// The memory for a shared key besides its bytes: its slot in a map that may be half full, and its allocation.
 const ENTRY_BYTES: u64 = 64;

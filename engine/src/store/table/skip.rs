@@ -10,9 +10,9 @@ use std::sync::{Arc, Weak};
 
 use super::partition::{TablePartition, Version};
 use crate::log::{Log, OffsetsWatch};
-use crate::machine::sync::{AtomicU64, Mutex};
+use crate::replay::table::Placement;
 use crate::store::topic::partitioner::partition_for;
-use crate::table::Placement;
+use crate::sys::machine::sync::{AtomicU64, Mutex};
 
 /// The cached stamp of a check that has never succeeded.
 const NO_STAMP: u64 = u64::MAX;

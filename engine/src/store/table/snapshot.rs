@@ -6,12 +6,12 @@ use std::sync::Arc;
 use super::hidden_keys::HiddenKeys;
 use super::partition::Version;
 use super::state::SnapshotContents;
-use crate::io::Region;
+use crate::replay::table::Placement;
 use crate::replay::{TableRecord, TableRecords};
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::partitioner::partition_for;
 use crate::store::topic::record::{DecodedRecords, Record};
-use crate::table::Placement;
+use crate::sys::io::Region;
 
 /// One partition of a [`Table`](super::Table) at one offset, from [`Table::snapshot`](super::Table::snapshot).
 ///

@@ -15,12 +15,11 @@ use super::partition::{TablePartition, Version};
 use super::shared_keys::{Ranking, SharedKeys};
 use super::skip::Skip;
 use super::unstable::wait_until_stable;
-use crate::io::Region;
-use crate::lock_order::{OrderedMutex, TableSharedKeys};
+use crate::format::types::TopicPartition;
 use crate::log::LogView;
-use crate::machine::sync::{ArcSwap, AtomicUsize, Mutex};
 use crate::replay::TableSnapshot;
-use crate::scheduler::{Due, Occasion};
+use crate::replay::table::Placement;
+use crate::runtime::scheduler::{Due, Occasion};
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
 use crate::store::job::Work;
@@ -29,8 +28,9 @@ use crate::store::topic::moment::Moment;
 use crate::store::topic::partition::Partition;
 use crate::store::topic::partitioner::partition_for;
 use crate::store::topic::recovered_commits;
-use crate::table::Placement;
-use crate::types::TopicPartition;
+use crate::sys::io::Region;
+use crate::sys::lock_order::{OrderedMutex, TableSharedKeys};
+use crate::sys::machine::sync::{ArcSwap, AtomicUsize, Mutex};
 
 /// A topic's partitions at one moment.
 #[derive(Default)]

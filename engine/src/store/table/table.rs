@@ -8,14 +8,14 @@ use super::reader::TableReader;
 use super::shared_keys::NewestOfKey;
 use super::snapshot::{PartitionSnapshot, TableIter, TopicSnapshot, to_record};
 use super::state::{Handle, TablePartitions};
-use crate::io::Region;
 use crate::replay::TableRecord;
-use crate::scheduler::Occasion;
+use crate::runtime::scheduler::Occasion;
 use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::Topic;
 use crate::store::topic::catalog::TopicState;
 use crate::store::topic::record::Record;
+use crate::sys::io::Region;
 
 /// The latest committed value of each key of a topic, from [`Topic::table`].
 ///
@@ -319,8 +319,8 @@ impl fmt::Debug for Table {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::crash::CrashStorage;
     use crate::store::{Store, TopicConfig};
+    use crate::sys::io::crash::CrashStorage;
 
     #[test]
     #[cfg_attr(miri, ignore = "a whole store")]

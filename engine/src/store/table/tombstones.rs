@@ -14,14 +14,14 @@ use std::sync::Arc;
 use super::options::TableOptions;
 use super::partition::settings;
 use super::state::TableState;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::{KeptTombstones, Log};
 use crate::replay::TableSnapshot;
 use crate::store::error::Result;
 use crate::store::topic::additions::Additions;
 use crate::store::topic::catalog::TopicState;
 use crate::store::topic::partition::Partition;
-use crate::types::Offset;
 
 /// The tombstones that a compaction pass at `now_ms` must keep in the partition `number`. `tables` are the topic's open
 /// tables.

@@ -15,14 +15,14 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::time::Instant;
 
-use crate::lock_order::{OrderedMutex, TableUnstableKeys};
+use crate::format::types::Offset;
 use crate::log::LogOffsets;
 use crate::read_committed::Isolation::ReadCommitted;
 use crate::store::error::{Result, StoreError};
 use crate::store::task::block_for;
 use crate::store::topic::partition::{Partition, Role};
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::sys::lock_order::{OrderedMutex, TableUnstableKeys};
+use crate::sys::threshold::Threshold;
 
 /// The most keys that a partition tells apart. With more, a lookup of any key waits for the older records.
 const KEYS_MAX: Threshold<usize> = Threshold::new(1 << 16, &[2]);

@@ -13,14 +13,14 @@ use std::time::{Duration, Instant};
 
 use super::budget::is_out_of_memory;
 use super::partition::{PartitionProgress, TablePartition, Version};
-use crate::lock_order::OrderedGuard;
+use crate::format::types::Offset;
+use crate::replay::table::{Merge, Rebuilt};
 use crate::replay::{TableCheckpoint, TableSnapshot};
-use crate::scheduler::{Discount, Due, Occasion, Payoff};
+use crate::runtime::scheduler::{Discount, Due, Occasion, Payoff};
 use crate::store::error::Result;
 use crate::store::job::Work;
-use crate::table::{Merge, Rebuilt};
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::sys::lock_order::OrderedGuard;
+use crate::sys::threshold::Threshold;
 
 /// The most entries that the follow job merges itself. A larger merge would delay following the logs, and is left to
 /// another job.

@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 
 use super::partition::Partition;
-use crate::error::Error;
-use crate::io::storage::{read_small, replace_file};
-use crate::journal::Fact;
+use crate::format::error::Error;
+use crate::format::types::Offset;
 use crate::log::Log;
+use crate::log::journal::Fact;
 use crate::log_dir::files::OffsetCheckpoint;
 use crate::store::context::Context;
 use crate::store::error::Result;
-use crate::types::Offset;
+use crate::sys::io::storage::{read_small, replace_file};
 
 pub(crate) const FILE: &str = crate::log_dir::files::layout::PARTITIONS_ADDED;
 const BYTES_MAX: usize = 64 << 20;

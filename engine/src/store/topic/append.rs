@@ -13,16 +13,16 @@ use parking_lot::RwLockReadGuard;
 use super::catalog::is_internal;
 use super::partition::{Partition, Role};
 use super::topic::Topic;
-use crate::batch::NewRecord;
 use crate::coordinator::ProducerIdAndEpoch;
-use crate::lock_order::Held;
+use crate::format::batch::NewRecord;
+use crate::format::types::Offset;
 use crate::log::{BYPASS_BYTES_MIN, Verified};
 use crate::store::commit::admission::{Access, Claim, Topics};
 use crate::store::commit::buffer::Write;
 use crate::store::commit::queue::CommitQueue;
 use crate::store::error::{Result, StoreError};
 use crate::store::task::{BoxFuture, block_on, oneshot};
-use crate::types::Offset;
+use crate::sys::lock_order::Held;
 
 impl Topic {
     /// Appends one record with the current time, without a producer or a transaction, and returns its offset once it is

@@ -8,7 +8,7 @@
 //!    completes a change that has reached this point, and undoes any other.
 //! 3. The record from step 1 is removed.
 //!
-//! The store's journal keeps [facts](crate::journal) about the small files, and `Log::queue_fact` queues one for the
+//! The store's journal keeps [facts](crate::log::journal) about the small files, and `Log::queue_fact` queues one for the
 //! journal's next write.
 //!
 //! The [`reserve`] lets a deletion work on a full disk. `reserve::retry` runs an operation, and if the disk is full,
@@ -23,19 +23,16 @@ use std::sync::atomic::Ordering;
 use super::additions;
 use super::clock::TopicClock;
 use super::partition::Partition;
-use crate::journal::{Fact, JournalFiles, create_witness};
-use crate::lock_order::{
-    DeletedTopics, MappedOrderedGuard, OrderedGuard, OrderedMutex, OrderedRwLock, StoreDirectory, TableFiles,
-    TopicChange, Topics,
-};
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::TopicPartition;
+use crate::log::journal::{Fact, JournalFiles, create_witness};
 use crate::log::{Log, LogConfig};
 use crate::log_dir::LogManager;
 use crate::log_dir::files::Uuid;
 use crate::log_dir::files::change_file::{self, Action, Change};
 use crate::logs::core::CoreJob;
-use crate::machine::sync::{AtomicBool, AtomicUsize};
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::scheduler::Due;
+use crate::runtime::scheduler::Due;
 use crate::store::commit::gate::CommitGate;
 use crate::store::config::TopicConfig;
 use crate::store::config::file::ConfigFile;
@@ -43,8 +40,11 @@ use crate::store::context::Context;
 use crate::store::error::{NAME_CHARS_MAX, Result, StoreError};
 use crate::store::job::Work;
 use crate::store::recovery::{policies, reserve};
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::TopicPartition;
+use crate::sys::lock_order::{
+    DeletedTopics, MappedOrderedGuard, OrderedGuard, OrderedMutex, OrderedRwLock, StoreDirectory, TableFiles,
+    TopicChange, Topics,
+};
+use crate::sys::machine::sync::{AtomicBool, AtomicUsize};
 
 /// A topic with this name is refused, because its partitions would have the names of the journal's files.
 const JOURNAL_TOPIC: &str = "redrive-journal";

@@ -2,9 +2,9 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::error::Error;
+use crate::format::error::Error;
 use crate::log::Log;
-use crate::machine::sync::{AtomicBool, AtomicI64};
+use crate::sys::machine::sync::{AtomicBool, AtomicI64};
 
 /// Follows the wall clock, but does not go back in a compacted topic that has gained partitions.
 ///

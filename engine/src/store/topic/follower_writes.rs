@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 
 use super::partition::Partition;
+use crate::format::types::Offset;
 use crate::log::Log;
 use crate::store::error::{Result, StoreError};
-use crate::types::Offset;
 
 impl Partition {
     /// Appends the leader's batches unchanged. An incomplete last batch is ignored. The leader has accepted them, so an

@@ -14,16 +14,16 @@
 //! The `append` paths return an [`Ack`], which waits for the high watermark.
 
 use super::partition::{Partition, Role};
-use crate::batch::{BatchFrame, TimestampType};
 use crate::coordinator::CoordinatorError;
+use crate::format::batch::{BatchFrame, TimestampType};
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::types::Offset;
+use crate::log::producer_state::VerificationGuard;
 use crate::log::validate::{AppendOrigin, AppendRejection, InvalidBatch};
 use crate::log::{AppendError, AppendInfo, Appended, LeaderRequest, LogOffsets, Verified};
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::producer_state::VerificationGuard;
 use crate::store::error::Result;
 use crate::store::offsets::user_records;
 use crate::store::task::BoxFuture;
-use crate::types::Offset;
 
 /// An append that is written but not yet acknowledged. Await it to wait until the high watermark has passed it.
 /// That fails with [`StoreError::NotLeader`] if the partition's role has changed, and with

@@ -7,11 +7,11 @@
 use std::sync::atomic::Ordering;
 
 use super::partition::Partition;
+use crate::format::types::Offset;
 use crate::log::LogView;
 use crate::store::error::Result;
 use crate::store::task::block_on;
-use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::sys::threshold::Threshold;
 
 /// How often a reader tries to take its views without a lock, before it blocks the writers.
 const ATTEMPTS: Threshold<usize> = Threshold::new(4, &[1]);
@@ -158,8 +158,8 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::io::crash::CrashStorage;
     use crate::store::{Store, TopicConfig};
+    use crate::sys::io::crash::CrashStorage;
 
     #[test]
     fn views_from_before_and_after_a_whole_commit_are_not_of_one_moment() -> Result<()> {

@@ -5,7 +5,7 @@
 //! appends are in `leader_writes` and `follower_writes`.
 //!
 //! - `roles` is a store-wide lock. Every write holds it shared, and a change of role holds it exclusively.
-//! - All partitions share one [journal](crate::journal). A large batch bypasses it, and is synced in its own segment.
+//! - All partitions share one [journal](crate::log::journal). A large batch bypasses it, and is synced in its own segment.
 //! - A store's log refuses direct writes, because the store would not learn of them. So a partition calls the log's
 //!   `_unguarded` methods, which skip that refusal.
 
@@ -17,19 +17,19 @@ use std::time::Instant;
 use super::clock::TopicClock;
 use super::pending_markers::PendingMarkers;
 use crate::coordinator::Leadership;
-use crate::durability::Ticket;
-use crate::lock_order::{OrderedMutex, Replication, UnansweredMarkers, call_user};
+use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::{Offset, TopicPartition};
 use crate::log::{Fetch, FetchLimits, Log, LogConfig, LogOffsets};
 use crate::log_dir::files::Uuid;
-use crate::machine::sync::{ArcSwap, AtomicI64, AtomicUsize, Event, Mutex};
-use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::read_committed::Isolation;
-use crate::scheduler::Due;
+use crate::runtime::durability::Ticket;
+use crate::runtime::scheduler::Due;
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
 use crate::store::job::{Job, Work};
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::{Offset, TopicPartition};
+use crate::sys::lock_order::{OrderedMutex, Replication, UnansweredMarkers, call_user};
+use crate::sys::machine::sync::{ArcSwap, AtomicI64, AtomicUsize, Event, Mutex};
 
 /// A value of `announced` that equals no log end offset, so that the next `call_on_append` runs the callback.
 const NOT_ANNOUNCED: i64 = -1;

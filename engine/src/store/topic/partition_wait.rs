@@ -7,11 +7,11 @@
 use std::time::Duration;
 
 use super::partition::{FirstOffset, Partition, Role};
+use crate::format::types::Offset;
 use crate::log::LogOffsets;
 use crate::read_committed::Isolation;
 use crate::store::error::{Result, StoreError};
 use crate::store::task::{block_for, block_on, until};
-use crate::types::Offset;
 
 impl Partition {
     /// Waits until `offset` can be fetched. `reader` is the offset that the user asked for, which must not be beyond

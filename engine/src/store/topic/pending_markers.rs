@@ -6,10 +6,10 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Instant;
 
-use crate::batch::TransactionMarker;
+use crate::format::batch::TransactionMarker;
+use crate::format::types::{Offset, ProducerId};
 use crate::log::{Log, MarkerRequest, MarkersAppended};
 use crate::store::error::Result;
-use crate::types::{Offset, ProducerId};
 
 /// Belongs to one leadership of one partition. Its lock is taken after `roles`, and before the log's.
 #[derive(Default)]

@@ -4,11 +4,11 @@
 use std::collections::VecDeque;
 use std::fmt;
 
-use crate::batch::{BatchFrame, RecordSpan, Records};
-use crate::io::Region;
-use crate::machine::counted::{CloneSource, Counted};
+use crate::format::batch::{BatchFrame, RecordSpan, Records};
 use crate::read_committed::RecordSink;
-use crate::threshold::Threshold;
+use crate::sys::io::Region;
+use crate::sys::machine::counted::{CloneSource, Counted};
+use crate::sys::threshold::Threshold;
 
 /// A committed record. It refers to the mapped segment without copying, unless its batch is compressed, and stays
 /// valid after compaction, retention and closing.

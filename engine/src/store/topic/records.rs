@@ -3,10 +3,10 @@
 use std::ops::Range;
 
 use super::record::{DecodedRecords, Record};
+use crate::format::types::Offset;
 use crate::log::LogRecords;
 use crate::read_committed::RecordSink;
 use crate::store::error::{Result, StoreError};
-use crate::types::Offset;
 
 /// The size of the first read-ahead: one record to return, and one more for [`Records::next_offset`].
 const FIRST_READ_AHEAD: usize = 2;

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use super::partition::Partition;
 use crate::coordinator::{TransactionCoordinator, TransactionFilter};
+use crate::format::transaction_log::TransactionState::PrepareCommit;
 use crate::store::context::Context;
 use crate::store::error::{Result, StoreError};
-use crate::transaction_log::TransactionState::PrepareCommit;
 
 const POLL: Duration = Duration::from_millis(1);
 

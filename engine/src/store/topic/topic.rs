@@ -9,6 +9,7 @@ use super::catalog::{TopicState, is_internal};
 use super::partition::Partition;
 use super::partitioner::partition_for;
 use super::records::Records;
+use crate::format::types::{Offset, TopicPartition};
 use crate::log_dir::files::Uuid;
 use crate::read_committed::Isolation::ReadCommitted;
 use crate::store::commit::admission::{Access, Topics};
@@ -16,7 +17,6 @@ use crate::store::config::TopicConfig;
 use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
 use crate::store::task::{block_for, block_on};
-use crate::types::{Offset, TopicPartition};
 
 /// How long [`Topic::compact`] waits for transactions and replication that the calling thread may itself have to end.
 const UNSTABLE_WAIT: Duration = Duration::from_secs(1);
@@ -263,8 +263,8 @@ impl Topic {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::crash::{CrashFault, CrashStorage};
     use crate::store::{Store, TopicConfig};
+    use crate::sys::io::crash::{CrashFault, CrashStorage};
 
     #[test]
     fn a_log_start_that_a_failed_checkpoint_has_queued_does_not_count_as_saved() -> Result<()> {

@@ -5,11 +5,11 @@ use std::time::Duration;
 use super::partition::Partition;
 use super::topic::Topic;
 use super::wait_set::first_ready;
+use crate::format::types::Offset;
 use crate::read_committed::Isolation::ReadCommitted;
 use crate::store::error::Result;
 use crate::store::store::Store;
 use crate::store::task::block_for;
-use crate::types::Offset;
 
 impl Store {
     /// Blocks until any of several partitions, each given as topic, partition and offset, has a committed record at or

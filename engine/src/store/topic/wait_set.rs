@@ -6,8 +6,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
-use crate::machine::sync::Mutex;
 use crate::store::error::Result;
+use crate::sys::machine::sync::Mutex;
 
 /// Numbered waits, each with its own waker.
 pub(crate) struct WaitSet<F> {

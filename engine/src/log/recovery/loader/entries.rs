@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::error::Error;
-use crate::io::Entry;
-use crate::io::storage::list_names;
+use crate::format::error::Error;
 use crate::log::directory_storage::DirectoryStorage;
+use crate::sys::io::Entry;
+use crate::sys::io::storage::list_names;
 
 /// A listing of the directory. Most opens change no name, and so need only one.
 pub(super) struct Entries {

@@ -14,23 +14,23 @@
 use std::sync::Arc;
 
 use super::LogLoader;
-use crate::error::Error;
-use crate::lock_order::OrderedMutex;
+use crate::format::error::Error;
+use crate::format::types::{Offset, TopicPartition};
+use crate::log::checkpoint_source::can_leave_unread;
 use crate::log::core::{Core, SegmentList};
 use crate::log::manifest_file::Recording;
-use crate::log::recovery::checkpoint_source::can_leave_unread;
+use crate::log::producer_replay::Extent;
+use crate::log::producer_state::ProducerStateManager;
 use crate::log::recovery::first_epochs::with_first_epochs;
-use crate::log::recovery::producer_replay::Extent;
 use crate::log::recovery::producer_state::{rebuild_producers, remove_stray_snapshots};
 use crate::log::recovery::report::LogRecovery;
+use crate::log::segment::segment::Segment;
+use crate::log::segment::writer::SegmentWriter;
 use crate::log::state_files::{forget_failed_sync, snapshots_among, write_epochs};
 use crate::log::{Log, LogOffsets};
-use crate::machine::fork::Process;
-use crate::machine::sync::PoisoningMutex;
-use crate::producer_state::ProducerStateManager;
-use crate::segment::segment::Segment;
-use crate::segment::writer::SegmentWriter;
-use crate::types::{Offset, TopicPartition};
+use crate::sys::lock_order::OrderedMutex;
+use crate::sys::machine::fork::Process;
+use crate::sys::machine::sync::PoisoningMutex;
 
 impl LogLoader {
     pub(in crate::log::recovery) fn finish(

@@ -7,11 +7,11 @@
 use std::sync::Arc;
 
 use super::LogLoader;
-use crate::error::{Error, MissingRecords};
+use crate::format::error::{Error, MissingRecords};
+use crate::format::types::Offset;
 use crate::log::manifest::{MANIFEST, Manifest, ManifestVerdict};
 use crate::log::manifest_file::{ManifestFile, Recording, discard_manifest, sizes_of};
 use crate::log::recovery::opener::Damage;
-use crate::types::Offset;
 
 impl LogLoader {
     /// Step 1. Refuses a log that has lost a segment. If a power loss explains that, or the opener has accepted it, the

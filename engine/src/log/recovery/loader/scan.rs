@@ -13,17 +13,17 @@
 use std::sync::Arc;
 
 use super::{Cut, LogLoader, SegmentOutcome};
-use crate::error::Error;
-use crate::log::recovery::cleaned_transactions::drop_compacted_transactions;
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::log::cleaned_transactions::drop_compacted_transactions;
+use crate::log::producer_replay::{self, Extent};
+use crate::log::producer_state::ProducerStateManager;
 use crate::log::recovery::opener::Opener;
-use crate::log::recovery::producer_replay::{self, Extent};
 use crate::log::recovery::report::{RecoveryReason, SegmentRecovery};
+use crate::log::segment::recover::{Recovered, RecoveryError, RecoveryScan};
+use crate::log::segment::segment::Segment;
+use crate::log::segment::{NeedsRecovery, RebuildFiles, ResumePoint, SegmentFileKind, Truncation};
 use crate::log::state_files::write_producers;
-use crate::producer_state::ProducerStateManager;
-use crate::segment::recover::{Recovered, RecoveryError, RecoveryScan};
-use crate::segment::segment::Segment;
-use crate::segment::{NeedsRecovery, RebuildFiles, ResumePoint, SegmentFileKind, Truncation};
-use crate::types::Offset;
 
 /// The largest segment whose final producer state is copied into a savepoint. After a larger segment, the state may be
 /// too large to copy.

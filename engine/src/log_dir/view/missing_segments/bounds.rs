@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use super::evidence::Evidence;
-use crate::error::MissingRecords;
+use crate::format::error::MissingRecords;
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::Offset;
 use crate::log::LogListing;
+use crate::log::segment::{SegmentFileKind, SegmentFileState};
 use crate::log_dir::files::layout::{HIGH_WATERMARKS, LEADER_EPOCHS, RECOVERY_POINTS};
-use crate::segment::{SegmentFileKind, SegmentFileState};
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::Offset;
 
 /// A high watermark checkpoint must be this much newer than a log's last write to reflect the log's last truncation.
 const CHECKPOINT_NEWER_MS_MIN: i64 = 5000;

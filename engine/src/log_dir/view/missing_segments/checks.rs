@@ -11,12 +11,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::evidence::{Evidence, SegmentEnds};
-use crate::error::{Error, MissingRecords};
-use crate::io::Storage;
+use crate::format::error::{Error, MissingRecords};
+use crate::format::types::Offset;
 use crate::log::LogListing;
 use crate::log::manifest::MANIFEST;
 use crate::log_dir::view::log_dir::{Lengths, LogDir, PartitionDir};
-use crate::types::Offset;
+use crate::sys::io::Storage;
 
 /// A running broker updates related files one after another, so a loss must still show after each of these pauses.
 const RECHECK_PAUSES_MS: [u64; 4] = [0, 10, 50, 200];

@@ -4,15 +4,15 @@ use std::cell::OnceCell;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use crate::cold::ColdSort;
-use crate::error::{Error, MissingRecords};
-use crate::io::{Entry, Storage};
+use crate::format::error::{Error, MissingRecords};
+use crate::format::types::Offset;
 use crate::log::manifest::{MANIFEST_WITNESS, Manifest};
+use crate::log::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::log::{LeaderEpochEntry, LogListing, compacting_below};
 use crate::log_dir::view::log_dir::{LogDir, PartitionDir};
 use crate::log_dir::view::segments::end_of;
-use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::types::Offset;
+use crate::sys::cold::ColdSort;
+use crate::sys::io::{Entry, Storage};
 
 /// The files that refer to a partition's records.
 pub(super) struct Evidence<'a> {

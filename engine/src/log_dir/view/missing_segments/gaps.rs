@@ -6,14 +6,14 @@
 use std::collections::BTreeSet;
 
 use super::evidence::{Evidence, SegmentEnds};
-use crate::cold::ColdCollect;
-use crate::error::{Error, MissingRecords};
+use crate::format::error::{Error, MissingRecords};
+use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::format::types::Offset;
 use crate::log::LogListing;
+use crate::log::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::log_dir::files::layout::CLEANER_OFFSETS;
 use crate::log_dir::view::segments::is_contiguous;
-use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::Offset;
+use crate::sys::cold::ColdCollect;
 
 /// A compacted segment with fewer records may be contiguous by chance.
 const CONTIGUOUS_RECORDS_MIN: u64 = 8;

@@ -5,14 +5,14 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::evidence::{Evidence, SegmentEnds};
-use crate::cold::ColdCollect;
-use crate::error::{Error, MissingRecords};
-use crate::io::storage::read_full_at;
+use crate::format::error::{Error, MissingRecords};
+use crate::format::types::Offset;
+use crate::log::segment::index::{OffsetIndexEntry, TimeIndexEntry};
+use crate::log::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::log::{LogListing, SegmentInfo};
 use crate::log_dir::view::segments::intact_max_timestamp;
-use crate::segment::index::{OffsetIndexEntry, TimeIndexEntry};
-use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::types::Offset;
+use crate::sys::cold::ColdCollect;
+use crate::sys::io::storage::read_full_at;
 
 /// An index counts as evidence only if this many entries at its end are in order.
 const CHECKED_ENTRIES: u64 = 8;

@@ -4,11 +4,11 @@
 use std::path::PathBuf;
 
 use super::evidence::{Evidence, SegmentEnds};
-use crate::error::{Error, MissingRecords};
+use crate::format::error::{Error, MissingRecords};
+use crate::format::types::Offset;
 use crate::log::manifest::{LostSegment, MANIFEST, Manifest, ManifestVerdict, SegmentSize};
 use crate::log::{LogListing, SegmentInfo};
 use crate::log_dir::view::segments::end_of;
-use crate::types::Offset;
 
 impl Evidence<'_> {
     /// Applies the rule, or returns `None` if no manifest describes the log. `end` finds the log end offset, if that is

@@ -11,16 +11,16 @@ use std::ops::Range;
 use super::fast_path::{Input, ReadRun, RunResult, RunScratch};
 use super::sizes::BatchSizes;
 use super::tombstones::ReadTombstones;
-use crate::batch::{Batch, Compression, Record};
-use crate::key_index::ArenaExtent;
-use crate::replay::transactions::index::{CandidateList, NewestRecord, RecordKind, Side, SideRecord};
-use crate::scan::stats::UnknownKind;
-use crate::scan::{
+use crate::format::batch::{Batch, Compression, Record};
+use crate::format::state_record::{self, StateValue};
+use crate::format::transaction_log::{Key, decode_utf8};
+use crate::format::types::Offset;
+use crate::replay::key_index::ArenaExtent;
+use crate::replay::scan::stats::UnknownKind;
+use crate::replay::scan::{
     BatchFailure, BatchScanner, Candidates, FastRead, OffsetTracker, ScanError, ScanWindow, SegmentContext,
 };
-use crate::state_record::{self, StateValue};
-use crate::transaction_log::{Key, decode_utf8};
-use crate::types::Offset;
+use crate::replay::transactions::index::{CandidateList, NewestRecord, RecordKind, Side, SideRecord};
 
 /// The candidates must be applied once there are this many, which is more than a default chunk has.
 const CANDIDATES_MAX: usize = 1 << 15;

@@ -14,9 +14,9 @@
 
 use super::framing::{CLASSES, CRC_BLOCK, FramedRun};
 use super::layout::{RUN_START, RunPrefetcher, RunView, ViewSpan, bytes, is_in_view};
-use crate::batch::{CRC_START, has_valid_crc};
-use crate::machine::cpu::{BLOCK, Cpu};
-use crate::machine::crc::Padded;
+use crate::format::batch::{CRC_START, has_valid_crc};
+use crate::sys::machine::cpu::{BLOCK, Cpu};
+use crate::sys::machine::crc::Padded;
 
 /// The number of batches whose CRCs are computed together. The CPU does not look far enough ahead to overlap them by
 /// itself.

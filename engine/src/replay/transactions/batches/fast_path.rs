@@ -60,12 +60,12 @@ use super::layout::{RUN_START, RunPrefetcher, RunView, SPAN, bytes};
 use super::recent::{RecentIds, RunRecords};
 use super::tag_patterns::TagPatterns;
 use super::{checksums, values};
-use crate::batch::single_header_on;
-use crate::hash::IdHasher;
-use crate::machine::cpu::{Cpu, Work, loops};
-use crate::machine::prefetch::fault_ahead;
+use crate::format::batch::single_header_on;
+use crate::replay::scan::ScanWindow;
 use crate::replay::transactions::index::CandidateList;
-use crate::scan::ScanWindow;
+use crate::sys::hash::IdHasher;
+use crate::sys::machine::cpu::{Cpu, Work, loops};
+use crate::sys::machine::prefetch::fault_ahead;
 
 /// Bytes of a segment, and where their records go.
 pub(crate) struct Input<'a> {
@@ -308,15 +308,15 @@ impl Work for ReadRun<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch::{BatchBuilder, BatchFrame, CRC_START, Decompressor, Limits, NewRecord};
-    use crate::machine::cpu::{BLOCK, CpuKind};
-    use crate::replay::transactions::batches::tombstones::ReadTombstones;
-    use crate::replay::transactions::index::RecordKind;
-    use crate::transaction_log::{
+    use crate::format::batch::{BatchBuilder, BatchFrame, CRC_START, Decompressor, Limits, NewRecord};
+    use crate::format::transaction_log::{
         Key, TaggedField, TopicPartitions, TransactionMetadata, TransactionState, Value, ValueVersion,
         encode_key,
     };
-    use crate::types::{Offset, ProducerId};
+    use crate::format::types::{Offset, ProducerId};
+    use crate::replay::transactions::batches::tombstones::ReadTombstones;
+    use crate::replay::transactions::index::RecordKind;
+    use crate::sys::machine::cpu::{BLOCK, CpuKind};
 
     /// The id and kind of each record, the size of the batch, and whether a value has warnings.
     type Parsed = (Vec<(Vec<u8>, RecordKind)>, usize, bool);

@@ -2,9 +2,9 @@
 
 use super::fast_path::RunScratch;
 use super::layout::{RUN_START, RunPrefetcher, batch_size};
-use crate::batch::BatchFrame;
-use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
-use crate::scan::ScanWindow;
+use crate::format::batch::BatchFrame;
+use crate::replay::scan::ScanWindow;
+use crate::sys::machine::cpu::{Cpu, CpuKind, Work, loops};
 
 /// The number of loops that [`RunScratch::frame`] runs: one for the framing, and one for the CRCs.
 const FRAME_LOOPS: usize = 2;
@@ -53,9 +53,9 @@ impl Work for CheckRuns<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch::coordinator::CoordinatorBatches;
-    use crate::transaction_log::encode_key;
-    use crate::types::Offset;
+    use crate::format::batch::coordinator::CoordinatorBatches;
+    use crate::format::transaction_log::encode_key;
+    use crate::format::types::Offset;
 
     #[test]
     fn the_check_ends_at_the_first_batch_with_a_wrong_crc() {

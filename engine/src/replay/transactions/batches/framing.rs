@@ -12,10 +12,10 @@ use super::layout::{
     RUN_START, RunPrefetcher, RunView, SPAN, STATUS_AT, TOPIC_COUNT_AT, ViewSpan, batch_size, bytes,
     is_in_view,
 };
-use crate::batch::{CRC_START, HEADER_LEN, SINGLE_HEADER, only_record};
-use crate::machine::cpu::{BLOCK, Cpu};
-use crate::machine::prefetch::prefetch_at;
+use crate::format::batch::{CRC_START, HEADER_LEN, SINGLE_HEADER, only_record};
 use crate::replay::transactions::index::{RecordKind, RelativeRecord};
+use crate::sys::machine::cpu::{BLOCK, Cpu};
+use crate::sys::machine::prefetch::prefetch_at;
 
 /// The most batches in a run. About this many of the smallest batches with a value fit in [`RUN_BYTES`].
 const BATCHES: usize = 256;

@@ -47,10 +47,10 @@
 //!                tagged fields
 //! ```
 
-use crate::batch::{HEADER_LEN, LOG_OVERHEAD};
-use crate::machine::cpu::BLOCK;
-use crate::machine::prefetch::prefetch_far;
-use crate::scan::{WINDOW_LEAD, WINDOW_SLACK};
+use crate::format::batch::{HEADER_LEN, LOG_OVERHEAD};
+use crate::replay::scan::{WINDOW_LEAD, WINDOW_SLACK};
+use crate::sys::machine::cpu::BLOCK;
+use crate::sys::machine::prefetch::prefetch_far;
 
 /// Positions in the common batch.
 pub(super) const LENGTH_AT: usize = 8;

@@ -1,4 +1,4 @@
-//! The first step of replaying `__transaction_state`: checks the batches of one [chunk](crate::scan), and lists each
+//! The first step of replaying `__transaction_state`: checks the batches of one [chunk](crate::replay::scan), and lists each
 //! record as a candidate for the index of ids.
 //!
 //! The fast path checks a *run* at a time: adjacent single-record batches that fit the L1 cache. Its positions are

@@ -15,10 +15,9 @@ use std::hint::cold_path;
 
 use super::framing::Single;
 use super::layout::{PRODUCER_ID_AT, RunPrefetcher, RunView, bytes, is_in_view};
-use crate::hash::{IdHasher, short_hash};
-use crate::machine::cpu::loops;
-use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
 use crate::replay::transactions::index::{CandidateList, IdCandidate, NewestRecord};
+use crate::sys::hash::{IdHasher, short_hash};
+use crate::sys::machine::cpu::{BLOCK, Cpu, loops, prefix_mask};
 
 /// The position in a value of the lower half of the producer id, which the records of one transaction share.
 const PRODUCER_ID_LOW_AT: usize = PRODUCER_ID_AT + 4;
@@ -305,8 +304,8 @@ pub(crate) fn hash_text(cpu: impl Cpu, hasher: &IdHasher, bytes: &[u8], len: usi
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::cpu::{CpuKind, Work};
     use crate::replay::transactions::index::RelativeRecord;
+    use crate::sys::machine::cpu::{CpuKind, Work};
 
     struct Add<'a>(RunRecords<'a>, &'a mut CandidateList);
 

@@ -3,10 +3,10 @@
 //!
 //! The index has no space for sizes, and reading them from the log again costs a cache miss for each id.
 
-use crate::batch::HEADER_LEN;
+use crate::format::batch::HEADER_LEN;
+use crate::replay::scan::MapBudget;
 use crate::replay::transactions::index::IdIndex;
-use crate::replay::transactions::query::LiveRecords;
-use crate::scan::MapBudget;
+use crate::replay::transactions::live::LiveRecords;
 
 /// With more batches than this for each id, it is faster to read the live ones again.
 const BATCHES_PER_ID_MAX: usize = 8;

@@ -15,7 +15,7 @@
 
 use std::hint::cold_path;
 
-use crate::transaction_log::is_plain_tags;
+use crate::format::transaction_log::is_plain_tags;
 
 /// The bytes that are loaded to compare the tagged fields and the header count. Kafka's usual fields take 19.
 pub(super) const PATTERN_BYTES: usize = 32;

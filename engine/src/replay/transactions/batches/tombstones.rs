@@ -14,10 +14,10 @@ use super::fast_path::Input;
 use super::framing::id_len;
 use super::layout::ID_IN_KEY_AT;
 use super::recent::hash_text;
-use crate::batch::{BatchFrame, Compression, HEADER_LEN, read_varint, read_varlong, short_varint};
-use crate::machine::cpu::{Cpu, Work, loops};
-use crate::machine::prefetch::prefetch_at;
+use crate::format::batch::{BatchFrame, Compression, HEADER_LEN, read_varint, read_varlong, short_varint};
 use crate::replay::transactions::index::{NewestRecord, RecordKind};
+use crate::sys::machine::cpu::{Cpu, Work, loops};
+use crate::sys::machine::prefetch::prefetch_at;
 
 /// The bits that may be set in a zigzag-encoded length of at most two bytes: 14 bits, less the lowest, which is the
 /// sign.

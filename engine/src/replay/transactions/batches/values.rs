@@ -12,7 +12,7 @@ use std::hint::cold_path;
 use super::framing::{CLASSES, FramedRun};
 use super::layout::{RunPrefetcher, RunView, STATUS_AT, TOPIC_COUNT_AT, ViewSpan, bytes, is_in_view};
 use super::tag_patterns::{PATTERN_BYTES, TagPatterns};
-use crate::transaction_log::{TransactionState, Value, is_plain_tags, plain_state};
+use crate::format::transaction_log::{TransactionState, Value, is_plain_tags, plain_state};
 
 /// The first two bytes of a value of version 1.
 const VERSION_1: [u8; 2] = [0, 1];

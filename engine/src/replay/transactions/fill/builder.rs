@@ -24,15 +24,15 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::memory;
-use crate::cold::ColdSort;
-use crate::error::Error;
-use crate::key_index::{Growing, InsertAccess};
+use crate::format::error::Error;
 use crate::log::LogListing;
-use crate::machine::sync::Mutex;
+use crate::replay::key_index::{Growing, InsertAccess};
+use crate::replay::scan::{LoadContext, MapBuilder, PartitionContext, ScanStart, ScannedChunk};
 use crate::replay::transactions::batches::candidates::IdCandidates;
 use crate::replay::transactions::batches::sizes::BatchSizes;
 use crate::replay::transactions::index::{ApplyContext, CandidateList, Form, IdIndex, Side};
-use crate::scan::{LoadContext, MapBuilder, PartitionContext, ScanStart, ScannedChunk};
+use crate::sys::cold::ColdSort;
+use crate::sys::machine::sync::Mutex;
 
 /// The initial table has capacity for one id per this many bytes of log.
 const BYTES_PER_INITIAL_ID: u64 = 8 << 10;

@@ -1,9 +1,9 @@
 //! Lets the index compare an id with the key of an older record in the mapped log, so that it needs no copies of ids.
 
-use crate::batch::{HEADER_LEN, read_varint, read_varlong};
+use crate::format::batch::{HEADER_LEN, read_varint, read_varlong};
+use crate::format::transaction_log::{Key, decode_utf8};
+use crate::replay::scan::Mappings;
 use crate::replay::transactions::index::{BatchHead, LogKeys};
-use crate::scan::Mappings;
-use crate::transaction_log::{Key, decode_utf8};
 
 impl LogKeys for Mappings<'_> {
     #[inline(always)]
@@ -47,18 +47,18 @@ fn only_id(batch: &[u8]) -> Option<(&[u8], usize)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch::{BatchBuilder, NewRecord};
-    use crate::hash::IdHasher;
-    use crate::io::memory::MemoryStorage;
-    use crate::key_index::ArenaExtent;
+    use crate::format::batch::{BatchBuilder, NewRecord};
+    use crate::format::transaction_log::encode_key;
+    use crate::format::types::{Offset, TopicPartition};
     use crate::log::{Addresses, LogListing, RecoveryState, SegmentInfo};
-    use crate::machine::cpu::CpuKind;
-    use crate::machine::lines::Lines;
+    use crate::replay::key_index::ArenaExtent;
     use crate::replay::transactions::index::{
         ApplyContext, CandidateList, IdIndex, NewestRecord, RecordKind, Side,
     };
-    use crate::transaction_log::encode_key;
-    use crate::types::{Offset, TopicPartition};
+    use crate::sys::hash::IdHasher;
+    use crate::sys::io::memory::MemoryStorage;
+    use crate::sys::machine::cpu::CpuKind;
+    use crate::sys::machine::lines::Lines;
 
     /// Whether the index finds the ids at `address` and in `batch` equal when their hashes collide.
     fn is_same_id(cpu: CpuKind, keys: &Mappings<'_>, address: u64, batch: &[u8]) -> bool {

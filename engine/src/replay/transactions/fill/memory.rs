@@ -3,15 +3,15 @@
 //! That share is the partition's [`Charge`]. An index consists of its table, and its `Form` says whether it also has
 //! notes and an arena. The `Side` entries count towards the same share.
 //!
-//! Memory is allocated in whole [lines](crate::key_index). Every function here fails only with [`Error::Memory`].
+//! Memory is allocated in whole [lines](crate::replay::key_index). Every function here fails only with [`Error::Memory`].
 
 use std::io;
 
-use crate::error::Error;
-use crate::key_index::Arena;
-use crate::machine::lines::{Line, Lines};
+use crate::format::error::Error;
+use crate::replay::key_index::Arena;
+use crate::replay::scan::Charge;
 use crate::replay::transactions::index::{Form, IdIndex, Side};
-use crate::scan::Charge;
+use crate::sys::machine::lines::{Line, Lines};
 
 fn bytes_of(lines: usize) -> u64 {
     (lines * size_of::<Line>()) as u64
@@ -114,9 +114,9 @@ pub(super) fn trim(charge: &Charge<'_>, mut index: IdIndex, side: &mut Side) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pieces::Threads;
-    use crate::scan::MapBudget;
-    use crate::types::TopicPartition;
+    use crate::format::types::TopicPartition;
+    use crate::replay::scan::MapBudget;
+    use crate::runtime::pieces::Threads;
 
     #[test]
     fn a_grown_table_stays_charged() {

@@ -8,4 +8,4 @@ pub(in crate::replay) mod builder;
 mod keys_in_log;
 mod memory;
 
-pub(super) use builder::IndexBuilder;
+pub(crate) use builder::IndexBuilder;

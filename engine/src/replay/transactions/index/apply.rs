@@ -1,4 +1,4 @@
-//! Connects the index of transactional ids to the shared [upsert loop](crate::key_index::Upsert).
+//! Connects the index of transactional ids to the shared [upsert loop](crate::replay::key_index::Upsert).
 //!
 //! Of two records of one id, the one that is later in the log wins. Comparing ids is left to the `IdComparison` that
 //! the index currently uses.
@@ -9,8 +9,8 @@ use super::candidate::IdCandidate;
 use super::entry::NewestRecord;
 use super::identity::IdComparison;
 use super::side::Side;
-use crate::key_index::{Insertion, ProbedSlot, UpsertRules, Words};
-use crate::machine::cpu::Cpu;
+use crate::replay::key_index::{Insertion, ProbedSlot, UpsertRules, Words};
+use crate::sys::machine::cpu::Cpu;
 
 /// The change in the number of entries, for each [`RecordKind::code`](super::RecordKind::code). A code stands for a
 /// transaction's state, or for another kind of record such as a tombstone. A decrease wraps below zero.

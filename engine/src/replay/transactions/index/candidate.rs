@@ -3,7 +3,7 @@
 //! The copies are packed closely, so they stay in the CPU cache. They also let the scan reuse its read buffer at once.
 
 use super::entry::NewestRecord;
-use crate::machine::cpu::{BLOCK, padded_block};
+use crate::sys::machine::cpu::{BLOCK, padded_block};
 
 /// A record that may be the newest of its id.
 #[derive(Clone, Copy, Debug)]

@@ -2,8 +2,8 @@
 //!
 //! The kind lets a query count or select ids by state without reading the log.
 
-use crate::key_index::{CONTENT_BITS, radix_sort, sort_by_rank};
-use crate::transaction_log::TransactionState;
+use crate::format::transaction_log::TransactionState;
+use crate::replay::key_index::{CONTENT_BITS, radix_sort, sort_by_rank};
 
 /// Bits of an address.
 pub(super) const ADDRESS_BITS: u32 = 40;

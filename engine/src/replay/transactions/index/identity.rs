@@ -13,13 +13,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::candidate::IdCandidate;
 use super::entry::NewestRecord;
 use super::side::Side;
-use crate::batch::{HEADER_LEN, first_key_position};
-use crate::hash::IdHasher;
-use crate::key_index::arena::{self, ArenaWriter};
-use crate::key_index::{Insertion, ProbedSlot};
-use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
-use crate::machine::lines::WORDS;
-use crate::machine::prefetch::{prefetch, prefetch_at};
+use crate::format::batch::{HEADER_LEN, first_key_position};
+use crate::replay::key_index::arena::{self, ArenaWriter};
+use crate::replay::key_index::{Insertion, ProbedSlot};
+use crate::sys::hash::IdHasher;
+use crate::sys::machine::cpu::{BLOCK, Cpu, prefix_mask};
+use crate::sys::machine::lines::WORDS;
+use crate::sys::machine::prefetch::{prefetch, prefetch_at};
 
 /// The position in the usual batch of the byte after the record's length, which takes two bytes.
 const AFTER_LENGTH_AT: usize = HEADER_LEN + 2;

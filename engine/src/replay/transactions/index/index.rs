@@ -11,12 +11,12 @@ use super::entry::{NewestRecord, RecordKind};
 use super::identity::{Digest, InLog, LogKeys, Noted};
 use super::list::{AddToList, IdList, ListWithArena};
 use super::side::Side;
-use crate::hash::IdHasher;
-use crate::key_index::arena::{Arena, ArenaExtent};
-use crate::key_index::{CONTENT_SHIFT, GrowError, Growable, SlotTable, Upsert};
-use crate::machine::cpu::CpuKind;
-use crate::machine::lines::{Lines, WORDS};
-use crate::pieces::Threads;
+use crate::replay::key_index::arena::{Arena, ArenaExtent};
+use crate::replay::key_index::{CONTENT_SHIFT, GrowError, Growable, SlotTable, Upsert};
+use crate::runtime::pieces::Threads;
+use crate::sys::hash::IdHasher;
+use crate::sys::machine::cpu::CpuKind;
+use crate::sys::machine::lines::{Lines, WORDS};
 
 /// How ids are compared. A new index is `InLog`, and a load changes its form with these methods of [`IdIndex`]:
 ///

@@ -22,13 +22,13 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use super::candidate::IdCandidate;
 use super::entry::NewestRecord;
 use super::identity::LogKeys;
-use crate::key_index::arena::{self, Arena, LEN_BITS};
-use crate::key_index::{ProbeResult, SlotTable, Words};
-use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops};
-use crate::machine::lines::WORDS;
-use crate::machine::prefetch::prefetch_at;
-use crate::machine::sync::RwLock;
-use crate::pieces::Threads;
+use crate::replay::key_index::arena::{self, Arena, LEN_BITS};
+use crate::replay::key_index::{ProbeResult, SlotTable, Words};
+use crate::runtime::pieces::Threads;
+use crate::sys::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops};
+use crate::sys::machine::lines::WORDS;
+use crate::sys::machine::prefetch::prefetch_at;
+use crate::sys::machine::sync::RwLock;
 
 /// The words of an entry before its id.
 const HEADER_WORDS: usize = 2;
@@ -38,7 +38,7 @@ const RUN_ENTRIES: usize = 16;
 const AHEAD_WORDS: usize = 2 * RUN_ENTRIES * WORDS;
 /// A search takes about as long as writing this many notes.
 const NOTES_PER_SEARCH: usize = 32;
-/// A thread writes the notes of this many parts as one [piece](crate::pieces) of work. A part has some thousand ids.
+/// A thread writes the notes of this many parts as one [piece](crate::runtime::pieces) of work. A part has some thousand ids.
 const PARTS_PER_PIECE: usize = 2;
 
 /// An index of the entries in an arena, by address. It points to sorted runs of a few entries each.

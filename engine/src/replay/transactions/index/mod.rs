@@ -1,7 +1,7 @@
-//! The index from an id to the address of its newest record. It is built on [`key_index`](crate::key_index), which
+//! The index from an id to the address of its newest record. It is built on [`key_index`](crate::replay::key_index), which
 //! explains lines, tags, notes and the arena.
 //!
-//! An [address](crate::scan) has 40 bits, enough for 1 TiB. The newest record has the largest address, so any number of
+//! An [address](crate::replay::scan) has 40 bits, enough for 1 TiB. The newest record has the largest address, so any number of
 //! threads can apply records in any order. Entries are never removed: a tombstone is stored like any other record, and
 //! readers skip it. A record in a compressed or multi-record batch also has a *side entry*, with its index in the
 //! batch.

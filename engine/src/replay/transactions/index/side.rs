@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use super::entry::{NewestRecord, RecordKind};
-use crate::machine::sync::RwLock;
+use crate::sys::machine::sync::RwLock;
 
 /// The last record of one id in a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,12 +6,12 @@ use std::{io, thread};
 
 use super::entry::ADDRESS_BITS;
 use super::*;
-use crate::hash::IdHasher;
-use crate::key_index::{Arena, ArenaExtent, GrowError, ProbeResult, ProbedSlot, SlotTable};
-use crate::machine::cpu::{CpuKind, CpuPath};
-use crate::machine::lines::Lines;
-use crate::pieces::Threads;
-use crate::transaction_log::TransactionState::{self, CompleteCommit, Ongoing};
+use crate::format::transaction_log::TransactionState::{self, CompleteCommit, Ongoing};
+use crate::replay::key_index::{Arena, ArenaExtent, GrowError, ProbeResult, ProbedSlot, SlotTable};
+use crate::runtime::pieces::Threads;
+use crate::sys::hash::IdHasher;
+use crate::sys::machine::cpu::{CpuKind, CpuPath};
+use crate::sys::machine::lines::Lines;
 
 /// A log of ids, in which an address is a record number.
 struct IdLog {
@@ -147,7 +147,7 @@ fn apply_all(
                 index.grow(expected, Threads::One, lines).expect("capacity");
             } else {
                 let grow = || _ = index.grow(expected, Threads::Pool, lines).expect("capacity");
-                crate::pool::run_on_pool(2, Box::new(grow), &mut || {}).expect("threads");
+                crate::runtime::pool::run_on_pool(2, Box::new(grow), &mut || {}).expect("threads");
             }
         }
     }
@@ -305,7 +305,7 @@ fn newest_keeps_address_and_kind_and_sorts_by_address() {
         for address in [0, 1, largest] {
             let newest = NewestRecord::new(address, kind);
             assert_eq!((newest.address(), newest.kind()), (address, kind));
-            assert!(newest.0 > 0 && newest.0 < 1 << crate::key_index::CONTENT_BITS);
+            assert!(newest.0 > 0 && newest.0 < 1 << crate::replay::key_index::CONTENT_BITS);
             assert_eq!(newest.is_side(), kind == RecordKind::Side);
         }
         assert!(

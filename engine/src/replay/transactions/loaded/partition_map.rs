@@ -10,16 +10,16 @@ use std::sync::Arc;
 
 use rayon::prelude::*;
 
-use crate::error::Error;
-use crate::machine::cpu::CpuKind;
+use crate::format::error::Error;
+use crate::format::transaction_log::TransactionState;
+use crate::replay::scan::stats::StateCounts;
+use crate::replay::transactions::checkpoint::{IdLocation, is_final};
 use crate::replay::transactions::query::{
     EntryQueue, EntryRef, IdLayer, LogAccess, ReadCursor, RecordReader, SortedEntries, TransactionEntry,
     callers_threads, canonical, map_on_callers_pool,
 };
-use crate::replay::transactions::resume::checkpoint::{IdLocation, is_final};
 use crate::replay::transactions::resume::{Stack, UnfinishedEntries};
-use crate::scan::stats::StateCounts;
-use crate::transaction_log::TransactionState;
+use crate::sys::machine::cpu::CpuKind;
 
 /// The newest state of every transactional id of one partition.
 ///

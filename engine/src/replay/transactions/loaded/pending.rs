@@ -5,11 +5,11 @@
 //! On one thread, that part of a failover would not shrink with more cores.
 
 use super::partition_map::{OwnedEntries, PartitionMap};
-use crate::error::Error;
-use crate::pool::map_on_threads;
+use crate::format::error::Error;
+use crate::format::transaction_log::TransactionState;
+use crate::replay::scan::stats::PartitionStats;
 use crate::replay::transactions::query::TransactionEntry;
-use crate::scan::stats::PartitionStats;
-use crate::transaction_log::TransactionState;
+use crate::runtime::pool::map_on_threads;
 
 /// Fewer entries do not pay for a thread.
 const ENTRIES_PER_THREAD: usize = if cfg!(test) { 2 } else { 256 };

@@ -10,19 +10,18 @@ use std::time::{Duration, Instant};
 
 use super::partition_map::PartitionMap;
 use super::pending;
-use crate::error::Error;
-use crate::io::{Cache, Storage};
+use crate::format::error::Error;
+use crate::format::types::TopicPartition;
+use crate::log::segment::segment::Segment;
 use crate::log_dir::Notice;
-use crate::machine::cpu::CpuPath;
 use crate::replay::omission::Omission;
-use crate::replay::transactions::query::LivePosition;
-use crate::replay::transactions::query::{LogAccess, TransactionEntry};
+use crate::replay::scan::checkpoint::{CheckpointStatus, Checkpoints};
+use crate::replay::scan::stats::PartitionStats;
+use crate::replay::scan::{IoUsed, Mappings};
+use crate::replay::transactions::query::{LivePosition, LogAccess, TransactionEntry};
 use crate::replay::transactions::resume::base_checkpoint;
-use crate::scan::checkpoint::{CheckpointStatus, Checkpoints};
-use crate::scan::stats::PartitionStats;
-use crate::scan::{IoUsed, Mappings};
-use crate::segment::segment::Segment;
-use crate::types::TopicPartition;
+use crate::sys::io::{Cache, Storage};
+use crate::sys::machine::cpu::CpuPath;
 
 /// The result of loading one partition.
 #[derive(Debug)]

@@ -14,22 +14,23 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::partition_map::PartitionMap;
-use crate::batch::{BatchFrame, Decompressor, HEADER_LEN, Limits, single_timestamp};
-use crate::error::Error;
-use crate::hash::IdHasher;
-use crate::io::Storage;
+use crate::format::batch::{BatchFrame, Decompressor, HEADER_LEN, Limits, single_timestamp};
+use crate::format::error::Error;
+use crate::format::transaction_log::value::status_code;
+use crate::format::transaction_log::{Key, TransactionState};
+use crate::format::types::Offset;
 use crate::log::LogListing;
-use crate::machine::cpu::{BLOCK, Cpu, Work, loops};
+use crate::log::segment::{Access, Frame, Next, SegmentReader};
+use crate::replay::scan::{Cancel, IoUsed, ReadBuffer, ScanWindow};
 use crate::replay::transactions::batches::fast_path::RunScratch;
 use crate::replay::transactions::batches::framing::Single;
 use crate::replay::transactions::batches::layout::{RUN_START, RunView, batch_size, bytes};
 use crate::replay::transactions::batches::recent::hash_text;
-use crate::replay::transactions::query::{EntryRef, IdLayer, LiveRange, LiveRecords, REPLACED, canonical};
-use crate::scan::{Cancel, IoUsed, ReadBuffer, ScanWindow};
-use crate::segment::{Access, Frame, Next, SegmentReader};
-use crate::transaction_log::value::status_code;
-use crate::transaction_log::{Key, TransactionState};
-use crate::types::Offset;
+use crate::replay::transactions::live::{LiveRange, LiveRecords};
+use crate::replay::transactions::query::{EntryRef, IdLayer, REPLACED, canonical};
+use crate::sys::hash::IdHasher;
+use crate::sys::io::Storage;
+use crate::sys::machine::cpu::{BLOCK, Cpu, Work, loops};
 
 /// The bytes that are read at once, and between two checks for cancellation.
 const WINDOW_BYTES: usize = 112 << 10;

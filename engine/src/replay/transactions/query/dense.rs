@@ -7,16 +7,16 @@
 use std::ops::ControlFlow;
 
 use super::entry::EntryRef;
-use crate::machine::cpu::Cpu;
+use crate::format::transaction_log::TransactionState;
+use crate::format::transaction_log::value::status_code;
+use crate::format::types::Offset;
+use crate::replay::scan::ScanWindow;
 use crate::replay::transactions::batches::fast_path::RunScratch;
 use crate::replay::transactions::batches::framing::Single;
 use crate::replay::transactions::batches::layout::{RUN_START, RunView, batch_size, bytes};
-use crate::replay::transactions::resume::checkpoint::IdLocation;
-use crate::scan::ScanWindow;
-use crate::threshold::Threshold;
-use crate::transaction_log::TransactionState;
-use crate::transaction_log::value::status_code;
-use crate::types::Offset;
+use crate::replay::transactions::checkpoint::IdLocation;
+use crate::sys::machine::cpu::Cpu;
+use crate::sys::threshold::Threshold;
 
 /// The replay's loops check a batch at about a third of the cost of parsing it alone, but they check the unwanted ones
 /// too. So they are used while this many wanted records are within [`DENSE_BYTES`].

@@ -6,11 +6,11 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::path::Path;
 
-use crate::error::{BrokerView, Corruption, Error, Reason};
-use crate::transaction_log::{
+use crate::format::error::{BrokerView, Corruption, Error, Reason};
+use crate::format::transaction_log::{
     TransactionMetadata, TransactionState, TransactionView, ValueError, decode_utf8, parse_view,
 };
-use crate::types::Offset;
+use crate::format::types::Offset;
 
 /// The [canonical](crate::replay::transactions) form of an id.
 pub(crate) fn canonical(id: &[u8]) -> Cow<'_, [u8]> {

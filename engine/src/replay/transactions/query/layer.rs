@@ -7,24 +7,24 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
 
 use super::entry::{TransactionEntry, canonical};
-use super::live::LiveRecords;
 use super::position::LivePosition;
 use super::records::{EntryVisitor, REPLACED, ReadCursor, RecordReader};
-use crate::batch::{FramePrefix, Record};
-use crate::error::Error;
-use crate::hash::IdHasher;
-use crate::machine::cpu::CpuKind;
-use crate::machine::prefetch::prefetch_at;
+use crate::format::batch::{FramePrefix, Record};
+use crate::format::error::Error;
+use crate::format::transaction_log::{Key, TransactionState};
+use crate::format::types::Offset;
+use crate::replay::scan::stats::{PartitionStats, StateCounts};
+use crate::replay::scan::{Finished, ScanStart};
+use crate::replay::transactions::checkpoint::{IdLocation, is_final};
 use crate::replay::transactions::fill::builder::BuiltIndex;
 use crate::replay::transactions::index::{
     IdIndex, LogKeys, NewestRecord, RecordKind, Side, SideRecord, sort_by_address,
 };
-use crate::replay::transactions::resume::checkpoint::{IdLocation, is_final};
-use crate::scan::stats::{PartitionStats, StateCounts};
-use crate::scan::{Finished, ScanStart};
-use crate::threshold::Threshold;
-use crate::transaction_log::{Key, TransactionState};
-use crate::types::Offset;
+use crate::replay::transactions::live::LiveRecords;
+use crate::sys::hash::IdHasher;
+use crate::sys::machine::cpu::CpuKind;
+use crate::sys::machine::prefetch::prefetch_at;
+use crate::sys::threshold::Threshold;
 
 /// The number of entries whose locations a visit holds at a time.
 const LOCATED_AT_ONCE: Threshold<usize> = Threshold::new(4096, &[3]);

@@ -1,6 +1,6 @@
 //! Where a live record is in its log, which lets compaction keep it without reading its key.
 
-use crate::types::Offset;
+use crate::format::types::Offset;
 
 /// The position of a live record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -13,23 +13,23 @@ use std::sync::{Arc, OnceLock};
 use super::dense::visit_dense;
 use super::entry::{EntryRef, TransactionEntry};
 use super::position::LivePosition;
-use crate::batch::{
+use crate::format::batch::{
     BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record, RecordsError, single_record,
 };
-use crate::error::Error;
-use crate::io::{Cache, Region, Storage, StorageFile};
+use crate::format::error::Error;
+use crate::format::transaction_log::value::status_code;
+use crate::format::transaction_log::{Key, TransactionState};
+use crate::format::types::Offset;
+use crate::log::segment::segment::Segment;
 use crate::log::{Addresses, LogListing};
-use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops};
-use crate::machine::prefetch::{fault_ahead, prefetch_ahead};
+use crate::replay::scan::open_log::PinnedFiles;
+use crate::replay::scan::{ReadBuffer, ScanWindow, WINDOW_LEAD};
 use crate::replay::transactions::batches::fast_path::RunScratch;
-use crate::replay::transactions::resume::checkpoint::IdLocation;
-use crate::scan::open_log::PinnedFiles;
-use crate::scan::{ReadBuffer, ScanWindow, WINDOW_LEAD};
-use crate::segment::segment::Segment;
-use crate::threshold::Threshold;
-use crate::transaction_log::value::status_code;
-use crate::transaction_log::{Key, TransactionState};
-use crate::types::Offset;
+use crate::replay::transactions::checkpoint::IdLocation;
+use crate::sys::io::{Cache, Region, Storage, StorageFile};
+use crate::sys::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops};
+use crate::sys::machine::prefetch::{fault_ahead, prefetch_ahead};
+use crate::sys::threshold::Threshold;
 
 /// Bytes read for one batch of unknown size.
 const BATCH_BYTES: u64 = 512;

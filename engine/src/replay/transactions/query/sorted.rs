@@ -11,9 +11,9 @@ use memmap2::MmapMut;
 use rayon::prelude::*;
 
 use super::entry::{EntryRef, canonical};
-use crate::machine::prefetch::prefetch_at;
-use crate::transaction_log::TransactionState;
-use crate::types::Offset;
+use crate::format::transaction_log::TransactionState;
+use crate::format::types::Offset;
+use crate::sys::machine::prefetch::prefetch_at;
 
 /// Size of a packed entry's header.
 ///

@@ -7,16 +7,16 @@
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::checkpoint::{Image, ImageWriter, StoredRecord};
-use crate::checkpoint::{Checkpoint, Damage, Mismatch};
-use crate::error::Error;
-use crate::io::Storage;
+use crate::format::error::Error;
 use crate::log::{LogListing, SegmentInfo};
+use crate::replay::scan::ScanStart;
+use crate::replay::scan::checkpoint::{CheckpointStatus, Checkpoints, CoveredSegment};
+use crate::replay::scan::stats::PartitionStats;
+use crate::replay::transactions::checkpoint::{Image, ImageWriter, StoredRecord};
 use crate::replay::transactions::query::{EntryRef, IdLayer, ReadCursor, canonical};
-use crate::scan::ScanStart;
-use crate::scan::checkpoint::{CheckpointStatus, Checkpoints, CoveredSegment};
-use crate::scan::stats::PartitionStats;
-use crate::throttle::Pacer;
+use crate::runtime::checkpoint::{Checkpoint, Damage, Mismatch};
+use crate::runtime::throttle::Pacer;
+use crate::sys::io::Storage;
 
 /// The number of records that the writer reads between two calls of `pace`.
 const RECORDS_PER_STEP: usize = 1024;

@@ -8,10 +8,10 @@
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 
-use super::checkpoint::{IdLocation, Image};
-use crate::checkpoint::Mismatch;
-use crate::error::Error;
+use crate::format::error::Error;
+use crate::replay::transactions::checkpoint::{IdLocation, Image};
 use crate::replay::transactions::query::{EntryRef, IdLayer, LogAccess, REPLACED, ReadCursor, canonical};
+use crate::runtime::checkpoint::Mismatch;
 
 /// A list of canonical ids, which may repeat.
 #[derive(Debug, Default)]

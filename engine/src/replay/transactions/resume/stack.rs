@@ -19,24 +19,24 @@ use std::sync::{Arc, OnceLock};
 
 use super::base_checkpoint::OpenCheckpoint;
 use super::changed_ids::{ChangedIds, check_collision};
-use super::checkpoint::{StoredRecord, StoredRecords};
 use super::id_offsets::IdOffsets;
-use crate::checkpoint::{Checkpoint, Mismatch};
-use crate::error::{Corruption, Error};
+use crate::format::error::{Corruption, Error};
+use crate::format::transaction_log::TransactionState;
 use crate::log::LogListing;
-use crate::machine::sync::Mutex;
+use crate::replay::scan::checkpoint::CheckpointStatus;
+use crate::replay::scan::stats::StateCounts;
+use crate::replay::scan::{
+    Cancel, IoUsed, LoadContext, LogRange, MapBudget, ScanConfig, ScanStart, Totals, scan_partition,
+};
+use crate::replay::transactions::checkpoint::{StoredRecord, StoredRecords};
 use crate::replay::transactions::fill::IndexBuilder;
 use crate::replay::transactions::query::{
     EntryRef, IdLayer, InLayer, LogAccess, ReadCursor, RecordReader, TransactionEntry, canonical,
 };
-use crate::scan::checkpoint::CheckpointStatus;
-use crate::scan::stats::StateCounts;
-use crate::scan::{
-    Cancel, IoUsed, LoadContext, LogRange, MapBudget, ScanConfig, ScanStart, Totals, scan_partition,
-};
-use crate::threshold::Threshold;
-use crate::throttle::Pacer;
-use crate::transaction_log::TransactionState;
+use crate::runtime::checkpoint::{Checkpoint, Mismatch};
+use crate::runtime::throttle::Pacer;
+use crate::sys::machine::sync::Mutex;
+use crate::sys::threshold::Threshold;
 
 /// Records that a replay reads in the time that it takes to look up an id in all layers.
 const RECORDS_PER_LOOKUP: u64 = 12;

@@ -1,7 +1,7 @@
 //! The checkpoint of a partition of `__consumer_offsets`: its whole state at one offset, so that a restart need not
 //! replay it.
 //!
-//! The file grows by [updates](crate::checkpoint::Updatable). Each appends the changed blocks of the tree and a new
+//! The file grows by [updates](crate::runtime::checkpoint::Updatable). Each appends the changed blocks of the tree and a new
 //! linked header. The file is replaced once most of its blocks are outdated.
 //!
 //! ```text
@@ -24,19 +24,19 @@ use bytes::{Buf, BufMut};
 
 use super::packed::{put_sized, take_sized};
 use super::tree::{GroupBlock, GroupTree, TreeSource};
-use crate::checkpoint::{
+use crate::format::error::Error;
+use crate::format::transaction_log::decode_utf8;
+use crate::format::types::{Offset, ProducerId, TopicPartition};
+use crate::log::Log;
+use crate::replay::scan::checkpoint::{Anchor, CoveredSegment};
+use crate::replay::{CommittedGroups, StoredOffset, StoredPending};
+use crate::runtime::checkpoint::{
     BlockSource, Checkpoint, Damage, HeaderBytes, LINK_BYTES, Mismatch, PlacedTree, Placement,
     SMALL_TREE_BYTES, TRUNCATED, Updatable, count as take_count, linked_header,
 };
-use crate::error::Error;
-use crate::io::Region;
-use crate::log::Log;
-use crate::replay::{CommittedGroups, StoredOffset, StoredPending};
-use crate::scan::checkpoint::{Anchor, CoveredSegment};
-use crate::threshold::Threshold;
-use crate::throttle::{Pacer, UNPACED, pace_or_cancel};
-use crate::transaction_log::decode_utf8;
-use crate::types::{Offset, ProducerId, TopicPartition};
+use crate::runtime::throttle::{Pacer, UNPACED, pace_or_cancel};
+use crate::sys::io::Region;
+use crate::sys::threshold::Threshold;
 
 /// An update may leave a file of up to this multiple of the size of its tree.
 const FILE_FACTOR: Threshold<u64> = Threshold::new(2, &[20]);

@@ -8,7 +8,7 @@
 use bytes::{Buf, BufMut};
 
 use super::packed::{put_sized, take_sized};
-use crate::checkpoint::Summary;
+use crate::runtime::checkpoint::Summary;
 
 /// A place within a group, in the order of the leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -8,11 +8,10 @@ use std::sync::Arc;
 use super::key::{FirstKey, PlaceInGroup, TreeKey};
 use super::packed::{ENTRY_BYTES, PackedGroups, PackedWriter};
 use super::tree::{GroupBlock, GroupTree, content};
-use crate::checkpoint::{BLOCK_BYTES, Blocks, Content, Mismatch};
-use crate::replay::GroupedMap;
-use crate::replay::{CommittedGroups, OffsetRef, StoredOffset};
-use crate::throttle::{Pacer, pace_or_cancel};
-use crate::types::TopicPartition;
+use crate::format::types::TopicPartition;
+use crate::replay::{CommittedGroups, GroupedMap, OffsetRef, StoredOffset};
+use crate::runtime::checkpoint::{BLOCK_BYTES, Blocks, Content, Mismatch};
+use crate::runtime::throttle::{Pacer, pace_or_cancel};
 
 /// Committed groups that can be turned into one tree.
 pub(crate) trait Mergeable: CommittedGroups {
@@ -300,9 +299,9 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::checkpoint::{PlacedTree, Placement};
-    use crate::throttle::UNPACED;
-    use crate::types::Offset;
+    use crate::format::types::Offset;
+    use crate::runtime::checkpoint::{PlacedTree, Placement};
+    use crate::runtime::throttle::UNPACED;
 
     /// By group and partition, the log offset of a commit, or `None` for its deletion.
     type Commits = BTreeMap<(Vec<u8>, i32), Option<i64>>;

@@ -1,5 +1,5 @@
 //! The committed offsets and groups of one partition as an immutable, sorted tree, which is also the body of its
-//! checkpoint. It builds on `tree` and `tree_edit` in [`checkpoint`](crate::checkpoint), which explain leaves and
+//! checkpoint. It builds on `tree` and `tree_edit` in [`checkpoint`](crate::runtime::checkpoint), which explain leaves and
 //! unwritten blocks.
 //!
 //! Read `packed` first: it lays out the groups of one leaf. `key` defines their order, and `tree` finds a group among

@@ -17,10 +17,9 @@
 
 use bytes::{Buf, BufMut};
 
-use crate::io::Region;
-use crate::replay::HEAD_BYTES;
-use crate::replay::{CommittedGroups, OffsetRef, SortedOffsets, SplitValue};
-use crate::types::{Offset, TopicPartition};
+use crate::format::types::{Offset, TopicPartition};
+use crate::replay::{CommittedGroups, HEAD_BYTES, OffsetRef, SortedOffsets, SplitValue};
+use crate::sys::io::Region;
 
 const SHARED_POSITION_BYTES: usize = 5;
 pub(crate) const ENTRY_BYTES: usize =

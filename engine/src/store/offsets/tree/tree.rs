@@ -1,4 +1,4 @@
-//! The committed offsets and groups of a partition in a sorted [tree of blocks](crate::checkpoint), on the heap or in a
+//! The committed offsets and groups of a partition in a sorted [tree of blocks](crate::runtime::checkpoint), on the heap or in a
 //! checkpoint.
 //!
 //! A checkpoint's blocks are read only when a query needs them, so a store can serve a group without loading all
@@ -10,12 +10,14 @@ use std::sync::Arc;
 
 use super::key::{FirstKey, PlaceInGroup, TreeKey};
 use super::packed::{ENTRY_BYTES, PackedGroups};
-use crate::checkpoint::{BlockSource, Blocks, Checkpoint, Content, Damage, Leaf, Mismatch, TreeBlock};
-use crate::cold::ColdSort;
-use crate::io::Region;
+use crate::format::types::TopicPartition;
 use crate::replay::{CommittedGroups, OffsetRef, SortedOffsets, Wanted};
-use crate::throttle::{Pacer, UNPACED, pace_or_cancel};
-use crate::types::TopicPartition;
+use crate::runtime::checkpoint::{
+    BlockSource, Blocks, Checkpoint, Content, Damage, Leaf, Mismatch, TreeBlock,
+};
+use crate::runtime::throttle::{Pacer, UNPACED, pace_or_cancel};
+use crate::sys::cold::ColdSort;
+use crate::sys::io::Region;
 
 pub(super) type GroupBlock = TreeBlock<PackedGroups>;
 

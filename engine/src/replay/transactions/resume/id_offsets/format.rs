@@ -1,6 +1,6 @@
 //! The format of `redrive-id-offsets`, whose entries map an id's hash to an offset.
 //!
-//! The file grows by [updates](crate::checkpoint::Updatable). Each appends a run, and a new linked header that lists
+//! The file grows by [updates](crate::runtime::checkpoint::Updatable). Each appends a run, and a new linked header that lists
 //! all runs.
 //!
 //! ```text
@@ -21,13 +21,13 @@ use std::path::Path;
 
 use bytes::{Buf, BufMut};
 
-use crate::checkpoint::{
+use crate::format::types::Offset;
+use crate::replay::scan::checkpoint::CoveredSegment;
+use crate::runtime::checkpoint::{
     BLOCK_BYTES, BlockSource, Blocks, Checkpoint, HeaderBytes, Leaf, Mismatch, Summary, TRUNCATED, TreeBlock,
     TreeWriter, Updatable, count, linked_header,
 };
-use crate::io::{Region, Storage};
-use crate::scan::checkpoint::CoveredSegment;
-use crate::types::Offset;
+use crate::sys::io::{Region, Storage};
 
 /// The size of each field of an entry: the hash and the offset.
 const FIELD_BYTES: usize = 6;

@@ -6,20 +6,20 @@
 use std::fmt::{self, Debug};
 
 use super::format::{HashKey, IdOffsetLeaf, IdOffsetRun, IdOffsetsHeader, Opened};
-use crate::batch::Record;
-use crate::checkpoint::{BlockSource, Blocks, Checkpoint, Content, Damage, Mismatch};
-use crate::io::Storage;
+use crate::format::batch::Record;
+use crate::format::transaction_log::TransactionState;
+use crate::format::transaction_log::value::status_code;
+use crate::format::types::Offset;
 use crate::log::LogListing;
+use crate::log::segment::segment::Segment;
+use crate::replay::scan::ScanStart;
+use crate::replay::scan::checkpoint::{CheckpointStatus, CoveredSegment};
 use crate::replay::transactions::query::{
     EntryRef, ReadCursor, RecordReader, TransactionEntry, canonical, id_of,
 };
-use crate::scan::ScanStart;
-use crate::scan::checkpoint::{CheckpointStatus, CoveredSegment};
-use crate::segment::segment::Segment;
-use crate::throttle::UNPACED;
-use crate::transaction_log::TransactionState;
-use crate::transaction_log::value::status_code;
-use crate::types::Offset;
+use crate::runtime::checkpoint::{BlockSource, Blocks, Checkpoint, Content, Damage, Mismatch};
+use crate::runtime::throttle::UNPACED;
+use crate::sys::io::Storage;
 
 const NO_RECORD: Mismatch = Mismatch::Unsuitable("the log has no record of an id at its stored offset");
 

@@ -3,7 +3,7 @@
 //!
 //! An index checkpoint is written whole, and compaction outdates it. This file instead grows in *steps*. Each step adds
 //! a small *sorted run*, a search tree for the records appended since the last step. The file survives compaction,
-//! because compaction keeps the offsets of records, and an [anchor](crate::scan::checkpoint::anchor) ties it to its
+//! because compaction keeps the offsets of records, and an [anchor](crate::replay::scan::checkpoint::anchor) ties it to its
 //! log. But it has no counts, and a lookup searches every run. So it serves requests only until a background load has
 //! built a full index.
 //!

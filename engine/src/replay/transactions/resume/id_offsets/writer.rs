@@ -10,17 +10,17 @@ use super::format::{
     ENTRY_BYTES, HashKey, IdOffset, IdOffsetLeaf, IdOffsetRun, IdOffsetsHeader, OFFSET_LIMIT, Opened,
 };
 use super::lookup::state_of;
-use crate::batch::{Decompressor, Limits};
-use crate::checkpoint::{BlockSource, Blocks, Checkpoint, Content, LINK_BYTES, Mismatch, Updatable};
-use crate::error::Error;
+use crate::format::batch::{Decompressor, Limits};
+use crate::format::error::Error;
+use crate::format::types::Offset;
+use crate::log::segment::Frame;
 use crate::log::{Log, LogVersion, LogView};
+use crate::replay::scan::checkpoint::Anchor;
+use crate::replay::transactions::checkpoint::is_final;
 use crate::replay::transactions::query::{canonical, id_of};
-use crate::replay::transactions::resume::checkpoint::is_final;
-use crate::scan::checkpoint::Anchor;
-use crate::segment::Frame;
-use crate::threshold::Threshold;
-use crate::throttle::{Pacer, pace_or_cancel};
-use crate::types::Offset;
+use crate::runtime::checkpoint::{BlockSource, Blocks, Checkpoint, Content, LINK_BYTES, Mismatch, Updatable};
+use crate::runtime::throttle::{Pacer, pace_or_cancel};
+use crate::sys::threshold::Threshold;
 
 /// A step ends after this many bytes of the log, which bounds its time and memory.
 const STEP_BYTES_MAX: Threshold<u64> = Threshold::new(128 << 20, &[1, 2000]);
