@@ -24,10 +24,6 @@ pub use crate::format::offsets_log::tables::{group_record, kraft_record};
 pub use crate::format::transaction_log::outline::ValueOutline;
 pub use crate::format::transaction_log::partitioner::java_string_hash;
 pub use crate::format::transaction_log::value::status_code;
-pub use crate::inspect::assignment::topic_ids_in;
-pub use crate::inspect::batches::{BatchRange, PrefetchingRecords};
-pub use crate::inspect::server_nodes::is_replicated_by_servers;
-pub use crate::inspect::truncations::truncations;
 pub use crate::log::append::CoordinatorRecord;
 pub use crate::log::journal::parse_journal;
 pub use crate::log::manifest_file::discard_manifest;
@@ -57,18 +53,23 @@ pub use crate::log_dir::manager::{
     LockedDirectory, LogDirRecovery, LogManager, OpenOptions, open_for_recovery, open_like_kafka,
 };
 pub use crate::logs::recover_logs;
+pub use crate::repair::inspect::assignment::topic_ids_in;
+pub use crate::repair::inspect::batches::{BatchRange, PrefetchingRecords};
+pub use crate::repair::inspect::server_nodes::is_replicated_by_servers;
+pub use crate::repair::inspect::truncations::truncations;
+pub use crate::repair::salvage::{
+    SalvageReport, SalvagedLog, can_salvage, check_stored_partitions, recover_store, refuse_damaged, salvage,
+};
+pub use crate::repair::{inspect, verify};
 pub use crate::replay::transactions::batches::floor::check_crcs;
 pub use crate::replay::transactions::loaded::walk::{LogWalk, SharedWalk, WalkBuffers, WalkedRecord};
 pub use crate::replay::transactions::query::LivePosition;
 pub use crate::runtime::checkpoint::{AfterDamage, Checkpoint, FileFacts, StoreFileKind};
 pub use crate::runtime::pool::{parallel_map, pool};
-pub use crate::store::config_file::stored_topics;
-pub use crate::store::partitioner::partition_for as partition_for_key;
+pub use crate::store::config::file::stored_topics;
+pub use crate::store::partition::partitioner::partition_for as partition_for_key;
 pub use crate::store::recovery::{RecoverOptions, RecoveredLog, StoreRecovery, check_store_recovery};
-pub use crate::store::salvage::{
-    SalvageReport, SalvagedLog, can_salvage, check_stored_partitions, recover_store, refuse_damaged, salvage,
-};
-pub use crate::store::tombstones::ExpiredTombstones;
+pub use crate::store::table::tombstones::ExpiredTombstones;
 pub use crate::sys::cold::{ColdCollect, ColdSort};
 pub use crate::sys::io::crash::Sabotage;
 pub use crate::sys::io::crash::copy::{Crash, content_hash, crashed_copy, unsynced_names};

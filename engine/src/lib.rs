@@ -149,10 +149,9 @@ mod logs;
 
 pub mod coordinator;
 
-#[doc(hidden)]
-pub mod inspect;
-
 pub mod store;
+
+mod repair;
 
 // The rest only exports what the layers define.
 pub mod producer_state {

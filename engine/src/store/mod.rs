@@ -23,50 +23,54 @@
 //! | markers | each partition, in parallel | committed; the markers are rewritten |
 //! | CompleteCommit | `__transaction_state` | committed |
 
-mod backup;
-mod blocking;
-mod broker;
-mod commit;
-mod config;
-mod context;
-mod directory_guard;
-mod engine;
-mod error;
-mod executor;
-mod job;
-mod maintenance;
-mod metrics;
-mod offsets;
-mod producer;
-pub(crate) mod recovery;
-pub(crate) mod salvage;
-mod store;
-mod table;
+// This layer may use `coordinator` and those below it. Its own parts follow from the bottom up, and each may use only
+// those declared before it. To read it, start at the top with `api/store.rs`, and then `engine` and `commit`.
+pub(crate) mod error;
+
 mod task;
+
+pub(crate) mod config;
+
+mod context;
+
+pub(crate) mod partition;
+
+mod offsets;
+
+pub(crate) mod table;
+
+pub(crate) mod coordinator;
+
+mod commit;
+
+pub(crate) mod recovery;
+
+mod engine;
+
+mod api;
+
 #[cfg(test)]
 mod tests;
-mod topic;
-mod upkeep;
 
-pub use self::metrics::Metrics;
-pub use broker::{
-    Broker, FetchParams, FetchPartition, FetchedPartition, FollowerFetch, ListOffsetsParams,
-    ListOffsetsPartition, ProduceParams, ProducePartition,
-};
+pub use api::append::Append;
+pub use api::broker::broker::Broker;
+pub use api::broker::fetch::{FetchParams, FetchPartition, FetchedPartition};
+pub use api::broker::follower::FollowerFetch;
+pub use api::broker::list_offsets::{ListOffsetsParams, ListOffsetsPartition};
+pub use api::broker::produce::{ProduceParams, ProducePartition};
+pub use api::producer::producer::{CommittedOffsets, Producer, Transaction};
+pub use api::store::Store;
+pub use api::table::{Table, TableStats};
+pub use api::topic::Topic;
 pub use config::TopicConfig;
 pub use config::options::StoreOptions;
 pub use config::verification_sender::{VerificationRequest, VerificationResponse, VerificationSender};
+pub use engine::metrics::Metrics;
 pub use error::{Result, StoreError};
 pub use offsets::{FetchedOffset, GroupPartition, OffsetsTransaction};
-pub use producer::{CommittedOffsets, Producer, Transaction};
-pub use store::Store;
-pub use table::{PartitionSnapshot, Table, TableIter, TableOptions, TableStats, TopicSnapshot};
+pub use partition::leader_writes::Ack;
+pub use partition::partition::Partition;
+pub use partition::record::Record;
+pub use partition::records::Records;
+pub use table::{PartitionSnapshot, TableIter, TableOptions, TopicSnapshot};
 pub use task::block_on;
-pub use topic::Topic;
-pub use topic::append::Append;
-pub use topic::leader_writes::Ack;
-pub use topic::partition::Partition;
-pub(crate) use topic::partitioner;
-pub use topic::record::Record;
-pub use topic::records::Records;
-pub(crate) use {config::file as config_file, table::tombstones};

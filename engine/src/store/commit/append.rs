@@ -14,9 +14,9 @@ use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::format::types::Offset;
 use crate::log::{AppendInfo, Verified};
 use crate::store::error::{Result, StoreError};
+use crate::store::partition::leader_writes::Ack;
+use crate::store::partition::partition::{FirstOffset, Partition, Role};
 use crate::store::task::yield_now;
-use crate::store::topic::leader_writes::Ack;
-use crate::store::topic::partition::{FirstOffset, Partition, Role};
 use crate::sys::threshold::Threshold;
 
 /// The most bytes that a transaction without replicas appends before it waits for an acknowledgement. This bounds how

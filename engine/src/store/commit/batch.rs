@@ -27,11 +27,11 @@ use crate::format::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
 use crate::format::types::Offset;
 use crate::log::MarkerRequest;
 use crate::log::journal::Journal;
-use crate::store::broker::requests::Requests;
-use crate::store::context::Context;
+use crate::store::context::context::Context;
+use crate::store::coordinator::requests::Requests;
 use crate::store::error::{Result, StoreError};
-use crate::store::topic::moment::Marking;
-use crate::store::topic::partition::Partition;
+use crate::store::partition::moment::Marking;
+use crate::store::partition::partition::Partition;
 
 /// A commit before step 1. Nothing of it is in any log.
 pub(crate) struct NewCommit {

@@ -20,8 +20,8 @@ use crate::format::batch::{
 use crate::log::validate::{AppendRejection, RecordRejection, RejectedRecord};
 use crate::log::{AppendError, LogConfig};
 use crate::store::error::{Result, StoreError};
-use crate::store::topic::catalog::TopicState;
-use crate::store::topic::partition::Partition;
+use crate::store::partition::catalog::TopicState;
+use crate::store::partition::partition::Partition;
 use crate::sys::machine::crc::crc32c;
 use crate::sys::threshold::Threshold;
 

@@ -30,7 +30,7 @@ use crate::format::types::Offset;
 use crate::read_committed::ConsumeOptions;
 use crate::read_committed::Isolation::{ReadCommitted, ReadUncommitted};
 use crate::store::error::{Result, StoreError};
-use crate::store::topic::partition::Partition;
+use crate::store::partition::partition::Partition;
 
 /// The offsets of the record batches that a commit has appended before its check. Only a large commit has any.
 type OwnBatches = [(Partition, Range<i64>)];

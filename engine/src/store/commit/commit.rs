@@ -42,7 +42,7 @@ use super::batch::{
     BegunCommit, CommitBatch, CommitVerdict, NewCommit, OngoingResult, RefusedCommit, Submission,
 };
 use super::buffer::{LARGE_BYTES, Placed, Write, partition_set};
-use super::gate::Pass;
+use super::id_requests::{ATTEMPTS, is_fenced, renew, until_idle, with_retries};
 use super::own_writes::Writes;
 use super::queue::{CallMode, CommitQueue, ReadCheck};
 use super::reads::TransactionReads;
@@ -55,10 +55,10 @@ use crate::coordinator::TransactionVersion::V2;
 use crate::format::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::format::types::Offset;
 use crate::log::Verified;
-use crate::store::broker::requests::Requests;
+use crate::store::context::holder::Holder;
+use crate::store::coordinator::requests::Requests;
 use crate::store::error::{Result, StoreError};
-use crate::store::producer::holder::Holder;
-use crate::store::producer::requests::{ATTEMPTS, is_fenced, renew, until_idle, with_retries};
+use crate::store::partition::deletion_gate::Pass;
 use crate::sys::machine::sync::AtomicBool;
 
 /// The contents of a transaction.

@@ -8,10 +8,13 @@
 //! in the order of the data:
 //!
 //! 1. `buffer` encodes the records that a transaction sends. `reads` and `own_writes` serve its reads.
-//! 2. `gate` orders a commit against the deletion of a topic, and `admission` against other commits.
+//! 2. `running` orders the commits of one id, and `id_requests` takes that id from the coordinator. `admission` orders a
+//!    commit against those of other ids.
 //! 3. `queue` groups concurrent commits, and `batch` takes each group through the steps.
-//! 4. `check` keeps a transaction that has read serializable.
+//! 4. `check` keeps a transaction that has read serializable. `priority` and `liveness` keep it from starving.
 //! 5. `append` writes the records of a large or replicated commit, outside any group.
+//!
+//! Commits may use `coordinator`, `table` and what is below those.
 
 pub(super) mod admission;
 mod append;
@@ -19,9 +22,12 @@ pub(super) mod batch;
 pub(super) mod buffer;
 pub(super) mod check;
 mod commit;
-pub(super) mod gate;
+pub(crate) mod id_requests;
+mod liveness;
 pub(super) mod own_writes;
+pub(crate) mod priority;
 pub(super) mod queue;
 pub(super) mod reads;
+pub(crate) mod running;
 
-pub(super) use commit::{Buffered, CommitOutcome, commit};
+pub(super) use commit::Buffered;

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use super::admission::Admission;
 use super::batch::{CommitBatch, CommitVerdict, Submission};
+use super::liveness::LivenessChecks;
 use super::reads::TransactionReads;
-use crate::store::broker::requests::Requests;
+use crate::store::coordinator::requests::Requests;
 use crate::store::error::{Result, StoreError};
-use crate::store::producer::liveness::LivenessChecks;
 use crate::store::task::{Sender, oneshot};
 use crate::sys::lock_order::{OrderedMutex, RunningBatch};
 use crate::sys::machine::sync::Mutex;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use super::own_writes::{OwnWrites, Writes};
 use crate::format::types::Offset;
 use crate::store::error::{Result, StoreError};
+use crate::store::partition::partition::Partition;
 use crate::store::table::{KeyVersion, TableReader};
-use crate::store::topic::partition::Partition;
 
 /// Everything that one transaction has read.
 #[derive(Debug, Default)]

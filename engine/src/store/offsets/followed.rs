@@ -24,9 +24,9 @@ use crate::read_committed::{ConsumeOptions, Isolation};
 use crate::replay::scan::checkpoint::Anchor;
 use crate::replay::{CommittedGroups, GroupedMap, Wanted, load_offsets_on};
 use crate::runtime::checkpoint::{BYTES_PER_SEEK, Mismatch, Updatable};
-use crate::store::context::Context;
+use crate::store::context::context::Context;
 use crate::store::error::StoreError;
-use crate::store::topic::partition::{Partition, Role};
+use crate::store::partition::partition::{Partition, Role};
 use crate::sys::lock_order::{CommittedOffsets, MappedOrderedGuard, OrderedGuard, OrderedMutex};
 use crate::sys::threshold::Threshold;
 
@@ -44,7 +44,7 @@ const FEW_BATCHES: u64 = 256;
 const DAMAGED: Mismatch = Mismatch::Corrupt("a block is unreadable");
 
 /// One partition, with its state and the pauses of its background jobs.
-pub(super) struct Followed {
+pub(crate) struct Followed {
     pub(super) partition: Partition,
     /// `None` until a load has succeeded. The lock is held during a load.
     pub(super) state: OrderedMutex<CommittedOffsets, Option<AppliedLog>>,
@@ -57,8 +57,8 @@ pub(super) struct Followed {
 }
 
 /// The result of applying all records below `next`.
-pub(super) struct AppliedLog {
-    pub(super) groups: Groups,
+pub(crate) struct AppliedLog {
+    pub(crate) groups: Groups,
     pub(super) log_start_offset: Offset,
     /// The next offset to apply. It can be above the high watermark: a restart may set the high watermark back, while
     /// the checkpoint still has the later records.
@@ -175,7 +175,7 @@ impl Followed {
 
     /// Brings the state up to the high watermark if that needs neither a load nor a wait for the lock. Returns whether
     /// it did.
-    pub(super) fn is_current_now(&self) -> bool {
+    pub(crate) fn is_current_now(&self) -> bool {
         self.state.try_lock().is_some_and(|state| self.caught_up(state).is_some())
     }
 

@@ -18,8 +18,8 @@ use crate::log::producer_state::VerificationGuard;
 use crate::log::validate::AppendOrigin;
 use crate::replay::Wanted;
 use crate::store::error::{Result, StoreError};
-use crate::store::topic::leader_writes::Ack;
-use crate::store::topic::partition::{Partition, Role};
+use crate::store::partition::leader_writes::Ack;
+use crate::store::partition::partition::{Partition, Role};
 use crate::sys::threshold::Threshold;
 
 /// The most bytes that a record takes besides its key and value.
@@ -47,17 +47,17 @@ enum BatchSplitting {
 /// Every call fails with [`StoreError::NotLeader`] once the leadership in which it was obtained has ended, and with
 /// [`StoreError::Unavailable`] if the log is unreadable. Nothing expires unless [`expire`](Self::expire) is called.
 #[derive(Clone)]
-pub struct GroupPartition(pub(super) Arc<OffsetsShard>);
+pub struct GroupPartition(pub(crate) Arc<OffsetsShard>);
 
 /// Permission to commit offsets in a transaction, from
 /// [`Broker::verify_offsets`](crate::store::Broker::verify_offsets).
 #[derive(Clone, Copy, Debug)]
 pub struct OffsetsTransaction {
-    pub(super) producer: ProducerIdAndEpoch,
-    pub(super) guard: Option<VerificationGuard>,
+    pub(crate) producer: ProducerIdAndEpoch,
+    pub(crate) guard: Option<VerificationGuard>,
     /// The role and the log end offset of the group's partition when the request arrived. Transaction version 2 needs
     /// neither, because each transaction has an epoch of its own.
-    pub(super) arrival: Option<(Role, Offset)>,
+    pub(crate) arrival: Option<(Role, Offset)>,
 }
 
 impl OffsetsTransaction {
@@ -65,7 +65,7 @@ impl OffsetsTransaction {
     ///
     /// A client may have repeated the request and gone on. The log would then accept the old offsets, because an open
     /// transaction needs no guard, and they have no sequence numbers.
-    pub(super) fn check_is_current(&self, partition: &Partition) -> Result<()> {
+    pub(crate) fn check_is_current(&self, partition: &Partition) -> Result<()> {
         let Some((role, log_end)) = self.arrival else { return Ok(()) };
         // As a follower, the log may have been truncated, and the next transaction may have begun below that offset.
         partition.check_role(role)?;
@@ -211,7 +211,7 @@ impl GroupPartition {
     }
 
     /// Deletes every group's offsets for a topic. Returns `None` if there were none.
-    pub(super) fn delete_topic(&self, topic: &str) -> Result<Option<Ack>> {
+    pub(crate) fn delete_topic(&self, topic: &str) -> Result<Option<Ack>> {
         let indexed = self.0.lock()?.groups.ids_for(topic);
         let groups = match indexed {
             Some(groups) => groups,

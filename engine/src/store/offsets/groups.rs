@@ -11,7 +11,6 @@ use std::sync::Arc;
 use super::layer::{OFFSET_BYTES, OffsetsLayer};
 use super::topic_groups::TopicGroups;
 use super::tree::Mergeable;
-use super::user_records::is_untyped;
 use crate::format::batch::ControlRecord;
 use crate::format::offsets_log::{ClassicGroup, GroupType, Key, OffsetCommit};
 use crate::format::transaction_log::decode_utf8;
@@ -21,6 +20,7 @@ use crate::replay::{
     CommittedGroups, OffsetRef, StoredOffset, StoredPending, Wanted, awaits_marker, check_offsets_record,
     replaces_group,
 };
+use crate::store::partition::user_records::is_untyped;
 use crate::sys::cold::ColdCollect;
 use crate::sys::threshold::Threshold;
 
@@ -46,7 +46,7 @@ type GroupOffsets = BTreeMap<TopicPartition, StoredOffset>;
 
 /// The state of all groups. A group exists while it has metadata or an offset. Before a query, call
 /// [`read`](Self::read) for the part that it needs.
-pub(super) struct Groups {
+pub(crate) struct Groups {
     pub(super) committed: OffsetsLayer,
     /// The index of `committed` by topic.
     by_topic: Arc<TopicGroups>,
@@ -177,7 +177,7 @@ impl Groups {
     }
 
     /// Whether no open transaction has an offset for the group.
-    pub(super) fn is_stable(&self, group: &str) -> bool {
+    pub(crate) fn is_stable(&self, group: &str) -> bool {
         !self.pending.contains_key(group)
     }
 

@@ -25,7 +25,7 @@ use crate::replay::scan::checkpoint::Anchor;
 use crate::runtime::checkpoint::{BLOCK_BYTES, Placement};
 use crate::runtime::scheduler::{Discount, Due, Occasion, Payoff};
 use crate::runtime::throttle::{Pacer, UNPACED};
-use crate::store::topic::catalog::TopicState;
+use crate::store::partition::catalog::TopicState;
 use crate::sys::lock_order::{MappedOrderedGuard, OrderedGuard};
 use crate::sys::threshold::Threshold;
 

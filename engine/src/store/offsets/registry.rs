@@ -16,11 +16,11 @@ use crate::format::types::TopicPartition;
 use crate::replay::Wanted;
 use crate::runtime::scheduler::{Due, Occasion};
 use crate::store::config::TopicConfig;
-use crate::store::context::Context;
+use crate::store::context::context::Context;
+use crate::store::context::job::Work;
 use crate::store::error::{Result, StoreError};
-use crate::store::job::Work;
-use crate::store::topic::catalog::{Catalog, TopicState};
-use crate::store::topic::partition::Partition;
+use crate::store::partition::catalog::{Catalog, TopicState};
+use crate::store::partition::partition::Partition;
 use crate::sys::machine::sync::Mutex;
 
 /// Kafka's default for `offsets.topic.num.partitions`.
@@ -56,7 +56,7 @@ impl Offsets {
     }
 
     /// Whether [`partition_for_write`](Self::partition_for_write) would create the topic, or finish its creation.
-    pub(super) fn needs_creation(catalog: &Catalog) -> bool {
+    pub(crate) fn needs_creation(catalog: &Catalog) -> bool {
         !catalog.context.options.is_replicated
             && catalog.topic(CONSUMER_OFFSETS_TOPIC).is_none_or(|topic| is_unfinished(&topic))
     }
@@ -184,14 +184,14 @@ impl Offsets {
     }
 
     /// The shards of all partitions that this store leads.
-    pub(super) fn led(&self, catalog: &Catalog) -> Vec<Arc<OffsetsShard>> {
+    pub(crate) fn led(&self, catalog: &Catalog) -> Vec<Arc<OffsetsShard>> {
         let Some(topic) = catalog.topic(CONSUMER_OFFSETS_TOPIC) else { return Vec::new() };
         let partitions = topic.partitions.read().clone();
         partitions.values().filter_map(|partition| self.shard(partition).ok()).collect()
     }
 
     /// Returns the shard of the current leadership, which may not be loaded yet.
-    pub(super) fn shard(&self, partition: &Partition) -> Result<Arc<OffsetsShard>> {
+    pub(crate) fn shard(&self, partition: &Partition) -> Result<Arc<OffsetsShard>> {
         let mut shards = self.shards.lock();
         let name = partition.topic_partition();
         if let Some(shard) = shards.get(&name.partition).filter(|shard| shard.check().is_ok()) {
@@ -206,7 +206,7 @@ impl Offsets {
         Ok(shard)
     }
 
-    pub(super) fn all(&self, topic: &TopicState) -> Vec<Arc<Followed>> {
+    pub(crate) fn all(&self, topic: &TopicState) -> Vec<Arc<Followed>> {
         let partitions = topic.partitions.read().clone();
         partitions.values().map(|partition| self.followed(partition)).collect()
     }

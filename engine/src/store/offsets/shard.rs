@@ -13,17 +13,17 @@ use crate::format::types::{Offset, TopicPartition};
 use crate::replay::Wanted;
 use crate::runtime::scheduler::Due;
 use crate::store::error::{Result, StoreError};
-use crate::store::topic::partition::{Partition, Role};
+use crate::store::partition::partition::{Partition, Role};
 use crate::sys::lock_order::MappedOrderedGuard;
 use crate::sys::machine::sync::{Mutex, OnceLock};
 
 /// The time after which a load is repeated if it has failed with an I/O error.
 const RETRY_MS: i64 = 10_000;
 
-pub(super) struct OffsetsShard {
-    pub(super) partition: Partition,
+pub(crate) struct OffsetsShard {
+    pub(crate) partition: Partition,
     /// The partition's role when the shard was created. The shard is valid while the partition keeps this role.
-    pub(super) role: Role,
+    pub(crate) role: Role,
     /// The partition's in-memory state, which follows its log in every role.
     followed: Arc<Followed>,
     /// The result of the first load. A follower that was up to date has done that load before it was elected.
@@ -75,7 +75,7 @@ impl OffsetsShard {
     }
 
     /// Waits for the first load.
-    pub(super) async fn loaded(&self) -> Result<()> {
+    pub(crate) async fn loaded(&self) -> Result<()> {
         // If the state is already current, do not wait for the load job, whose thread may be busy with another
         // partition.
         if self.loaded.get().is_none() && self.followed.is_current_now() {
@@ -86,13 +86,13 @@ impl OffsetsShard {
     }
 
     /// Waits until everything that was appended before the call is acknowledged.
-    pub(super) async fn acknowledged(&self) -> Result<()> {
+    pub(crate) async fn acknowledged(&self) -> Result<()> {
         let end = self.partition.log().log_end_offset();
         self.partition.wait_until(self.role, |offsets| offsets.high_watermark >= end).await
     }
 
     /// Locks the state, and applies the records up to the high watermark.
-    pub(super) fn lock(&self) -> Result<MappedOrderedGuard<'_, AppliedLog>> {
+    pub(crate) fn lock(&self) -> Result<MappedOrderedGuard<'_, AppliedLog>> {
         self.lock_with(&[])
     }
 

@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use super::policies;
 use crate::format::error::Error;
 use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::log::journal::Journal;
 use crate::log_dir::files::Uuid;
 use crate::log_dir::{LogManager, restore_witness};
 use crate::store::config::file::ConfigFile;
-use crate::store::topic::additions;
+use crate::store::config::policies;
+use crate::store::partition::additions;
 
 /// The topic id that the journal records for a topic that has none.
 const NO_TOPIC_ID: [u8; 16] = [0; 16];

@@ -9,13 +9,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::consistency::StrayLosses;
+use super::new_journal;
 use super::phases::Phases;
 use super::recovery::{Purpose, RecoverOptions, Recovered, open_root};
-use super::{new_journal, reserve};
 use crate::format::types::{NO_BROKER_EPOCH, Offset, TopicPartition};
 use crate::log::LogRecovery;
 use crate::log_dir::{LogDir, Notice};
 use crate::store::config::options::StoreOptions;
+use crate::store::context::reserve;
 use crate::store::error::Result;
 use crate::sys::io::{Overlay, Storage};
 

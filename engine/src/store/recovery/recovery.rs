@@ -1,4 +1,4 @@
-//! Recovers the logs of a store's directory. An open, `redrive recover` and a [salvage](crate::store::salvage) all go
+//! Recovers the logs of a store's directory. An open, `redrive recover` and a [salvage](crate::repair::salvage) all go
 //! through [`open_root`].
 //!
 //! The steps of `open_root` are:
@@ -60,10 +60,10 @@ use crate::log_dir::{
     OpenOptions, OpenPlan, PartitionDir,
 };
 use crate::runtime::pool::{map_on_threads, threads_for_syncs};
-use crate::store::broker::services::{PRODUCER_IDS, producer_id_file};
 use crate::store::config::Settings;
 use crate::store::config::file::ConfigFile;
 use crate::store::config::options::StoreOptions;
+use crate::store::coordinator::services::{PRODUCER_IDS, producer_id_file};
 use crate::store::error::Result;
 use crate::sys::io::storage::exists;
 use crate::sys::io::{FileCache, Storage};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::coordinator::{Shard, TransactionFilter};
 use crate::format::transaction_log::TransactionState::{Ongoing, PrepareAbort, PrepareCommit};
 use crate::format::transaction_log::decode_utf8;
-use crate::store::broker::requests::Requests;
+use crate::store::coordinator::requests::Requests;
 use crate::store::error::{Result, StoreError};
 
 const POLL: Duration = Duration::from_micros(200);

@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering;
 
 use crate::format::error::Error;
 use crate::store::error::{Result, StoreError};
-use crate::store::topic::partition::Partition;
+use crate::store::partition::partition::Partition;
 use crate::sys::machine::sync::AtomicU64;
 
 /// The memory that the parts of one table hold together.
 #[derive(Debug)]
-pub(super) struct TableBudget {
+pub(crate) struct TableBudget {
     limit: Option<u64>,
     used: AtomicU64,
 }
@@ -20,7 +20,7 @@ impl TableBudget {
         Self { limit, used: AtomicU64::new(0) }
     }
 
-    pub(super) fn used(&self) -> u64 {
+    pub(crate) fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
     }
 

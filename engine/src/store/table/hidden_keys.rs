@@ -15,7 +15,7 @@ pub(super) struct Hidden {
 /// A map that snapshots share cheaply. While `base` is shared, changes go to a small second map, which is all that a
 /// clone copies.
 #[derive(Clone, Debug, Default)]
-pub(super) struct HiddenKeys {
+pub(crate) struct HiddenKeys {
     base: Arc<HashMap<Box<[u8]>, Hidden>>,
     /// The entries that replace those of `base`. `None` removes one.
     changes: HashMap<Box<[u8]>, Option<Hidden>>,

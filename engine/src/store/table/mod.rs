@@ -11,7 +11,8 @@
 //! skip the partition. A *shared key* has records in several partitions. Only the newest of them counts, and its live
 //! records in the other partitions are *hidden*.
 //!
-//! Start with `table`, and follow a read through `state` to `partition`.
+//! Start with [`Table`](crate::Table), and follow a read through `state` to `partition`. Tables may use the store's
+//! [partitions](super::partition) and what is below them.
 //!
 //! | file | job |
 //! |---|---|
@@ -26,7 +27,7 @@
 //! | `tombstones` | finds the tombstones that compaction must keep |
 //! | `reader` | tells a transaction whether a key has changed |
 //! | `registry` | the open tables of a store |
-//! | `table`, `snapshot`, `options` | the public types |
+//! | `snapshot`, `options` | the public types |
 //!
 //! # A read
 //!
@@ -40,15 +41,14 @@
 
 mod budget;
 mod hidden_keys;
-mod options;
+pub(crate) mod options;
 mod partition;
-mod reader;
+pub(crate) mod reader;
 mod registry;
-mod shared_keys;
+pub(crate) mod shared_keys;
 mod skip;
-mod snapshot;
-mod state;
-mod table;
+pub(crate) mod snapshot;
+pub(crate) mod state;
 pub(crate) mod tombstones;
 mod unstable;
 mod upkeep;
@@ -57,4 +57,3 @@ pub use options::TableOptions;
 pub(super) use reader::{KeyVersion, TableReader};
 pub(super) use registry::Tables;
 pub use snapshot::{PartitionSnapshot, TableIter, TopicSnapshot};
-pub use table::{Table, TableStats};

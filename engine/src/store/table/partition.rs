@@ -17,8 +17,8 @@ use crate::replay::table::{Placement, RecentRecords};
 use crate::replay::{TableCheckpoint, TableSettings, TableSnapshot};
 use crate::runtime::checkpoint::Checkpoint;
 use crate::store::error::Result;
-use crate::store::topic::partition::Partition;
-use crate::store::topic::partitioner::partition_for;
+use crate::store::partition::partition::Partition;
+use crate::store::partition::partitioner::partition_for;
 use crate::sys::lock_order::{OrderedMutex, TableMaintenance, TableProgress, TableUnstableKeys};
 use crate::sys::machine::sync::{ArcSwapOption, AtomicBool, AtomicI32};
 use crate::sys::threshold::Threshold;
@@ -35,9 +35,9 @@ const RECENT_GROWTH_MAX: i64 = 8;
 
 /// A partition at one moment.
 #[derive(Clone, Debug)]
-pub(super) struct Version {
-    pub(super) number: i32,
-    pub(super) snapshot: TableSnapshot,
+pub(crate) struct Version {
+    pub(crate) number: i32,
+    pub(crate) snapshot: TableSnapshot,
     /// The number of loads so far. Two versions of the same load differ only by the records between their offsets, and
     /// by keys that retention or compaction has removed from the later version.
     pub(super) loads: u64,
@@ -57,7 +57,7 @@ impl Version {
 }
 
 #[derive(Debug)]
-pub(super) struct TablePartition {
+pub(crate) struct TablePartition {
     pub(super) partition: Partition,
     /// The topic's number of partitions.
     pub(super) partition_count: AtomicI32,
@@ -68,7 +68,7 @@ pub(super) struct TablePartition {
     /// Held during a rebuild or a checkpoint.
     pub(super) maintaining: OrderedMutex<TableMaintenance, ()>,
     /// Held during a catch-up.
-    pub(super) progress: OrderedMutex<TableProgress, PartitionProgress>,
+    pub(crate) progress: OrderedMutex<TableProgress, PartitionProgress>,
     pub(super) unstable: OrderedMutex<TableUnstableKeys, UnstableKeys>,
     /// Whether the last catch-up failed. Only a read then repeats it, because it may take long and fail again. It is
     /// set under `progress`.
@@ -77,12 +77,12 @@ pub(super) struct TablePartition {
 
 /// The bookkeeping of a partition's index.
 #[derive(Debug, Default)]
-pub(super) struct PartitionProgress {
+pub(crate) struct PartitionProgress {
     loads: u64,
     /// The partition's share of the budget.
     memory_bytes: u64,
     /// The bytes of the log that all scans have read.
-    pub(super) scanned_bytes: u64,
+    pub(crate) scanned_bytes: u64,
     /// The part of `scanned_bytes` that the existing checkpoint covers. With a new checkpoint, the next load would not
     /// have to scan the rest either.
     pub(super) checkpointed_bytes: u64,

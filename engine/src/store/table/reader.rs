@@ -15,12 +15,12 @@ use super::state::{TablePartitions, TableState};
 use crate::format::types::Offset;
 use crate::replay::table::RecentRecords;
 use crate::store::error::{Result, StoreError};
-use crate::store::topic::moment::wait_for_whole_commits;
-use crate::store::topic::partition::Partition;
+use crate::store::partition::moment::wait_for_whole_commits;
+use crate::store::partition::partition::Partition;
 use crate::sys::io::Region;
 
-/// A table as a commit uses it. Unlike a [`Table`](super::Table), it does not keep the store open.
-pub(crate) struct TableReader(pub(super) Arc<TableState>);
+/// A table as a commit uses it. Unlike a [`Table`](crate::store::api::table::Table), it does not keep the store open.
+pub(crate) struct TableReader(pub(crate) Arc<TableState>);
 
 /// The records that a key had when it was read.
 #[derive(Debug)]

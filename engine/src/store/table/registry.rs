@@ -11,11 +11,11 @@ use super::tombstones::kept_tombstones;
 use crate::compaction::BeforePass;
 use crate::log::{KeptTombstones, Log};
 use crate::runtime::scheduler::{Due, Occasion};
-use crate::store::context::Context;
+use crate::store::context::context::Context;
+use crate::store::context::job::Work;
 use crate::store::error::Result;
-use crate::store::job::Work;
-use crate::store::topic::catalog::{Catalog, TopicState, is_internal};
-use crate::store::topic::partition::Partition;
+use crate::store::partition::catalog::{Catalog, TopicState, is_internal};
+use crate::store::partition::partition::Partition;
 use crate::sys::machine::sync::Mutex;
 
 /// The tables by the name of their topic.
@@ -24,7 +24,7 @@ pub(crate) struct Tables(Mutex<BTreeMap<String, Vec<Weak<TableState>>>>);
 
 impl Tables {
     /// Returns the topic's table with these options, or a new one that has loaded nothing yet.
-    pub(super) fn open(
+    pub(crate) fn open(
         &self,
         context: &Arc<Context>,
         topic: &Arc<TopicState>,

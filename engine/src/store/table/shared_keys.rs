@@ -18,8 +18,8 @@ use crate::format::types::Offset;
 use crate::replay::TableRecord;
 use crate::replay::table::Placement;
 use crate::store::error::Result;
-use crate::store::topic::additions::Additions;
-use crate::store::topic::partitioner::partition_for;
+use crate::store::partition::additions::Additions;
+use crate::store::partition::partitioner::partition_for;
 use crate::sys::io::Region;
 use crate::sys::threshold::Threshold;
 
@@ -45,7 +45,7 @@ struct RecordRank {
 
 /// What orders the records of different partitions, besides their timestamps.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Ranking {
+pub(crate) struct Ranking {
     pub(super) partition_count: i32,
     pub(super) additions: Additions,
 }
@@ -102,18 +102,18 @@ impl Ranking {
 
 /// Picks the record that decides a key. It is offered the key's latest record in each partition, in ascending order of
 /// the partitions.
-pub(super) struct NewestOfKey<'a> {
+pub(crate) struct NewestOfKey<'a> {
     key: &'a [u8],
     ranking: &'a Ranking,
     best: Option<(i32, TableRecord)>,
 }
 
 impl<'a> NewestOfKey<'a> {
-    pub(super) fn new(key: &'a [u8], ranking: &'a Ranking) -> Self {
+    pub(crate) fn new(key: &'a [u8], ranking: &'a Ranking) -> Self {
         Self { key, ranking, best: None }
     }
 
-    pub(super) fn offer(&mut self, partition: i32, record: TableRecord) {
+    pub(crate) fn offer(&mut self, partition: i32, record: TableRecord) {
         let rank = |partition: i32, record: &TableRecord| self.ranking.rank(self.key, partition, record);
         let is_newest = match &self.best {
             Some((best_partition, best)) => rank(partition, &record) >= rank(*best_partition, best),
@@ -125,7 +125,7 @@ impl<'a> NewestOfKey<'a> {
     }
 
     /// The partition and its record, unless the key is absent or deleted.
-    pub(super) fn live(self) -> Option<(i32, TableRecord)> {
+    pub(crate) fn live(self) -> Option<(i32, TableRecord)> {
         self.best.filter(|(_, record)| !record.is_tombstone())
     }
 }
@@ -205,11 +205,11 @@ impl CoveredVersion {
 
 /// The keys of a table that have hidden records, up to some version of each partition.
 #[derive(Clone, Debug, Default)]
-pub(super) struct SharedKeys {
+pub(crate) struct SharedKeys {
     /// An entry for each partition. The ranking of records changes only when the number of partitions does.
     covered: Vec<CoveredVersion>,
     /// The keys, shared with iterators.
-    pub(super) hidden: Arc<HiddenKeys>,
+    pub(crate) hidden: Arc<HiddenKeys>,
     /// The number of hidden records.
     pub(super) hidden_count: usize,
     pub(super) memory_bytes: u64,

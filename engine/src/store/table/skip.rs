@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use super::partition::{TablePartition, Version};
 use crate::log::{Log, OffsetsWatch};
 use crate::replay::table::Placement;
-use crate::store::topic::partitioner::partition_for;
+use crate::store::partition::partitioner::partition_for;
 use crate::sys::machine::sync::{AtomicU64, Mutex};
 
 /// The cached stamp of a check that has never succeeded.

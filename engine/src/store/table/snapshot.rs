@@ -9,16 +9,16 @@ use super::state::SnapshotContents;
 use crate::replay::table::Placement;
 use crate::replay::{TableRecord, TableRecords};
 use crate::store::error::{Result, StoreError};
-use crate::store::topic::partitioner::partition_for;
-use crate::store::topic::record::{DecodedRecords, Record};
+use crate::store::partition::partitioner::partition_for;
+use crate::store::partition::record::{DecodedRecords, Record};
 use crate::sys::io::Region;
 
-/// One partition of a [`Table`](super::Table) at one offset, from [`Table::snapshot`](super::Table::snapshot).
+/// One partition of a [`Table`](crate::store::api::table::Table) at one offset, from [`Table::snapshot`](crate::store::api::table::Table::snapshot).
 ///
 /// It never changes, and stays valid after compaction, retention, deletion, closing and reopening. Until it is dropped,
 /// it keeps the disk space of the partition's segments, and its index.
 #[derive(Clone, Debug)]
-pub struct PartitionSnapshot(pub(super) Arc<Version>);
+pub struct PartitionSnapshot(pub(crate) Arc<Version>);
 
 impl PartitionSnapshot {
     /// Returns the snapshot's offset. The snapshot has all committed records below it. If one of their transactions
@@ -64,7 +64,7 @@ impl PartitionSnapshot {
     }
 }
 
-/// A whole [`Table`](super::Table) at one moment, from [`Table::snapshot_all`](super::Table::snapshot_all).
+/// A whole [`Table`](crate::store::api::table::Table) at one moment, from [`Table::snapshot_all`](crate::store::api::table::Table::snapshot_all).
 ///
 /// Like a [`PartitionSnapshot`], it never changes, and keeps the disk space of its segments until it is dropped.
 #[derive(Clone, Debug)]
@@ -111,7 +111,7 @@ impl TopicSnapshot {
         TableIter::new(self.0.versions.clone(), Arc::clone(&self.0.shared_keys.hidden))
     }
 
-    pub(super) fn new(contents: SnapshotContents) -> Result<Self> {
+    pub(crate) fn new(contents: SnapshotContents) -> Result<Self> {
         // Map the segments now, because the snapshot may outlive the store. The file cache may close their files, and
         // could not open them again if a later store had replaced them.
         contents.versions.iter().try_for_each(|version| version.snapshot.map_segments())?;
@@ -148,7 +148,7 @@ pub struct TableIter {
 }
 
 impl TableIter {
-    pub(super) fn new(versions: Vec<Arc<Version>>, hidden: Arc<HiddenKeys>) -> Self {
+    pub(crate) fn new(versions: Vec<Arc<Version>>, hidden: Arc<HiddenKeys>) -> Self {
         let has_hidden_keys = hidden.keys().next().is_some();
         let hidden = has_hidden_keys.then_some(hidden);
         Self {
@@ -207,6 +207,6 @@ impl Iterator for TableIter {
     }
 }
 
-pub(super) fn to_record(record: &TableRecord) -> Record {
+pub(crate) fn to_record(record: &TableRecord) -> Record {
     Record::new(&record.frame(), record.bytes(), record.span())
 }

@@ -20,36 +20,36 @@ use crate::log::LogView;
 use crate::replay::TableSnapshot;
 use crate::replay::table::Placement;
 use crate::runtime::scheduler::{Due, Occasion};
-use crate::store::context::Context;
+use crate::store::context::context::Context;
+use crate::store::context::job::Work;
 use crate::store::error::{Result, StoreError};
-use crate::store::job::Work;
-use crate::store::topic::catalog::TopicState;
-use crate::store::topic::moment::Moment;
-use crate::store::topic::partition::Partition;
-use crate::store::topic::partitioner::partition_for;
-use crate::store::topic::recovered_commits;
+use crate::store::partition::catalog::TopicState;
+use crate::store::partition::moment::Moment;
+use crate::store::partition::partition::Partition;
+use crate::store::partition::partitioner::partition_for;
+use crate::store::partition::recovered_commits;
 use crate::sys::io::Region;
 use crate::sys::lock_order::{OrderedMutex, TableSharedKeys};
 use crate::sys::machine::sync::{ArcSwap, AtomicUsize, Mutex};
 
 /// A topic's partitions at one moment.
 #[derive(Default)]
-pub(super) struct TablePartitions {
+pub(crate) struct TablePartitions {
     /// In ascending order.
-    pub(super) list: Vec<Arc<TablePartition>>,
+    pub(crate) list: Vec<Arc<TablePartition>>,
     /// For each partition, the cached checks that let a lookup skip it. They are kept apart from `list`, so that
     /// skipping a partition touches little memory.
     skips: Vec<Skip>,
     /// Decides which record of a shared key is the newest.
-    pub(super) ranking: Ranking,
+    pub(crate) ranking: Ranking,
 }
 
 /// What the handles of a table share. It does not keep the store open.
-pub(super) struct TableState {
+pub(crate) struct TableState {
     context: Arc<Context>,
-    pub(super) topic: Arc<TopicState>,
+    pub(crate) topic: Arc<TopicState>,
     pub(super) options: TableOptions,
-    pub(super) budget: Arc<TableBudget>,
+    pub(crate) budget: Arc<TableBudget>,
     /// Empty once the topic is deleted or the store is closed.
     partitions: ArcSwap<TablePartitions>,
     /// Held while `partitions` is replaced.
@@ -68,16 +68,16 @@ struct BudgetedSharedKeys {
 
 /// A version of every partition, in ascending order.
 #[derive(Debug)]
-pub(super) struct SnapshotContents {
-    pub(super) versions: Vec<Arc<Version>>,
+pub(crate) struct SnapshotContents {
+    pub(crate) versions: Vec<Arc<Version>>,
     pub(super) ranking: Ranking,
     /// Up to date for `versions`.
-    pub(super) shared_keys: SharedKeys,
+    pub(crate) shared_keys: SharedKeys,
 }
 
 impl SnapshotContents {
     /// The number of keys that have a value.
-    pub(super) fn len(&self) -> Result<usize> {
+    pub(crate) fn len(&self) -> Result<usize> {
         let mut live_count = 0;
         for version in &self.versions {
             live_count += version.snapshot.len()?;
@@ -144,7 +144,7 @@ impl TablePartitions {
     /// Calls `visit` with each partition that may have a key, in ascending order. The list must have all partitions of
     /// the topic.
     #[inline]
-    pub(super) fn for_key(
+    pub(crate) fn for_key(
         &self,
         key: &[u8],
         mut visit: impl FnMut(&TablePartition) -> Result<()>,
@@ -179,7 +179,7 @@ impl TableState {
 
     /// Returns the partitions that the topic has now, which is at least one.
     #[inline]
-    pub(super) fn partitions(&self) -> Result<Guard<Arc<TablePartitions>>> {
+    pub(crate) fn partitions(&self) -> Result<Guard<Arc<TablePartitions>>> {
         self.context.check_process()?;
         let partitions = self.partitions.load();
         // A topic only gains partitions, until its deletion removes them all. So the list is current if it has the
@@ -195,7 +195,7 @@ impl TableState {
     /// Like [`partitions`](Self::partitions), but fails if one is missing, as it can be in a directory from a cluster.
     /// An answer about the whole topic needs them all.
     #[inline]
-    pub(super) fn all_partitions(&self) -> Result<Guard<Arc<TablePartitions>>> {
+    pub(crate) fn all_partitions(&self) -> Result<Guard<Arc<TablePartitions>>> {
         let partitions = self.partitions()?;
         // The partition count of such a topic is taken from its highest number, so only a gap in the numbers reveals a
         // missing partition.
@@ -253,7 +253,7 @@ impl TableState {
     /// Calls `read` with the current version of each partition that may have a key, in ascending order. `partitions`
     /// must come from [`all_partitions`](Self::all_partitions).
     #[inline]
-    pub(super) fn for_key(
+    pub(crate) fn for_key(
         &self,
         partitions: &TablePartitions,
         key: &[u8],
@@ -265,7 +265,7 @@ impl TableState {
     /// The value of a key's latest record in one partition, among all records that were visible before this call.
     /// Returns `None` if the key has no record, and `Some(None)` for a tombstone.
     #[inline]
-    pub(super) fn lookup(&self, partition: &TablePartition, key: &[u8]) -> Result<Option<Option<Region>>> {
+    pub(crate) fn lookup(&self, partition: &TablePartition, key: &[u8]) -> Result<Option<Option<Region>>> {
         let log = partition.partition.log();
         if let Some(version) = &*partition.version.load() {
             let snapshot = &version.snapshot;
@@ -308,28 +308,28 @@ impl TableState {
         work()
     }
 
-    pub(super) fn current(&self, partition: &TablePartition) -> Result<Arc<Version>> {
+    pub(crate) fn current(&self, partition: &TablePartition) -> Result<Arc<Version>> {
         self.with_current(partition, |version| Ok(Arc::clone(version)))
     }
 
-    pub(super) fn version(&self, number: i32) -> Result<Arc<Version>> {
+    pub(crate) fn version(&self, number: i32) -> Result<Arc<Version>> {
         self.current(self.partitions()?.get(number).ok_or_else(|| self.unknown_partition(number))?)
     }
 
-    pub(super) fn versions(&self) -> Result<Vec<Arc<Version>>> {
+    pub(crate) fn versions(&self) -> Result<Vec<Arc<Version>>> {
         self.partitions()?.list.iter().map(|partition| self.current(partition)).collect()
     }
 
     /// Whether the store writes the markers of all transactions itself, in all their partitions. Unlike
     /// [`Context::orders_commits`], it also holds for a read-only store.
-    pub(super) fn knows_whole_transactions(&self) -> bool {
+    pub(crate) fn knows_whole_transactions(&self) -> bool {
         !self.context.options.is_replicated && self.context.options.markers.is_none()
     }
 
     /// Waits until the table shows every acknowledged commit to `key`, or to any key, in the partitions that this store
     /// leads. With `only`, it waits for that partition alone.
     #[inline]
-    pub(super) fn wait_for_acknowledged(&self, key: Option<&[u8]>, only: Option<i32>) -> Result<()> {
+    pub(crate) fn wait_for_acknowledged(&self, key: Option<&[u8]>, only: Option<i32>) -> Result<()> {
         if self.knows_whole_transactions() {
             return Ok(());
         }
@@ -344,7 +344,7 @@ impl TableState {
     }
 
     /// Waits until no commit from before a restart has its marker in only some of the partitions.
-    pub(super) fn wait_for_recovered_commits(&self) -> Result<()> {
+    pub(crate) fn wait_for_recovered_commits(&self) -> Result<()> {
         let partitions = self.all_partitions()?;
         if partitions.list.len() == 1 || !self.knows_whole_transactions() {
             return Ok(());
@@ -354,7 +354,7 @@ impl TableState {
 
     /// Returns the partitions at one moment, with whole transactions if the store
     /// [knows them](Self::knows_whole_transactions).
-    pub(super) fn contents(&self) -> Result<SnapshotContents> {
+    pub(crate) fn contents(&self) -> Result<SnapshotContents> {
         self.context.check_process()?;
         self.wait_for_acknowledged(None, None)?;
         // Ignore a failure of this wait. Only `snapshot_all` has to fail then, and it waits by itself. Other reads
@@ -447,7 +447,7 @@ impl TableState {
 
     /// Writes the checkpoints that are due, for as long as `may_write` holds. It continues after an error, and returns
     /// the first one.
-    pub(super) fn checkpoint(&self, occasion: Occasion, may_write: impl Fn() -> bool) -> Result<()> {
+    pub(crate) fn checkpoint(&self, occasion: Occasion, may_write: impl Fn() -> bool) -> Result<()> {
         let mut result = Ok(());
         for partition in &self.partitions.load_full().list {
             result = result.and(self.checkpoint_one(partition, occasion, &may_write).map(drop));
@@ -480,15 +480,15 @@ impl TableState {
 
 /// A user's reference to a table. The last handle writes the table's checkpoints when it is dropped. Doing that when
 /// the state is dropped could be too late, because a background thread may hold the state until the store has stopped.
-pub(super) struct Handle(Arc<TableState>);
+pub(crate) struct Handle(Arc<TableState>);
 
 impl Handle {
-    pub(super) fn new(state: Arc<TableState>) -> Self {
+    pub(crate) fn new(state: Arc<TableState>) -> Self {
         state.handles.fetch_add(1, Ordering::Relaxed);
         Self(state)
     }
 
-    pub(super) fn shared(&self) -> Arc<TableState> {
+    pub(crate) fn shared(&self) -> Arc<TableState> {
         Arc::clone(&self.0)
     }
 }

@@ -19,9 +19,9 @@ use crate::format::types::Offset;
 use crate::log::{KeptTombstones, Log};
 use crate::replay::TableSnapshot;
 use crate::store::error::Result;
-use crate::store::topic::additions::Additions;
-use crate::store::topic::catalog::TopicState;
-use crate::store::topic::partition::Partition;
+use crate::store::partition::additions::Additions;
+use crate::store::partition::catalog::TopicState;
+use crate::store::partition::partition::Partition;
 
 /// The tombstones that a compaction pass at `now_ms` must keep in the partition `number`. `tables` are the topic's open
 /// tables.

@@ -19,8 +19,8 @@ use crate::format::types::Offset;
 use crate::log::LogOffsets;
 use crate::read_committed::Isolation::ReadCommitted;
 use crate::store::error::{Result, StoreError};
+use crate::store::partition::partition::{Partition, Role};
 use crate::store::task::block_for;
-use crate::store::topic::partition::{Partition, Role};
 use crate::sys::lock_order::{OrderedMutex, TableUnstableKeys};
 use crate::sys::threshold::Threshold;
 

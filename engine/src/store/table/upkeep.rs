@@ -17,8 +17,8 @@ use crate::format::types::Offset;
 use crate::replay::table::{Merge, Rebuilt};
 use crate::replay::{TableCheckpoint, TableSnapshot};
 use crate::runtime::scheduler::{Discount, Due, Occasion, Payoff};
+use crate::store::context::job::Work;
 use crate::store::error::Result;
-use crate::store::job::Work;
 use crate::sys::lock_order::OrderedGuard;
 use crate::sys::threshold::Threshold;
 
@@ -206,7 +206,7 @@ impl TablePartition {
     }
 
     /// Catches up, and replaces the index if `is_due` holds for it. After a failure, the partition is left unloaded.
-    pub(super) fn rebuild_if(&self, is_due: impl Fn(&TableSnapshot) -> bool) {
+    pub(crate) fn rebuild_if(&self, is_due: impl Fn(&TableSnapshot) -> bool) {
         let catch_up_and_test = || {
             let version = self.catch_up_if_loaded(&mut self.progress.lock());
             version.is_some_and(|version| is_due(&version.snapshot))

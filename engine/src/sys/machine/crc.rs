@@ -201,8 +201,8 @@ static START: [u32; SHORT_MAX + 6] = {
 pub(super) mod x86 {
     use std::arch::x86_64::*;
 
-    use super::{Padded, SHORT_MAX, START, fold_by};
     use super::super::clmul::multiply_lanes;
+    use super::{Padded, SHORT_MAX, START, fold_by};
 
     /// Factors for the four lanes of a block.
     #[repr(align(64))]
