@@ -16,6 +16,7 @@ pub use crate::coordinator::shard::{
 pub use crate::coordinator::state_machine::{exhausted_epoch, is_valid_transition, known, transactional_id};
 pub use crate::coordinator::transaction_coordinator::{Services, TransactionCoordinatorConfig};
 pub use crate::format::batch::coordinator::CoordinatorBatches;
+pub use crate::format::batch::cursor::{Frame, FrameAt};
 pub use crate::format::batch::marker::{MARKER_LEN, MarkerBatches};
 pub use crate::format::batch::mutable::MutableBatch;
 pub use crate::format::offsets_log::load_check::{LoadCheck, LoadEffect, LoadFailure};
@@ -39,6 +40,8 @@ pub use crate::log::producer_state::verification::VerificationStateEntry;
 pub use crate::log::recovery::LogState;
 pub use crate::log::segment::config::SegmentConfig;
 pub use crate::log::segment::index::live::{IndexRefusal, LiveOffsetIndex, LiveTimeIndex};
+pub use crate::log::segment::name::{SegmentFileName, SegmentFileState};
+pub use crate::log::segment::reader::{Access, Next, SegmentReader};
 pub use crate::log::segment::recover::{Recovered, RecoveryError};
 pub use crate::log::segment::segment::{BatchPosition, Segment, SegmentRead, TimestampOffset};
 pub use crate::log::segment::torn_tail::has_intact_batch;
@@ -46,8 +49,11 @@ pub use crate::log::segment::writer::{BatchFacts, Incoming, RollReason, SegmentA
 pub use crate::log::validate::follower::{FollowerAppend, FollowerScan, StoredBatch};
 pub use crate::log::validate::leader::{LeaderAppend, LogValidator, ValidatedBatch};
 pub use crate::log_dir::changed_files::{ChangeTracker, FileChange};
+pub use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
 pub use crate::log_dir::files::guard::GUARD;
 pub use crate::log_dir::files::identity::java_properties;
+pub use crate::log_dir::files::identity::{CleanShutdown, PartitionMetadata};
+pub use crate::log_dir::files::offset_checkpoint::OffsetCheckpoint;
 pub use crate::log_dir::journal_recovery::mark_compacted_copy;
 pub use crate::log_dir::manager::{
     LockedDirectory, LogDirRecovery, LogManager, OpenOptions, open_for_recovery, open_like_kafka,
@@ -61,6 +67,9 @@ pub use crate::repair::salvage::{
     SalvageReport, SalvagedLog, can_salvage, check_stored_partitions, recover_store, refuse_damaged, salvage,
 };
 pub use crate::repair::{inspect, verify};
+pub use crate::replay::table::{
+    TableCheckpoint, TableCounts, TableRecord, TableRecords, TableSettings, TableSnapshot, TableSummary,
+};
 pub use crate::replay::transactions::batches::floor::check_crcs;
 pub use crate::replay::transactions::loaded::walk::{LogWalk, SharedWalk, WalkBuffers, WalkedRecord};
 pub use crate::replay::transactions::query::LivePosition;
@@ -73,6 +82,7 @@ pub use crate::store::table::tombstones::ExpiredTombstones;
 pub use crate::sys::cold::{ColdCollect, ColdSort};
 pub use crate::sys::io::crash::Sabotage;
 pub use crate::sys::io::crash::copy::{Crash, content_hash, crashed_copy, unsynced_names};
+pub use crate::sys::io::overlay::Overlay;
 pub use crate::sys::io::storage::{ReplaceError, read_full_at, read_small, remove_if_there, replace_file};
 pub use crate::sys::lock_order::call_user;
 pub use crate::sys::machine::acl::has_acl;
@@ -87,6 +97,16 @@ pub use crate::sys::machine::signals::{exit_on_bus_error, is_signal_ignored};
 pub use crate::sys::machine::sync::set_preemption_hook;
 pub use crate::sys::machine::uring::probe as probe_uring;
 pub use crate::sys::threshold::vary_thresholds;
+
+/// Kafka's message formats 0 and 1.
+pub mod legacy {
+    pub use crate::format::batch::legacy::*;
+}
+
+/// The formats of a segment's indexes.
+pub mod index {
+    pub use crate::log::segment::index::*;
+}
 
 /// Recovers one partition by Kafka's rules, as a [`LogCopy`](crate::log_dir::LogCopy) does. The tests of those rules use it.
 pub fn recover_partition(
@@ -123,39 +143,4 @@ pub fn unsupported(
 /// call, so its handler may wait for something else first.
 pub fn note_arrival(broker: &crate::Broker, id: &[u8]) -> crate::Broker {
     broker.with_arrival(id)
-}
-
-impl crate::log::Log {
-    /// Forwards to `append_as_coordinator`, which has the documentation.
-    #[doc(hidden)]
-    pub fn append_coordinator_records<'r>(
-        &self,
-        records: impl IntoIterator<Item = CoordinatorRecord<'r>>,
-        leader_epoch: i32,
-        now_ms: i64,
-    ) -> Result<Option<crate::log::Appended>, crate::log::AppendError> {
-        self.append_as_coordinator(records, leader_epoch, now_ms)
-    }
-
-    /// Sets the owner that keeps this log's checkpoints. Only the first call has an effect.
-    #[doc(hidden)]
-    pub fn set_owner(&self, owner: std::sync::Arc<dyn LogOwner>) {
-        self.set_checkpoint_owner(owner);
-    }
-}
-
-impl crate::log::LogView {
-    /// The segments, by ascending base offset. The last may have grown since the view was taken.
-    #[doc(hidden)]
-    pub fn segments(&self) -> &[std::sync::Arc<Segment>] {
-        self.pinned_segments()
-    }
-}
-
-impl crate::coordinator::TransactionCoordinator {
-    /// Returns the marker queues.
-    #[doc(hidden)]
-    pub fn markers(&self) -> &MarkerChannels {
-        self.marker_channels()
-    }
 }

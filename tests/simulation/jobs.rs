@@ -31,8 +31,10 @@ static RUNS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
 
 /// The name of every kind of job, from the engine's source.
 pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {
-    let sources =
-        [include_str!("../../engine/src/store/context/job.rs"), include_str!("../../engine/src/logs/core/job.rs")];
+    let sources = [
+        include_str!("../../engine/src/store/context/job.rs"),
+        include_str!("../../engine/src/logs/core/job.rs"),
+    ];
     let declarations =
         |source: &'static str| source.split_once("\nimpl ").expect("the enums precede their methods").0;
     let lines = sources.into_iter().map(declarations).flat_map(str::lines);

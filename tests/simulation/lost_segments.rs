@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Offset;
-use redrive::io::{Overlay, Storage};
+use redrive::internals::Overlay;
+use redrive::io::Storage;
 use redrive::log::LogListing;
 use redrive::log_dir::{LogDir, MissingRecords, PartitionDir};
 use redrive_tests::logs::Rng;

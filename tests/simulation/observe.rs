@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
 use redrive::coordinator::CoordinatorError::TransactionalIdNotFound;
-use redrive::inspect::verify::{Finding, FindingKind, Severity, Verify};
+use redrive::internals::verify::{Finding, FindingKind, Severity, Verify};
 use redrive::replay::{Replay, load_offsets};
 use redrive::store::{FetchedOffset, Record};
 use redrive::transaction_log::TransactionState;

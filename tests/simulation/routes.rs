@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use redrive::StoreError;
 use redrive::internals::{
-    ChangeTracker, FileChange, OpenOptions, RecoverOptions, SalvageReport, can_salvage, open_like_kafka,
-    recover_store, refuse_damaged,
+    ChangeTracker, FileChange, OpenOptions, Overlay, RecoverOptions, SalvageReport, can_salvage,
+    open_like_kafka, recover_store, refuse_damaged,
 };
-use redrive::io::{Overlay, Storage};
+use redrive::io::Storage;
 use redrive::log::LogConfig;
 use redrive::log_dir::LogDir;
 

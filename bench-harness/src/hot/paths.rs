@@ -9,9 +9,10 @@ use std::process::Command;
 use std::{env, fmt};
 
 use clap::ValueEnum;
+use redrive::internals::{TableSettings, TableSnapshot};
 use redrive::log::MarkerRequest;
 use redrive::producer_state::Isolation;
-use redrive::replay::{Checkpoints, IoChoice, TableSettings, TableSnapshot};
+use redrive::replay::{Checkpoints, IoChoice};
 use redrive_tools::generate::{Spec, Volume, generate};
 use tempfile::TempDir;
 

@@ -90,7 +90,7 @@ fn coordinator(b: &mut Bench, bytes: u64, count: usize) -> Outcome {
     let plain = pwrite(b, batches.bytes(), appends)?;
 
     let log = logs::open_log(dir.path(), "coordinator-0");
-    let append = |_| log.append_coordinator_records(repeat_n(RECORD, count), 0, NOW_MS).map(drop);
+    let append = |_| log.append_as_coordinator(repeat_n(RECORD, count), 0, NOW_MS).map(drop);
     let (appended, own) = timed(|| (0..appends).try_for_each(append));
     appended?;
     let records = appends * count as u64;

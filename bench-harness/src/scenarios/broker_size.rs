@@ -109,7 +109,7 @@ fn open(b: &mut Bench, partitions: u32) -> Outcome {
     let options = LogsOptions::new(config).durability(Durability::PageCache);
     let logs = Logs::open(&root, options.clone())?;
     for partition in 0..partitions as i32 {
-        logs.log("orders", partition)?.append_coordinator_records([RECORD], 0, NOW_MS)?;
+        logs.log("orders", partition)?.append_as_coordinator([RECORD], 0, NOW_MS)?;
     }
     logs.close()?;
 

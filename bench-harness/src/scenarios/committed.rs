@@ -13,9 +13,9 @@ use std::path::Path;
 use std::time::Instant;
 
 use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord};
+use redrive::internals::Frame;
 use redrive::log::Log;
 use redrive::producer_state::Isolation;
-use redrive::segment::Frame;
 use redrive::types::{Offset, ProducerId};
 
 use crate::logs::{self, NOW_MS, ONE_THREAD};

@@ -159,7 +159,7 @@ fn repeat_for(time: Duration, mut work: impl FnMut() -> Outcome) -> Outcome<Vec<
 }
 
 fn append(log: &Log) -> Ticket {
-    log.append_coordinator_records([RECORD], 0, NOW_MS).expect("an append").expect("a record").ticket
+    log.append_as_coordinator([RECORD], 0, NOW_MS).expect("an append").expect("a record").ticket
 }
 
 /// Returns the best latencies that back-to-back syncs allow: a record is durable after the sync that follows the one

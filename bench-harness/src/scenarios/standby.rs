@@ -111,7 +111,7 @@ fn append(log: &Log, ids: Range<u64>) -> Outcome<Duration> {
     for keys in keys.chunks(1000) {
         let records =
             keys.iter().map(|key| CoordinatorRecord { timestamp_ms: NOW_MS, key, value: Some(&value) });
-        log.append_coordinator_records(records, epoch, NOW_MS)?;
+        log.append_as_coordinator(records, epoch, NOW_MS)?;
     }
     log.update_high_watermark(log.log_end_offset())?;
     Ok(started.elapsed())

@@ -52,7 +52,7 @@ impl<'a> ByKeys<'a> {
             hasher,
             map,
             transactions: CleanedTransactions::default(),
-            legacy_tombstones_from_ms: legacy_tombstones_from_ms(view.pinned_segments(), range, config)?,
+            legacy_tombstones_from_ms: legacy_tombstones_from_ms(view.segments(), range, config)?,
             are_flags_checked: false,
         })
     }
@@ -231,7 +231,7 @@ fn aborted_in(
     range: CleaningRange,
     segment: &Segment,
 ) -> Result<Vec<AbortedTransaction>, Error> {
-    let segments = view.pinned_segments();
+    let segments = view.segments();
     let later = segments.partition_point(|other| other.base_offset() <= segment.base_offset());
     let next = segments.get(later).map_or(range.first_uncleanable_offset, |next| next.base_offset());
     view.aborted_between(segment.base_offset(), next)

@@ -50,7 +50,7 @@ impl LogToClean {
         let is_inside = |offset: &Offset| (log_start_offset..=log_end_offset).contains(offset);
         let first_dirty_offset = checkpoint.filter(is_inside).unwrap_or(log_start_offset);
 
-        let segments = log.pinned_segments();
+        let segments = log.segments();
         let active = segments.len().saturating_sub(1);
         let segment_index_of =
             |offset| segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1);
@@ -114,7 +114,7 @@ pub(super) fn next_lag_ms(
     now_ms: i64,
 ) -> Result<Option<i64>, Error> {
     let mut deadlines = Vec::new();
-    for pair in log.pinned_segments().windows(2) {
+    for pair in log.segments().windows(2) {
         let segment = &pair[0];
         let segment_end = pair[1].base_offset();
         let is_clean = segment_end <= range.first_dirty_offset;

@@ -169,7 +169,7 @@ impl Cleaner {
 
         let view = log.view();
         let config = log.config();
-        let segments = view.pinned_segments();
+        let segments = view.segments();
         check_positions(log, segments, live)?;
         let below_end = segments.partition_point(|segment| segment.base_offset() < end);
         // The active segment is never compacted.
@@ -210,7 +210,7 @@ impl Cleaner {
     ) -> Result<CleaningReport, Error> {
         let view = log.view();
         let end = range.first_uncleanable_offset;
-        let is_boundary = view.pinned_segments().iter().any(|segment| segment.base_offset() == end);
+        let is_boundary = view.segments().iter().any(|segment| segment.base_offset() == end);
         if end > view.offsets().last_stable_offset || !is_boundary {
             // The log was truncated after the range was chosen. The records appended since may be truncated too, so
             // they must not supersede anything.
@@ -267,7 +267,7 @@ impl Cleaner {
     ) -> Result<CleaningReport, Error> {
         let PassInput { log, view, range, now_ms, is_dry_run } = *input;
         let config = log.config();
-        let segments = view.pinned_segments();
+        let segments = view.segments();
         let count = segments.partition_point(|segment| segment.base_offset() < dirty.end_offset);
         if segments[0].base_offset() < range.first_dirty_offset {
             self.map.prepare_look_ups();
@@ -334,7 +334,7 @@ struct PassInput<'a> {
 /// An upper bound on the keys in the dirty range.
 fn keys_max(view: &LogView, range: CleaningRange) -> u64 {
     let CleaningRange { first_dirty_offset, first_uncleanable_offset } = range;
-    let log_start = view.pinned_segments()[0].base_offset();
+    let log_start = view.segments()[0].base_offset();
     let start = first_dirty_offset.max(log_start);
     first_uncleanable_offset.0.saturating_sub(start.0).max(1) as u64
 }
@@ -448,7 +448,7 @@ impl<L: Liveness> GroupCompactor<'_, L> {
         let after = &segments[group.end..];
         let group = &segments[group.clone()];
         let cleaned = self.replace_group(group, after, now_ms, pace);
-        let log_start = self.log.view().pinned_segments().first().map(|segment| segment.base_offset());
+        let log_start = self.log.view().segments().first().map(|segment| segment.base_offset());
         let is_deleted =
             |segment: &Arc<Segment>| log_start.is_some_and(|start| segment.base_offset() < start);
         match cleaned {

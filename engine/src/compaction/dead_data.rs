@@ -414,5 +414,5 @@ impl CachedCleanerState {
 }
 
 fn written_bytes(view: &LogView) -> u64 {
-    view.pinned_segments().iter().map(|segment| segment.written_size()).sum()
+    view.segments().iter().map(|segment| segment.written_size()).sum()
 }

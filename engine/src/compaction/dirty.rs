@@ -86,7 +86,7 @@ pub(super) fn find_keys(
         is_full: false,
     };
 
-    let segments = log.pinned_segments();
+    let segments = log.segments();
     for (index, segment) in segments.iter().enumerate() {
         let base_offset = segment.base_offset();
         let next = segments.get(index + 1).map_or(first_uncleanable_offset, |next| next.base_offset());

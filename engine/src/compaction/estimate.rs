@@ -177,7 +177,7 @@ pub(super) fn bytes_below(view: &LogView, offset: Offset) -> Result<u64, Error> 
 
 /// The size of the batches below `offset`. Unlike `bytes_below`, it does not stop at the last stable offset.
 fn written_below(view: &LogView, offset: Offset) -> Result<u64, Error> {
-    let segments = view.pinned_segments();
+    let segments = view.segments();
     let count = segments.partition_point(|segment| segment.base_offset() <= offset);
     let Some((last, before)) = segments[..count].split_last() else { return Ok(0) };
     Ok(last.position_of_limit(offset)? + before.iter().map(|segment| segment.size()).sum::<u64>())

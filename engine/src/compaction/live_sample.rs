@@ -134,7 +134,7 @@ impl LiveSample {
         now_ms: i64,
         pace: &mut Pace<'_>,
     ) -> Result<(), Error> {
-        let segments = view.pinned_segments();
+        let segments = view.segments();
         // Retention may have deleted sampled records.
         self.records.retain(|_, record| record.offset >= segments[0].base_offset());
 

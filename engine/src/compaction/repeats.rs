@@ -33,7 +33,7 @@ pub(super) fn guess(
     hasher: &IdHasher,
     reader: &mut RecordReader,
 ) -> Result<Option<Guess>, Error> {
-    let segments = view.pinned_segments();
+    let segments = view.segments();
     let count_below = |offset| segments.partition_point(|segment| segment.base_offset() < offset);
     let (clean, others) = segments.split_at(count_below(range.first_dirty_offset));
     let dirty = &others[..count_below(range.first_uncleanable_offset).saturating_sub(clean.len())];

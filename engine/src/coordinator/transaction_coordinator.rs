@@ -145,7 +145,8 @@ impl TransactionCoordinator {
     }
 
     /// Returns the marker queues.
-    pub(crate) fn marker_channels(&self) -> &MarkerChannels {
+    #[doc(hidden)]
+    pub fn markers(&self) -> &MarkerChannels {
         &self.markers
     }
 

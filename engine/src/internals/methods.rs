@@ -1,7 +1,5 @@
-//! Hidden methods of public types. Each forwards to the engine's own method, which has the documentation.
+//! Hidden settings of public types, for the server and the tests.
 
-use crate::log::config::ConfigError;
-use crate::log::{Log, LogConfig};
 use crate::store::StoreOptions;
 
 #[doc(hidden)]
@@ -28,16 +26,5 @@ impl crate::Broker {
         let mut broker = self.clone();
         broker.accepts_transactions = true;
         broker
-    }
-}
-
-#[doc(hidden)]
-impl Log {
-    pub fn keep_active_producers(&self, count: usize) {
-        self.set_active_producers_min(count);
-    }
-
-    pub fn override_config(&self, config: LogConfig) -> Result<(), ConfigError> {
-        self.set_config_unguarded(config)
     }
 }

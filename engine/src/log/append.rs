@@ -260,7 +260,8 @@ impl Log {
     ///
     /// # Errors
     /// [`AppendError`]; then none of the records was appended, unless the storage failed between two segments.
-    pub(crate) fn append_as_coordinator<'r>(
+    #[doc(hidden)]
+    pub fn append_as_coordinator<'r>(
         &self,
         records: impl IntoIterator<Item = CoordinatorRecord<'r>>,
         leader_epoch: i32,

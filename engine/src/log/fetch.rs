@@ -164,7 +164,7 @@ impl LogView {
         // The batches end below the limit of the isolation level, and below the next segment.
         let mut end = self.limit(ReadUpTo::of(isolation));
         if let Some((base_offset, _)) = read.position
-            && let Some(next) = self.pinned_segments().get(self.segment_number(base_offset) + 1)
+            && let Some(next) = self.segments().get(self.segment_number(base_offset) + 1)
         {
             end = end.min(next.base_offset());
         }
@@ -181,7 +181,7 @@ impl LogView {
         position: u64,
         bytes: u64,
     ) -> Result<Vec<AbortedTransaction>, Error> {
-        let segments = self.pinned_segments();
+        let segments = self.segments();
         let first = segments.partition_point(|segment| segment.base_offset() < base_offset);
         let Some((segment, later)) = segments.get(first..).and_then(|rest| rest.split_first()) else {
             return Ok(Vec::new());

@@ -137,7 +137,8 @@ impl Log {
 
     /// Sets the keeper of this log's checkpoints. Only the first call has an effect. Without an owner, the caller
     /// must lower any stored recovery point after a truncation.
-    pub(crate) fn set_checkpoint_owner(&self, owner: Arc<dyn LogOwner>) {
+    #[doc(hidden)]
+    pub fn set_owner(&self, owner: Arc<dyn LogOwner>) {
         self.core.owner.lock().get_or_insert(owner);
     }
 
@@ -245,7 +246,8 @@ impl Log {
     }
 
     /// Sets the number of producers above which the log starts to move idle producers to a compact form.
-    pub(crate) fn set_active_producers_min(&self, count: usize) {
+    #[doc(hidden)]
+    pub fn keep_active_producers(&self, count: usize) {
         self.lock().producers.set_active_min(count);
     }
 
@@ -348,7 +350,8 @@ impl Log {
     }
 
     /// Like [`set_config`](Self::set_config), also on a store's log.
-    pub(crate) fn set_config_unguarded(&self, config: LogConfig) -> Result<(), ConfigError> {
+    #[doc(hidden)]
+    pub fn set_config_unguarded(&self, config: LogConfig) -> Result<(), ConfigError> {
         config.check()?;
         let mut writer = self.lock();
         if let Some(active) = &mut writer.active {

@@ -73,7 +73,7 @@ impl Log {
 
         let view = self.view();
         let mut has_marker = false;
-        for segment in &view.pinned_segments()[view.segment_number(offset)..] {
+        for segment in &view.segments()[view.segment_number(offset)..] {
             segment.visit_from(offset, |found| {
                 if found.frame.base_offset() >= open_since {
                     return Ok(ControlFlow::Break(()));

@@ -194,7 +194,7 @@ impl LogRecords {
             }
 
             // The new reader starts paused, so the next round of the loop gives it its first step.
-            let Some(segment) = self.log.pinned_segments().get(self.segment) else { return Ok(false) };
+            let Some(segment) = self.log.segments().get(self.segment) else { return Ok(false) };
             if self.next_offset.max(segment.base_offset()) >= self.end {
                 return Ok(false);
             }
@@ -209,7 +209,7 @@ impl LogRecords {
 
 /// Turns a failure to read the segment with this number into an error that names the file.
 fn corrupt(log: &LogView, segment: usize, fault: ConsumeError) -> Error {
-    let base_offset = log.pinned_segments()[segment].base_offset();
+    let base_offset = log.segments()[segment].base_offset();
     let name =
         SegmentFileName { offset: base_offset, kind: SegmentFileKind::Log, state: SegmentFileState::Live };
     let path = log.view.directory.join(name.to_string());

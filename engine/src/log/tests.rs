@@ -111,8 +111,7 @@ fn truncation_leaves_an_earlier_view_readable() {
         append(&log, &["value", "more"]);
     }
     let view = log.view();
-    let whole: Vec<_> =
-        view.pinned_segments().iter().map(|segment| segment.bytes().expect("bytes")).collect();
+    let whole: Vec<_> = view.segments().iter().map(|segment| segment.bytes().expect("bytes")).collect();
     let copies: Vec<Vec<u8>> = whole.iter().map(|region| region.to_vec()).collect();
 
     assert!(log.truncate_to(Offset(7), 1000).expect("truncated"));

@@ -94,7 +94,7 @@ impl Log {
         let config = self.config();
         let has_limit = config.cleanup_policy.delete && config.retention_ms >= 0;
         let view = self.view();
-        let segments = view.pinned_segments();
+        let segments = view.segments();
         let first_end = segments.get(1).map_or(view.offsets.log_end_offset, |next| next.base_offset());
         let is_empty_active = segments.len() == 1 && segments[0].size() == 0;
         let is_kept = is_empty_active || first_end > view.offsets.high_watermark;

@@ -169,7 +169,8 @@ impl LogView {
     }
 
     /// The segments, by ascending base offset. The last may have grown since the view was taken.
-    pub(crate) fn pinned_segments(&self) -> &[Arc<Segment>] {
+    #[doc(hidden)]
+    pub fn segments(&self) -> &[Arc<Segment>] {
         &self.view.segments
     }
 

@@ -19,8 +19,7 @@ mod txn_markers;
 pub(crate) mod view;
 
 pub use crate::format::error::MissingRecords;
-#[doc(hidden)]
-pub use files::directory_name::{DirectoryName, DirectoryState};
+pub(crate) use files::directory_name::{DirectoryName, DirectoryState};
 pub use journal_recovery::JournalStatus;
 pub(crate) use journal_recovery::{
     AcknowledgedEnds, FileFault, JournalRecovery, expirations, policy_checksum, restore_witness,

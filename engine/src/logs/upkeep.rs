@@ -259,7 +259,7 @@ impl Runner<Job> for Upkeep {
 }
 
 pub(super) fn active_base_offset(log: &Log) -> Offset {
-    log.view().pinned_segments().last().map_or(Offset(0), |active| active.base_offset())
+    log.view().segments().last().map_or(Offset(0), |active| active.base_offset())
 }
 
 /// Chooses the ways in which a log frees disk space sooner than Kafka would. A setting that differs from its default

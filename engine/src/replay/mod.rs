@@ -67,10 +67,7 @@ pub use scan::stats::{
 };
 pub use scan::{Cancel, IoChoice, IoUsed};
 pub use settings::Order;
-#[doc(hidden)]
-pub use table::{
-    TableCheckpoint, TableCounts, TableRecord, TableRecords, TableSettings, TableSnapshot, TableSummary,
-};
+pub(crate) use table::{TableCheckpoint, TableRecord, TableRecords, TableSettings, TableSnapshot};
 pub use transactions::loaded::partition_map::PartitionMap;
 pub use transactions::loaded::replayed_partition::{Identity, Loaded, ReplayedPartition};
 pub(crate) use transactions::query::canonical;

@@ -53,7 +53,7 @@ impl<Derived: Default> OpenLogLoad<Derived> {
                 Err(outcome) => outcome,
             };
             // Pin the segments: values are read lazily, possibly after compaction replaced the files.
-            outcome.pin(before.pinned_segments())?;
+            outcome.pin(before.segments())?;
             return Ok(Self { outcome, version: before.version(), derived: Derived::default() });
         }
     }

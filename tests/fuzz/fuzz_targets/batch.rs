@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use redrive::batch::legacy::LegacyMessage;
+use redrive::internals::legacy::{LegacyMessage};
 use redrive::batch::{BatchFrame, ControlRecord, Decompressor, Limits};
 use redrive_tests::naive;
 

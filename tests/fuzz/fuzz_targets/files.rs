@@ -3,12 +3,11 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use redrive::log_dir::DirectoryName;
+use redrive::internals::{DirectoryName, SegmentFileName, CleanShutdown, OffsetCheckpoint, PartitionMetadata};
 use redrive::producer_state::ProducerSnapshot;
-use redrive::segment::SegmentFileName;
-use redrive::segment::index::{OffsetIndex, TimeIndex, TransactionIndex};
+use redrive::internals::index::{OffsetIndex, TimeIndex, TransactionIndex};
 use redrive::types::Offset;
-use redrive::log_dir::files::{CleanShutdown, LeaderEpochCheckpoint, MetaProperties, OffsetCheckpoint, PartitionMetadata};
+use redrive::log_dir::files::{LeaderEpochCheckpoint, MetaProperties};
 
 fuzz_target!(|bytes: &[u8]| {
     let Some((kind, bytes)) = bytes.split_first() else { return };

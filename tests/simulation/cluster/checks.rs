@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
 use redrive::batch::BatchFrame;
-use redrive::inspect::verify::{Severity, Verify};
+use redrive::internals::verify::{Severity, Verify};
 use redrive::io::Storage;
 use redrive::replay::Replay;
 use redrive::{

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
-use redrive::inspect::verify::{Finding, FindingKind, Severity, Verify};
+use redrive::internals::verify::{Finding, FindingKind, Severity, Verify};
 use redrive_tests::models::partition::{Invariant, violated};
 use redrive_tests::workload::found;
 

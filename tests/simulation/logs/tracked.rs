@@ -196,5 +196,5 @@ impl TrackedLog {
 fn append_tombstone(log: &Log) -> Result<Option<Appended>, AppendError> {
     let epoch = log.leader_epochs().latest_epoch().unwrap_or(0);
     let record = CoordinatorRecord { timestamp_ms: NOW, key: b"id", value: None };
-    log.append_coordinator_records([record], epoch, NOW)
+    log.append_as_coordinator([record], epoch, NOW)
 }

@@ -137,7 +137,7 @@ impl Action<'_> {
         } else {
             config.retention_bytes = config.retention_bytes.min(300);
         }
-        partition.log().override_config(config).expect("valid settings");
+        partition.log().set_config_unguarded(config).expect("valid settings");
     }
 
     pub(super) fn delete_topic(&mut self) -> Checked {

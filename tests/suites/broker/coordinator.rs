@@ -188,7 +188,7 @@ fn append_nearly_exhausted_id(root: &LogManager, now: i64) {
     let log = root.log(&TopicPartition::new(STATE, partition_for(b"rotated", COUNT))).expect("a partition");
     let epoch = log.leader_epochs().latest_epoch().unwrap_or(0);
     let record = CoordinatorRecord { timestamp_ms: now, key: &key, value: Some(&value) };
-    log.append_coordinator_records([record], epoch, now).expect("an append");
+    log.append_as_coordinator([record], epoch, now).expect("an append");
 }
 
 /// Initialises 60 ids, and lets all but one expire.

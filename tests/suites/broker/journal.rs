@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use redrive::inspect::verify::{Finding, Severity, Verify};
+use redrive::internals::verify::{Finding, Severity, Verify};
 use redrive::io::FileSystem;
 use redrive::{Clock, Store, SystemClock, TopicConfig};
 use redrive_tests::files::copy_tree;

@@ -10,11 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::batch::{BatchFrame, ControlRecord, Decompressor, Limits, Record, TimestampType};
-use redrive::internals::{LogDirRecovery, LogManager, OpenOptions, open_like_kafka};
+use redrive::internals::{CleanShutdown, LogDirRecovery, LogManager, OpenOptions, open_like_kafka};
 use redrive::io::FileSystem;
 use redrive::log::config::CompressionType;
 use redrive::log::{CleanupPolicy, Log, LogConfig, ReadUpTo};
-use redrive::log_dir::files::CleanShutdown;
 use redrive::producer_state::{ProducerEntry, ProducerSnapshot};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::vectors::to_hex;

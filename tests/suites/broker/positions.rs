@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use redrive::log_dir::files::PartitionMetadata;
+use redrive::internals::PartitionMetadata;
 use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use redrive::{Store, TopicConfig};
 

@@ -191,7 +191,7 @@ impl<'l> Leader<'l> {
                     key: key.as_bytes(),
                     value: (n % 7 != 6).then_some(&b"a state, say"[..]),
                 });
-                let info = self.log.append_coordinator_records(records, self.leader_epoch, self.now_ms);
+                let info = self.log.append_as_coordinator(records, self.leader_epoch, self.now_ms);
                 let info = info.expect("an append").expect("records");
                 self.appended += info.last_offset.0 - info.first_offset.0 + 1;
             }

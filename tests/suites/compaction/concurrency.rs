@@ -317,7 +317,7 @@ fn a_replay_during_passes_is_complete_or_refused() {
     let append = || {
         for (key, value) in ids.iter().zip(&values) {
             let record = CoordinatorRecord { timestamp_ms: 0, key, value: Some(value) };
-            log.append_coordinator_records([record], 0, 0).expect("an append");
+            log.append_as_coordinator([record], 0, 0).expect("an append");
         }
         log.roll(0).expect("a roll");
         log.update_high_watermark(log.log_end_offset()).expect("an offset");

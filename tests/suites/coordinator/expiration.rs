@@ -379,7 +379,7 @@ fn expired_ids_eventually_use_no_memory() {
     value(CompleteCommit, &[]).encode(ValueVersion::V1, &mut bytes).expect("a value");
     let record = |key| CoordinatorRecord { timestamp_ms: NOW, key, value: Some(&bytes) };
     let records = keys.iter().map(|key| record(&key[..]));
-    broker.logs[0].append_coordinator_records(records, 0, NOW).expect("an append");
+    broker.logs[0].append_as_coordinator(records, 0, NOW).expect("an append");
     broker.replicate(0);
     broker.elect(0, 0);
     let shard = broker.shard("id-0");

@@ -274,7 +274,7 @@ fn indexed_compaction_writes_the_same_bytes_as_compaction_by_key() {
             replica.append(20..30, None);
             if has_unknown_record {
                 let record = CoordinatorRecord { timestamp_ms: NOW, key: &[0, 99, 1], value: Some(b"new") };
-                replica.log.append_coordinator_records([record], 0, NOW).expect("an append");
+                replica.log.append_as_coordinator([record], 0, NOW).expect("an append");
             }
             replica.commit(25..40);
             replica.log.roll(NOW).expect("a roll");

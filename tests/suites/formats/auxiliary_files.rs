@@ -1,10 +1,11 @@
 //! Index files, producer snapshots and small text files, checked against vectors from Kafka's own classes.
 
-use redrive::log_dir::files::{LeaderEpochCheckpoint, OffsetCheckpoint, PartitionMetadata};
-use redrive::producer_state::{ProducerEntry, ProducerSnapshot};
-use redrive::segment::index::{
+use redrive::internals::index::{
     AbortedTransaction, OffsetIndex, OffsetIndexEntry, TimeIndex, TimeIndexEntry, TransactionIndex,
 };
+use redrive::internals::{OffsetCheckpoint, PartitionMetadata};
+use redrive::log_dir::files::LeaderEpochCheckpoint;
+use redrive::producer_state::{ProducerEntry, ProducerSnapshot};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::vectors;
 use serde_json::{Value, json};

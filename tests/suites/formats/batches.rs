@@ -1,10 +1,10 @@
 //! Record batches and legacy messages, checked against vectors from Kafka's own classes.
 
-use redrive::batch::legacy::LegacyMessage;
 use redrive::batch::{
     Batch, BatchBuilder, BatchFrame, ControlRecord, Decompressor, FrameError, FramePrefix, LOG_OVERHEAD,
     Limits, NewRecord,
 };
+use redrive::internals::legacy::LegacyMessage;
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, RecordSpec, reseal};
 use redrive_tests::{naive, vectors};

@@ -1,11 +1,11 @@
 //! The meaning of compression levels, record types, tags, request versions and errors.
 
-use redrive::batch::legacy::LegacyError;
 use redrive::batch::{
     BatchBuilder, Compression, CompressionError, EndTransactionMarker, HEADER_LEN, NewRecord, RecordsError,
     TransactionMarker,
 };
 use redrive::internals::MarkerBatches;
+use redrive::internals::legacy::LegacyError;
 use redrive::offsets_log::GroupType;
 use redrive::transaction_log::Value;
 use redrive::{CoordinatorError, Offset, ProducerId, TransactionVersion};

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use redrive::log_dir::files::{
-    CleanShutdown, LeaderEpochCheckpoint, MetaProperties, OffsetCheckpoint, PartitionMetadata,
-};
+use redrive::internals::index::{OffsetIndex, TimeIndex, TransactionIndex};
+use redrive::internals::{CleanShutdown, OffsetCheckpoint, PartitionMetadata};
+use redrive::log_dir::files::{LeaderEpochCheckpoint, MetaProperties};
 use redrive::producer_state::ProducerSnapshot;
-use redrive::segment::index::{OffsetIndex, TimeIndex, TransactionIndex};
 use redrive::types::Offset;
 use redrive_tests::corpus;
 use redrive_tests::files::files_below;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use redrive::Error;
-use redrive::inspect::verify::{FindingKind, Severity, Verify};
-use redrive::inspect::{Assignments, IdHistory, Inspector, Origin, assigned_replicas};
+use redrive::internals::inspect::{Assignments, IdHistory, Inspector, Origin, assigned_replicas};
+use redrive::internals::verify::{FindingKind, Severity, Verify};
 use redrive::io::{FileSystem, Storage};
 use redrive::log_dir::LogDir;
 use redrive::replay::Cancel;

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fs, io};
 
-use redrive::internals::{LogState, read_full_at, recover_partition};
-use redrive::io::{EntryKind, FileSystem, Overlay, Region, Storage, WritableFile};
+use redrive::internals::{LogState, Overlay, read_full_at, recover_partition};
+use redrive::io::{EntryKind, FileSystem, Region, Storage, WritableFile};
 use redrive::log::{LogConfig, ReadUpTo};
 use redrive::testing::MemoryStorage;
 use redrive::types::{Offset, TopicPartition};

@@ -28,7 +28,7 @@ fn check_poisoned(log: &Log) {
     assert_eq!(refused.error_name(), Some("KAFKA_STORAGE_ERROR"));
     let refused = follow_at(log, &[range(9999, 9999)], 0).expect_err("poisoned");
     assert_eq!(refused.error_name(), Some("KAFKA_STORAGE_ERROR"));
-    assert!(log.append_coordinator_records([], 0, NOW).is_err());
+    assert!(log.append_as_coordinator([], 0, NOW).is_err());
 
     for refused in [
         log.roll(NOW).map(drop),
@@ -115,7 +115,7 @@ fn calls() -> Vec<Call> {
             key: batch.records[0].key.as_deref().expect("a key"),
             value: batch.records[0].value.as_deref(),
         });
-        log.append_coordinator_records(records, 2, NOW).is_ok()
+        log.append_as_coordinator(records, 2, NOW).is_ok()
     }
 
     let at = |batch: BatchSpec, epoch| BatchSpec { partition_leader_epoch: epoch, ..batch };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use redrive::Durability;
-use redrive::inspect::verify::{Severity, Verify};
+use redrive::internals::verify::{Severity, Verify};
 use redrive::internals::{LogManager, open_like_kafka};
 use redrive::log::{Log, LogConfig};
 use redrive::log_dir::LogDir;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use redrive::io::Overlay;
+use redrive::internals::Overlay;
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{
     Fixture, every_batch, follow, memory, range, snapshots, state, transactional,

@@ -68,7 +68,7 @@ fn an_empty_append_does_not_roll() {
         let request = harness::request(0, NOW + 3 * HOUR);
         assert!(log.append_as_leader(&mut [], &request).expect("nothing to do").is_none());
         assert!(log.append_as_follower(&[], 0, NOW + 3 * HOUR).expect("nothing to do").is_none());
-        let none = log.append_coordinator_records([], 0, NOW + 3 * HOUR).expect("nothing to do");
+        let none = log.append_as_coordinator([], 0, NOW + 3 * HOUR).expect("nothing to do");
         assert!(none.is_none());
         assert_eq!(log.segments_count(), 1);
         assert_eq!(log.log_end_offset(), Offset(1));

@@ -12,10 +12,10 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::internals::index::AbortedTransaction;
 use redrive::internals::{LogManager, LogState, OpenOptions, open_like_kafka, recover_partition};
 use redrive::io::Storage;
 use redrive::log::{Log, LogConfig, ReadUpTo};
-use redrive::segment::index::AbortedTransaction;
 use redrive::testing::{Fault, MemoryStorage};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::log::{

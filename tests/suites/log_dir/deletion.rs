@@ -113,7 +113,7 @@ fn deleting_a_partition_cancels_its_compaction_and_waits() {
     let log = logs.log("t", 0).unwrap();
     let value = vec![0; 500_000];
     for key in [b"a", b"b", b"c"].repeat(8) {
-        log.append_coordinator_records(
+        log.append_as_coordinator(
             [CoordinatorRecord { timestamp_ms: NOW, key, value: Some(&value) }],
             0,
             NOW,

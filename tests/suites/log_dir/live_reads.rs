@@ -11,13 +11,12 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
-use redrive::internals::{CoordinatorRecord, LogState, recover_partition};
-use redrive::io::{FileSystem, Overlay, Storage};
+use redrive::internals::{Access, CoordinatorRecord, LogState, Overlay, SegmentReader, recover_partition};
+use redrive::io::{FileSystem, Storage};
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::log_dir::LogDir;
 use redrive::producer_state::Isolation;
 use redrive::replay::{IoChoice, Loaded, Replay};
-use redrive::segment::{Access, SegmentReader};
 use redrive::testing::{CrashStorage, MemoryStorage};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::hooked::{hooked, with_open_hook};
@@ -72,7 +71,7 @@ fn put(log: &Log, id: &str, is_live: bool) {
     let key = encode_key(0, id.as_bytes());
     let value = is_live.then(|| TransactionValue::default().encode());
     let record = CoordinatorRecord { timestamp_ms: NOW, key: &key, value: value.as_deref() };
-    log.append_coordinator_records([record], 0, NOW).expect("an append");
+    log.append_as_coordinator([record], 0, NOW).expect("an append");
 }
 
 /// Three segments with one live id each. In the middle one, the tombstones come before that id.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use redrive::batch::{BatchBuilder, NewRecord};
-use redrive::inspect::verify::Verify;
+use redrive::internals::verify::Verify;
 use redrive::internals::{Crash, crashed_copy};
 use redrive::io::Storage;
 use redrive::log::Log;

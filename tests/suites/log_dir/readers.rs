@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use redrive::inspect::IdHistory;
+use redrive::internals::inspect::IdHistory;
+use redrive::internals::{Access, Next, SegmentFileName, SegmentReader};
 use redrive::io::Storage;
 use redrive::log::{RecoveryPoint, retry_if_changed};
 use redrive::log_dir::LogDir;
-use redrive::segment::{Access, Next, SegmentFileName, SegmentReader};
 use redrive::{Error, FetchLimits, Isolation, Offset, ProducerId};
 use redrive_tests::harness::log::{fill, lead, lead_marker, log_name, on_disk, range, transactional};
 

@@ -23,7 +23,7 @@ fn a_poisoned_log_is_reopened_with_its_records_and_durability() {
 
     memory.refuse_from(memory.operations().len(), ErrorKind::StorageFull);
     let record = CoordinatorRecord { timestamp_ms: NOW, key: b"k", value: None };
-    assert!(old.append_coordinator_records([record], 0, NOW).is_err());
+    assert!(old.append_as_coordinator([record], 0, NOW).is_err());
     assert!(old.is_poisoned());
     assert!(logs.log("t", 0).is_err(), "the disk is still full");
     stop_refusing(&memory);

@@ -67,7 +67,7 @@ fn write(log: &Log, ids: usize) {
         });
         let keys: Vec<_> = keys.collect();
         let records = keys.iter().map(|key| CoordinatorRecord { timestamp_ms: 1, key, value: Some(&value) });
-        log.append_coordinator_records(records, 0, 1).expect("an append");
+        log.append_as_coordinator(records, 0, 1).expect("an append");
     }
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
 }

@@ -6,9 +6,9 @@ use std::fs;
 use std::path::Path;
 
 use redrive::batch::BatchFrame;
+use redrive::internals::index::{AbortedTransaction, TransactionIndex};
 use redrive::internals::{CompletedTransaction, stray_snapshots};
 use redrive::producer_state::{ProducerEntry, ProducerSnapshot, ProducerStateManager};
-use redrive::segment::index::{AbortedTransaction, TransactionIndex};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::corpus;
 use redrive_tests::corpus::Case;

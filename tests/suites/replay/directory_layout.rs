@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::error::Reason;
-use redrive::log_dir::{DirectoryName, DirectoryState, LogDir, NoticeKind};
-use redrive::segment::{Access, Frame, Next, SegmentReader};
+use redrive::internals::{Access, DirectoryName, DirectoryState, Frame, Next, SegmentReader};
+use redrive::log_dir::{LogDir, NoticeKind};
 use redrive::testing::MemoryStorage;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::replay::{self as harness, PARTITION, ROOT, Root, run_one};

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use redrive::Error;
+use redrive::internals::index::OffsetIndexEntry;
 use redrive::replay::{Identity, IoChoice, Replay, ReplayedPartition};
-use redrive::segment::index::OffsetIndexEntry;
 use redrive::types::Offset;
 use redrive_tests::harness::hooked::{Hooks, with_hooks};
 use redrive_tests::harness::replay::{self as harness, PARTITION, ReferenceDir, Root};

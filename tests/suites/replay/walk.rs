@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::Offset;
-use redrive::inspect::IdHistory;
+use redrive::internals::inspect::IdHistory;
 use redrive::internals::{LogWalk, ValueOutline};
 use redrive::io::FileSystem;
 use redrive::log_dir::LogDir;

@@ -1,7 +1,7 @@
 //! Appending to a segment, renaming it and closing it.
 
-use redrive::internals::{BatchFacts, SegmentAppendError, SegmentConfig, SegmentWriter};
-use redrive::segment::{SegmentFileKind, SegmentFileState};
+use redrive::internals::{BatchFacts, SegmentAppendError, SegmentConfig, SegmentFileState, SegmentWriter};
+use redrive::segment::SegmentFileKind;
 use redrive::types::Offset;
 use redrive_tests::logs::BatchSpec;
 

@@ -6,10 +6,12 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::BatchFrame;
-use redrive::internals::{BatchFacts, Segment, SegmentConfig, SegmentWriter};
+use redrive::internals::index::AbortedTransaction;
+use redrive::internals::{
+    BatchFacts, Segment, SegmentConfig, SegmentFileName, SegmentFileState, SegmentWriter,
+};
 use redrive::io::Storage;
-use redrive::segment::index::AbortedTransaction;
-use redrive::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
+use redrive::segment::SegmentFileKind;
 use redrive::testing::MemoryStorage;
 use redrive::types::{Offset, ProducerId};
 

@@ -1,9 +1,9 @@
 //! The offset index and the time index.
 
+use redrive::internals::index::{OffsetIndex, OffsetIndexEntry, TimeIndexEntry};
 use redrive::internals::{
     IndexRefusal, LiveOffsetIndex, LiveTimeIndex, SegmentAppendError, SegmentConfig, SegmentWriter,
 };
-use redrive::segment::index::{OffsetIndex, OffsetIndexEntry, TimeIndexEntry};
 use redrive::types::Offset;
 
 use super::support::{

@@ -12,10 +12,12 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use redrive::Error;
 use redrive::batch::Limits;
-use redrive::internals::{BatchFacts, Segment, SegmentAppendError, SegmentConfig, SegmentWriter};
+use redrive::internals::index::{AbortedTransaction, OffsetIndexEntry};
+use redrive::internals::{
+    BatchFacts, FrameAt, Segment, SegmentAppendError, SegmentConfig, SegmentFileState, SegmentWriter,
+};
 use redrive::io::{FileSystem, Region, Storage};
-use redrive::segment::index::{AbortedTransaction, OffsetIndexEntry};
-use redrive::segment::{FrameAt, SegmentFileKind, SegmentFileState};
+use redrive::segment::SegmentFileKind;
 use redrive::testing::{Fault, MemoryStorage, Operation};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::hooked::hooked;
@@ -452,7 +454,7 @@ fn lookups_are_correct_despite_wrong_index_entries() {
         // A time index with wrong timestamps.
         let mut times = Vec::new();
         for (at, batch) in known.iter().enumerate().step_by(9) {
-            let entry = redrive::segment::index::TimeIndexEntry {
+            let entry = redrive::internals::index::TimeIndexEntry {
                 timestamp: 999_000 + at as i64 * 40,
                 offset: Offset(batch.last_offset),
             };

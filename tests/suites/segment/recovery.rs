@@ -1,8 +1,8 @@
 //! Recovery of one segment.
 
 use redrive::Error;
+use redrive::internals::index::AbortedTransaction;
 use redrive::internals::{RecoveryError, SegmentConfig};
-use redrive::segment::index::AbortedTransaction;
 use redrive::segment::{NeedsRecovery, SegmentFileKind, TruncationReason};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, RecordSpec, TRANSACTIONAL};

@@ -1,8 +1,8 @@
 //! When a segment asks for a roll, in the cases that `log/roll.rs` cannot set up or observe.
 
+use redrive::internals::index::TimeIndexEntry;
 use redrive::internals::{Incoming, RollReason, SegmentConfig, SegmentWriter};
 use redrive::segment::SegmentFileKind;
-use redrive::segment::index::TimeIndexEntry;
 use redrive::types::Offset;
 
 use super::support::{SegmentDir, append, first, range, segment_dirs, time_entries, timed};

@@ -4,9 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::batch::{BatchFrame, Limits};
-use redrive::internals::{BatchFacts, Segment, SegmentConfig, SegmentRead, SegmentWriter};
+use redrive::internals::{BatchFacts, Segment, SegmentConfig, SegmentFileState, SegmentRead, SegmentWriter};
 use redrive::io::{FileSystem, Storage};
-use redrive::segment::SegmentFileState;
 use redrive::testing::MemoryStorage;
 use redrive::types::Offset;
 use redrive_tests::logs::{BatchSpec, RecordSpec};

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redrive::durability::Durability;
-use redrive::internals::SteppedCoordinator;
-use redrive::io::{FileSystem, Overlay};
+use redrive::internals::{Overlay, SteppedCoordinator};
+use redrive::io::FileSystem;
 use redrive::log::CleanupPolicy;
 use redrive::log_dir::files::Uuid;
 use redrive::store::{Store, StoreError, TopicConfig, block_on};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use redrive::StoreError;
 use redrive::durability::Durability;
-use redrive::inspect::verify::Verify;
+use redrive::internals::verify::Verify;
 use redrive::io::FileSystem;
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive_tests::scale::scaled;

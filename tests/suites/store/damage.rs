@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use redrive::inspect::verify::Verify;
-use redrive::io::{FileSystem, Overlay, Storage};
+use redrive::internals::Overlay;
+use redrive::internals::verify::Verify;
+use redrive::io::{FileSystem, Storage};
 use redrive::store::Partition;
 use redrive::testing::{CrashStorage, Operation};
 use redrive::{Store, StoreOptions, TopicConfig, TransactionVersion, block_on};

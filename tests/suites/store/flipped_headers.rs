@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::batch::NewRecord;
-use redrive::internals::{LogState, recover_partition};
+use redrive::internals::{LogState, TableSettings, TableSnapshot, recover_partition};
 use redrive::log::{FetchLimits, LogConfig, ReadUpTo};
-use redrive::replay::{TableSettings, TableSnapshot};
 use redrive::store::{Record, Store, StoreError, Topic, TopicConfig};
 use redrive::testing::CrashStorage;
 use redrive::testing::MemoryStorage;

@@ -12,7 +12,7 @@ use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::sys::statfs::{EXT4_SUPER_MAGIC, fstatfs};
 use rayon::ThreadPoolBuilder;
 use rayon::prelude::*;
-use redrive::inspect::verify::Verify;
+use redrive::internals::verify::Verify;
 use redrive::io::{Cache, FileSystem};
 use redrive::log_dir::LogDir;
 use redrive::replay::{IoChoice, IoUsed};

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use redrive::inspect::verify::Verify;
+use redrive::internals::verify::Verify;
 use redrive::internals::{LogManager, OpenOptions, open_like_kafka};
 use redrive::log::LogConfig;
 use redrive::log_dir::{JournalStatus, LogDir};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use redrive::Store;
-use redrive::internals::{parse_journal, replace_file, salvage};
-use redrive::io::{FileSystem, Overlay, Storage};
+use redrive::internals::{Overlay, parse_journal, replace_file, salvage};
+use redrive::io::{FileSystem, Storage};
 use redrive_tests::corpus;
 
 use super::image::{Image, is_journal};

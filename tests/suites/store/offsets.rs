@@ -444,7 +444,7 @@ fn an_undecodable_record_fails_offset_requests_but_not_the_store() -> Outcome {
 
     // The store would refuse this record, but an older release did not.
     let malformed = CoordinatorRecord { timestamp_ms: 1, key: b"\0\x01\0\x09short", value: Some(b"v") };
-    topic.partition(0)?.log().append_coordinator_records([malformed], 0, 1)?;
+    topic.partition(0)?.log().append_as_coordinator([malformed], 0, 1)?;
     // This raises the high watermark over both records.
     let mut batch = BatchBuilder::new(Offset(0));
     batch.push(&NewRecord { timestamp: 1, key: Some(b"key"), ..NewRecord::default() })?;

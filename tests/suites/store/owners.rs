@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redrive::batch::BatchBuilder;
-use redrive::inspect::Origin;
 use redrive::internals::GUARD;
+use redrive::internals::inspect::Origin;
 use redrive::io::Storage;
 use redrive::log::{CleanupPolicy, LogConfig};
 use redrive::log_dir::LogDir;

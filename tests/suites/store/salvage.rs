@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use redrive::TransactionVersion::{self, V1, V2};
 use redrive::batch::{BatchBuilder, BatchFrame, NewRecord};
-use redrive::internals::{SalvageReport, StoreFileKind, can_salvage, salvage};
-use redrive::io::{Overlay, Storage};
+use redrive::internals::{Overlay, SalvageReport, StoreFileKind, can_salvage, salvage};
+use redrive::io::Storage;
 use redrive::log_dir::LogDir;
 use redrive::store::{Store, StoreError, StoreOptions, TopicConfig, block_on};
 use redrive::testing::CrashStorage;

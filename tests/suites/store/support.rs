@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::{InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, TransactionVersion};
-use redrive::inspect::verify::Verify;
+use redrive::internals::verify::Verify;
 use redrive::internals::{LogState, recover_partition};
 use redrive::log::{LeaderRequest, LogConfig};
 use redrive::store::{

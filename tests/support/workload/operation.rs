@@ -265,5 +265,5 @@ fn coordinate(log: &Log, batches: &[Batch], now_ms: i64) -> Result<Option<Append
         key: batch.records[0].key.as_deref().expect("a key"),
         value: batch.records[0].value.as_deref(),
     });
-    log.append_coordinator_records(records, batches[0].partition_leader_epoch, now_ms)
+    log.append_as_coordinator(records, batches[0].partition_leader_epoch, now_ms)
 }

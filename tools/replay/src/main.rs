@@ -16,8 +16,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redrive::inspect::Origin;
 use redrive::internals::exit_on_bus_error;
+use redrive::internals::inspect::Origin;
 use redrive::io::{Cache, FileSystem};
 use redrive::log_dir::{JournalStatus, LogDir};
 use redrive::replay::{Cancel, Loaded, Replay};

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use redrive::inspect::{Diagnosis, IdState, UndecidedReason, Verdict, assigned_replicas};
+use redrive::internals::inspect::{Diagnosis, IdState, UndecidedReason, Verdict, assigned_replicas};
 use redrive::internals::is_replicated_by_servers;
 use redrive::log_dir::LogDir;
 use redrive::transaction_log::TransactionState::{CompleteAbort, CompleteCommit, Empty};

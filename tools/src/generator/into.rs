@@ -16,15 +16,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use redrive::internals::{OffsetCheckpoint, PartitionMetadata, SegmentFileName, SegmentFileState};
 use redrive::io::{FileSystem, Storage};
+use redrive::log_dir::files::LeaderEpochCheckpoint;
 use redrive::log_dir::files::layout::{
     CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOCK, LOG_STARTS, PARTITION_METADATA,
     RECOVERY_POINTS,
 };
-use redrive::log_dir::files::{LeaderEpochCheckpoint, OffsetCheckpoint, PartitionMetadata};
 use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use redrive::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
+use redrive::segment::SegmentFileKind;
 
 use super::error::GenerateError;
 use super::offsets::{OffsetsPlan, OffsetsSpec};

@@ -4,14 +4,13 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
+use redrive::internals::{CleanShutdown, OffsetCheckpoint, PartitionMetadata};
 use redrive::io::FileSystem;
 use redrive::log_dir::files::layout::{
     CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, PARTITION_METADATA,
     RECOVERY_POINTS,
 };
-use redrive::log_dir::files::{
-    CleanShutdown, LeaderEpochCheckpoint, LeaderEpochEntry, OffsetCheckpoint, PartitionMetadata, Uuid,
-};
+use redrive::log_dir::files::{LeaderEpochCheckpoint, LeaderEpochEntry, Uuid};
 use redrive::types::{Offset, TopicPartition};
 
 use super::error::GenerateError;

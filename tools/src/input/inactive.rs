@@ -6,8 +6,9 @@
 
 use std::collections::BTreeSet;
 
-use redrive::inspect::Assignments;
-use redrive::log_dir::{DirectoryName, DirectoryState, LogDir, PartitionDir};
+use redrive::internals::inspect::Assignments;
+use redrive::internals::{DirectoryName, DirectoryState};
+use redrive::log_dir::{LogDir, PartitionDir};
 
 use crate::output::console::{Console, Style};
 

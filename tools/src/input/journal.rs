@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::inspect::Origin;
+use redrive::internals::DirectoryName;
+use redrive::internals::inspect::Origin;
 use redrive::io::FileSystem;
-use redrive::log_dir::{DirectoryName, JournalStatus, LogDir};
+use redrive::log_dir::{JournalStatus, LogDir};
 use redrive::types::TopicPartition;
 
 use crate::failure::Status;

@@ -10,9 +10,8 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use redrive::internals::{read_small, replace_file};
+use redrive::internals::{DirectoryName, read_small, replace_file};
 use redrive::io::FileSystem;
-use redrive::log_dir::DirectoryName;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

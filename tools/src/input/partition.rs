@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
+use redrive::internals::{DirectoryName, DirectoryState, SegmentFileName, SegmentFileState};
 use redrive::io::Storage;
 use redrive::log::LogOffsets;
-use redrive::log_dir::{Cluster, DirectoryName, DirectoryState, LogCopy, LogDir, PartitionDir};
-use redrive::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
+use redrive::log_dir::{Cluster, LogCopy, LogDir, PartitionDir};
+use redrive::segment::SegmentFileKind;
 use redrive::types::{Offset, TopicPartition};
 
 use super::coverage::{Coverage, Evidence};

@@ -16,11 +16,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use redrive::internals::{ColdSort, java_properties, read_small};
+use redrive::internals::{ColdSort, DirectoryName, SegmentFileName, java_properties, read_small};
 use redrive::io::FileSystem;
-use redrive::log_dir::DirectoryName;
 use redrive::log_dir::files::layout::{CLEAN_SHUTDOWN, LEADER_EPOCHS, META_PROPERTIES, PARTITION_METADATA};
-use redrive::segment::SegmentFileName;
 
 use crate::failure::Failure;
 use crate::input::journal::warn_about_unapplied;

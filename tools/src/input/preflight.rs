@@ -12,8 +12,8 @@ use std::{fs, io, thread};
 
 use nix::fcntl::OFlag;
 use redrive::Error;
-use redrive::internals::{FileUsers, is_open_elsewhere};
-use redrive::io::{FileCache, FileSystem, Overlay, PreservingFileSystem, Storage};
+use redrive::internals::{FileUsers, Overlay, is_open_elsewhere};
+use redrive::io::{FileCache, FileSystem, PreservingFileSystem, Storage};
 use redrive::log_dir::LogDir;
 
 use crate::failure::Failure;

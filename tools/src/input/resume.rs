@@ -7,9 +7,8 @@
 use std::fs;
 use std::path::Path;
 
-use redrive::internals::read_small;
+use redrive::internals::{Frame, Next, SegmentFileName, SegmentReader, read_small};
 use redrive::io::{FileSystem, Storage};
-use redrive::segment::{Frame, Next, SegmentFileName, SegmentReader};
 use redrive::types::Offset;
 
 const READ_BYTES: usize = 64 << 10;

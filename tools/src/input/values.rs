@@ -9,7 +9,7 @@ use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use jiff::{Span, SpanRelativeTo, Timestamp};
 use redrive::batch::Limits;
-use redrive::log_dir::DirectoryName;
+use redrive::internals::DirectoryName;
 use redrive::transaction_log::TransactionState;
 
 /// The maximum number of partitions that a list with ranges may expand to.

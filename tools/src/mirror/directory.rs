@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::inspect::Origin;
+use redrive::internals::inspect::Origin;
 use redrive::internals::{FileUsers, LockedDirectory, LogManager, OpenOptions, discard_manifest};
 use redrive::io::FileSystem;
 use redrive::log::LogConfig;

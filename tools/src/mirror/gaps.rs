@@ -21,7 +21,7 @@
 use std::ops::Range;
 
 use redrive::batch::BatchFrame;
-use redrive::batch::legacy::LegacyMessage;
+use redrive::internals::legacy::LegacyMessage;
 
 use super::retention::Retention;
 use crate::cluster::Configs;

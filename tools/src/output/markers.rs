@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use redrive::inspect::MarkerState;
+use redrive::internals::inspect::MarkerState;
 use redrive::log_dir::{Completion, WrittenMarker};
 use redrive::types::TopicPartition;
 use serde::Serialize;

@@ -145,8 +145,8 @@ impl FollowedLog {
 fn replicated_bytes(log: &Log) -> Result<u64, Error> {
     let view = log.view();
     let end = view.offsets().high_watermark;
-    let count = view.pinned_segments().partition_point(|segment| segment.base_offset() <= end);
-    let Some((last, before)) = view.pinned_segments()[..count].split_last() else { return Ok(0) };
+    let count = view.segments().partition_point(|segment| segment.base_offset() <= end);
+    let Some((last, before)) = view.segments()[..count].split_last() else { return Ok(0) };
     let in_last = last.find(end)?.map_or(last.size(), |batch| batch.position);
     Ok(in_last + before.iter().map(|segment| segment.size()).sum::<u64>())
 }

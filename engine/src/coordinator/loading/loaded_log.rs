@@ -72,9 +72,8 @@ impl LoadedLog {
 fn has_every_offset(log: &Log, from: Offset) -> Result<bool, Error> {
     let view = log.view();
     let mut next = from;
-    let first =
-        view.pinned_segments().partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
-    for segment in &view.pinned_segments()[first..] {
+    let first = view.segments().partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
+    for segment in &view.segments()[first..] {
         segment.visit_from(from, |found| match found.frame {
             Frame::Batch(batch) if batch.base_offset() == next => {
                 next.0 += i64::from(batch.records_count());

@@ -23,10 +23,9 @@ pub(super) fn read_from(
     let mut decompressor = Decompressor::new();
     let limits = log.limits();
     let view = log.view();
-    let first =
-        view.pinned_segments().partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
+    let first = view.segments().partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
 
-    for segment in &view.pinned_segments()[first..] {
+    for segment in &view.segments()[first..] {
         segment.visit_from(from, |found| {
             let corrupt = |reason| segment.corrupt(found.position, found.frame.base_offset(), reason);
             let Frame::Batch(frame) = &found.frame else {

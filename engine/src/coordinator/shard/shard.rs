@@ -230,7 +230,7 @@ impl Shard {
             return Err(Error::Changed { path: log.directory(), position: log.size(), reason });
         }
 
-        loaded.pin(log.view().pinned_segments())?;
+        loaded.pin(log.view().segments())?;
         let mut ids = TransactionalIds::new(Arc::clone(&loaded), loaded_to);
         if loaded_to < elected_at {
             read_from(&log, loaded_to, |offset, id, metadata| match metadata {
@@ -676,7 +676,7 @@ impl Shard {
             return false;
         }
         // Pin the segments that the map points into, so that it can still read them after a compaction.
-        if loaded.pin(self.log.view().pinned_segments()).is_err() {
+        if loaded.pin(self.log.view().segments()).is_err() {
             return false;
         }
 

@@ -36,8 +36,7 @@ pub(crate) mod coordinator;
 pub(crate) mod cursor;
 mod frame;
 pub(crate) mod layout;
-#[doc(hidden)]
-pub mod legacy;
+pub(crate) mod legacy;
 pub(crate) mod marker;
 pub(crate) mod mutable;
 mod order;

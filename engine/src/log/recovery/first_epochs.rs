@@ -24,7 +24,7 @@ impl Log {
         if !writer.epochs.entries().is_empty() || log_start == self.log_end_offset() {
             return Ok(());
         }
-        if let Some(epochs) = with_first_epochs(&writer.epochs, view.pinned_segments(), log_start)? {
+        if let Some(epochs) = with_first_epochs(&writer.epochs, view.segments(), log_start)? {
             tracing::warn!(partition = %self.topic_partition(), "rebuilt the lost leader epochs from the batches");
             writer.epochs = epochs;
             self.store_epochs(&mut writer)?;

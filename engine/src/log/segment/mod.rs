@@ -18,12 +18,11 @@ pub(crate) mod config;
 mod end;
 pub(crate) mod failed_syncs;
 mod files;
-#[doc(hidden)]
-pub mod index;
+pub(crate) mod index;
 mod index_ends;
 mod listing;
-mod name;
-mod reader;
+pub(crate) mod name;
+pub(crate) mod reader;
 pub(crate) mod recover;
 mod resume;
 mod search;
@@ -37,20 +36,16 @@ mod truncate;
 mod walk;
 pub(crate) mod writer;
 
-#[doc(hidden)]
-pub use crate::format::batch::cursor::{Frame, FrameAt};
+pub(crate) use crate::format::batch::cursor::{Frame, FrameAt};
 pub(crate) use check::IndexCheck;
 pub(crate) use end::SegmentEnd;
-#[doc(inline)]
 pub use index::IndexError;
 pub(crate) use listing::Listing;
 pub(crate) use name::OPENING_WITNESS;
 pub use name::SegmentFileKind;
-#[doc(hidden)]
-pub use name::{SegmentFileName, SegmentFileState};
+pub(crate) use name::{SegmentFileName, SegmentFileState};
 pub(crate) use reader::corrupt;
-#[doc(hidden)]
-pub use reader::{Access, Next, SegmentReader};
+pub(crate) use reader::{Access, Next, SegmentReader};
 pub use recover::{Truncation, TruncationReason};
 pub(crate) use resume::ResumePoint;
 pub use segment::NeedsRecovery;

@@ -28,19 +28,17 @@
 //! [`layout`] has the file names.
 
 pub(crate) mod change_file;
-pub(super) mod directory_name;
+pub(crate) mod directory_name;
 pub(crate) mod guard;
 pub(crate) mod identity;
 pub mod layout;
-mod offset_checkpoint;
+pub(crate) mod offset_checkpoint;
 pub(crate) mod recorded_owner;
 pub(crate) mod settings_file;
 pub(crate) mod topic_policy;
 
-#[doc(hidden)]
-pub use identity::{CleanShutdown, PartitionMetadata};
+pub(crate) use identity::{CleanShutdown, PartitionMetadata};
 pub use identity::{IdentityError, MetaProperties, NotAUuid, Uuid};
-#[doc(hidden)]
-pub use offset_checkpoint::OffsetCheckpoint;
+pub(crate) use offset_checkpoint::OffsetCheckpoint;
 
 pub use crate::log::{CheckpointError, LeaderEpochCheckpoint, LeaderEpochEntry};

@@ -101,7 +101,7 @@ impl OpenPlan {
         for cut in recovery.segments.iter().filter(|segment| segment.leaves_gap) {
             let view = log.view();
             if let Some([kept, next]) =
-                view.pinned_segments().windows(2).find(|pair| pair[0].base_offset() == cut.base_offset)
+                view.segments().windows(2).find(|pair| pair[0].base_offset() == cut.base_offset)
             {
                 add(kept.end()?.0..next.base_offset(), next.path(SegmentFileKind::Log), false);
             }

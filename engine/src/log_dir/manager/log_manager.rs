@@ -210,7 +210,7 @@ impl LogManager {
 
         manager.checkpoint()?;
         for log in &manager.logs() {
-            log.set_checkpoint_owner(Arc::clone(&manager.checkpoints) as _);
+            log.set_owner(Arc::clone(&manager.checkpoints) as _);
         }
         Ok((manager, LogDirRecovery { was_clean, partitions: reports }))
     }
@@ -387,7 +387,7 @@ impl LogManager {
         if let Some((durability, syncer)) = self.durability.get() {
             log.join_syncer(*durability, syncer)?;
         }
-        log.set_checkpoint_owner(Arc::clone(&self.checkpoints) as _);
+        log.set_owner(Arc::clone(&self.checkpoints) as _);
         let log = Arc::new(log);
         self.logs.write().insert(log.topic_partition().clone(), Arc::clone(&log));
         Ok(log)

@@ -78,7 +78,7 @@ impl LogManager {
 
         log.increment_log_start_offset(start)?;
         log.inherit_settings(&old)?;
-        log.set_checkpoint_owner(Arc::clone(&self.checkpoints) as _);
+        log.set_owner(Arc::clone(&self.checkpoints) as _);
         self.checkpoints.lower_recovery_point(partition, log.recovery_point())?;
         self.checkpoints.lower_cleaner_offset(partition, log.log_end_offset())?;
         tracing::info!(%partition, end = %log.log_end_offset(), "reopened poisoned log");

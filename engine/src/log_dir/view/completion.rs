@@ -136,7 +136,7 @@ impl Completions {
     ) -> Result<Option<WrittenMarker>, Error> {
         let first = self.log.find_by_timestamp(timestamp, ReadUpTo::LogEnd, &self.log.limits)?;
         let Some(first) = first else { return Ok(None) };
-        let segments = self.log.pinned_segments();
+        let segments = self.log.segments();
         let first_segment =
             segments.partition_point(|segment| segment.base_offset() <= first.offset).saturating_sub(1);
 

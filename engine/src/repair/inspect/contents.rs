@@ -84,9 +84,9 @@ fn find_marker(
     // The search starts one segment earlier, because a removed marker may have been at the end of that one.
     // The lookup has skipped the records below the log start offset, so a segment with those need not be older.
     let was_searched =
-        |number: &usize| log.pinned_segments()[*number].base_offset() >= log.offsets().log_start_offset;
+        |number: &usize| log.segments()[*number].base_offset() >= log.offsets().log_start_offset;
     let older_segment = log.segment_number(earliest).checked_sub(1).filter(was_searched);
-    let segments = &log.pinned_segments()[older_segment.unwrap_or(0)..];
+    let segments = &log.segments()[older_segment.unwrap_or(0)..];
 
     // `is_intact` says that no offset is missing since a point that precedes the commit. Such a point is offset 0, an
     // older segment, or an older marker. A single older record is none, because its producer chooses its timestamp.

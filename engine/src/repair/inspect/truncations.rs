@@ -16,7 +16,7 @@ pub fn truncations(dir: &LogDir, copy: &LogCopy) -> impl Iterator<Item = (String
     segments.iter().filter_map(|segment| {
         let truncation = segment.cut.as_ref()?;
         let log = copy.log.view();
-        let kept = log.pinned_segments().iter().find(|kept| kept.base_offset() == segment.base_offset);
+        let kept = log.segments().iter().find(|kept| kept.base_offset() == segment.base_offset);
         let offset = kept.and_then(|kept| kept.next_offset().ok()).unwrap_or(segment.base_offset);
         let and_later_segments = match dropped.len() {
             0 => String::new(),

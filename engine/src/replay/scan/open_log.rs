@@ -30,10 +30,10 @@ impl OpenLog {
         let view = log.view();
         let until = until.map(|until| until.max(log.log_start_offset()));
         let segment_count = match until {
-            Some(until) => view.pinned_segments().partition_point(|segment| segment.base_offset() <= until),
-            None => view.pinned_segments().len(),
+            Some(until) => view.segments().partition_point(|segment| segment.base_offset() <= until),
+            None => view.segments().len(),
         };
-        let segments = view.pinned_segments()[..segment_count].to_vec();
+        let segments = view.segments()[..segment_count].to_vec();
 
         let infos = segments.iter().map(|segment| SegmentInfo {
             base_offset: segment.base_offset(),

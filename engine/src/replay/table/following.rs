@@ -125,7 +125,7 @@ impl TableSnapshot {
     pub(crate) fn has_old_segments(&self) -> bool {
         let view = &self.0.view;
         let parts = self.0.segments.parts();
-        let in_log = &view.pinned_segments()[view.segment_number(self.log_start_offset())..];
+        let in_log = &view.segments()[view.segment_number(self.log_start_offset())..];
         let in_log = in_log.iter().take(parts.len()).map(Arc::as_ptr);
         let in_snapshot = parts.iter().map(|part| Arc::as_ptr(&part.segment));
         !in_snapshot.eq(in_log)

@@ -147,7 +147,7 @@ fn visit_transactional(
     }
     let last = view.segment_number(end);
     for number in view.segment_number(from)..=last {
-        let segment = &view.pinned_segments()[number];
+        let segment = &view.segments()[number];
         let start = segment.position_of_limit(from.max(segment.base_offset()))?;
         let len = if number == last { segment.position_of_limit(end)? } else { segment.size() };
         let bytes = segment.first_bytes(len)?;

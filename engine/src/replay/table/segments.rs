@@ -56,7 +56,7 @@ impl Segments {
     ) -> Result<Self, Error> {
         let start =
             earlier.map_or(view.offsets().log_start_offset, |earlier| earlier.last().segment.base_offset());
-        let segments = &view.pinned_segments()[view.segment_number(start)..=view.segment_number(end)];
+        let segments = &view.segments()[view.segment_number(start)..=view.segment_number(end)];
         debug_assert!(earlier.is_none_or(|earlier| Arc::ptr_eq(&earlier.last().segment, &segments[0])));
 
         // Keep the earlier parts, except for the last one, which may have grown.

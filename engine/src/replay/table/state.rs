@@ -156,8 +156,7 @@ impl SnapshotState {
     /// later ones, must not have been replaced. The view's log start offset must be before the end of the scan.
     pub(super) fn can_follow(&self, view: &LogView) -> bool {
         let change = view.version().change_since(&self.view.version(), self.offset());
-        let end_segment_base =
-            self.view.pinned_segments()[self.view.segment_number(self.offset())].base_offset();
+        let end_segment_base = self.view.segments()[self.view.segment_number(self.offset())].base_offset();
         if !change.keeps_segments_from(end_segment_base) {
             return false;
         }
@@ -195,7 +194,7 @@ impl SnapshotState {
     /// segment. It is also `None` if the segment cannot be read, and the caller then scans it to get the error.
     pub(super) fn active_segment_below(&self, end: Offset) -> Option<Region> {
         let segment = &self.segments.parts()[self.scanned.end.part].segment;
-        if !Arc::ptr_eq(segment, self.view.pinned_segments().last()?) {
+        if !Arc::ptr_eq(segment, self.view.segments().last()?) {
             return None;
         }
         segment.first_bytes(segment.position_of_limit(end).ok()?).ok()

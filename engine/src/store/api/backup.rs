@@ -304,7 +304,7 @@ impl Source {
     /// The log start offset if it is above the first segment's base offset. Only then must a checkpoint record it.
     fn raised_log_start(&self) -> Option<Offset> {
         let start = self.view.offsets().log_start_offset;
-        let first_segment = self.view.pinned_segments().first()?;
+        let first_segment = self.view.segments().first()?;
         (first_segment.base_offset() < start).then_some(start)
     }
 
@@ -327,7 +327,7 @@ impl Source {
         if transaction_starts.any(|start| start < self.view.offsets().log_start_offset) {
             // An open transaction began below the log start offset. The snapshots that recovery has rebuilt lack that
             // transaction and would contradict this one, so remove them.
-            for segment in self.view.pinned_segments() {
+            for segment in self.view.segments() {
                 let path = path_at(segment.base_offset());
                 remove_if_there(storage, &path).map_err(Error::io("remove", path))?;
             }
@@ -353,7 +353,7 @@ impl Source {
             storage.create_file(&path).map_err(Error::io("create", path))?;
         }
 
-        for segment in self.view.pinned_segments() {
+        for segment in self.view.segments() {
             self.copy_segment(storage, segment, &directory)?;
         }
         storage.sync_directory(&directory).map_err(Error::sync(&directory))

@@ -387,7 +387,7 @@ impl Engine {
         let is_local = !context.options.is_replicated && context.options.markers.is_none();
         let may_wait = || context.check().is_ok() && started.elapsed() < context.request_timeout();
         let has_commits = || context.commits.load(Ordering::Acquire) > 0;
-        let has_local_markers = || is_local && coordinator.marker_channels().stats().in_flight > 0;
+        let has_local_markers = || is_local && coordinator.markers().stats().in_flight > 0;
 
         while may_wait() && (has_commits() || has_local_markers()) {
             // Refuse new transactions, so that the wait can end.

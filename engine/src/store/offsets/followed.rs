@@ -407,7 +407,7 @@ fn is_replay_faster(log: &Log, next: Offset, state_bytes: u64) -> bool {
 /// Whether the log has more than `count` batches at or after an offset. Markers do not count.
 fn has_more_batches(view: &LogView, from: Offset, count: u64) -> Result<bool, Error> {
     let mut batches = 0;
-    for segment in &view.pinned_segments()[view.segment_number(from)..] {
+    for segment in &view.segments()[view.segment_number(from)..] {
         segment.visit_from(from, |found| {
             let is_marker = matches!(&found.frame, Frame::Batch(batch) if batch.is_control());
             if !is_marker {
@@ -423,7 +423,7 @@ fn has_more_batches(view: &LogView, from: Offset, count: u64) -> Result<bool, Er
 fn readable_end(view: &LogView) -> Result<Offset, Error> {
     let offsets = view.offsets();
     let end = offsets.high_watermark;
-    match view.pinned_segments().iter().rfind(|segment| segment.base_offset() < end) {
+    match view.segments().iter().rfind(|segment| segment.base_offset() < end) {
         Some(segment) if end < offsets.log_end_offset => {
             Ok(segment.find(end)?.map_or(end, |batch| batch.base_offset.min(end)))
         }

@@ -527,7 +527,7 @@ impl Catalog {
         log.join_syncer(options.durability, &self.context.core.syncer)?;
         log.set_transaction_verification(true);
         if let Some(count) = options.active_producers_min {
-            log.set_active_producers_min(count);
+            log.keep_active_producers(count);
         }
         // This has an effect only in a replicated store with a synced mode, because a journal combines writes itself.
         log.set_write_coalescing(true);

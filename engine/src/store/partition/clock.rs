@@ -21,7 +21,7 @@ impl TopicClock {
     /// From now on, no time is lower than a timestamp in the topic's `logs`.
     pub(super) fn make_monotonic<'a>(&self, logs: impl Iterator<Item = &'a Log>) -> Result<(), Error> {
         for log in logs {
-            for segment in log.view().pinned_segments() {
+            for segment in log.view().segments() {
                 self.observe(segment.max_timestamp_so_far()?.timestamp);
             }
         }

@@ -53,7 +53,7 @@ pub(crate) fn finish_transactions(requests: &Requests) -> Result<()> {
             }
         }
         // If a log has refused a marker for its coordinator epoch, raise that epoch and start again.
-        if requests.coordinator.marker_channels().stats().coordinator_fenced > 0 {
+        if requests.coordinator.markers().stats().coordinator_fenced > 0 {
             let has_raised = raise_epochs(requests)?;
             if has_raised {
                 return finish_transactions(requests);

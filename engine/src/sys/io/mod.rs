@@ -22,7 +22,7 @@ mod file_system;
 mod freeing;
 mod identity;
 pub(crate) mod memory;
-mod overlay;
+pub(crate) mod overlay;
 mod pacer;
 mod preserving;
 mod region;
@@ -36,8 +36,7 @@ pub use file_system::FileSystem;
 pub(crate) use freeing::Freeing;
 pub(crate) use identity::FileChanged;
 pub use identity::FileId;
-#[doc(hidden)]
-pub use overlay::Overlay;
+pub(crate) use overlay::Overlay;
 pub(crate) use pacer::{Pacer, note_appended, note_commit};
 pub use preserving::PreservingFileSystem;
 pub use region::{FileRange, Region};

@@ -4,10 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redrive::compaction::LogCleanerConfig;
-use redrive::internals::LogManager;
+use redrive::internals::{LogManager, OffsetCheckpoint};
 use redrive::io::Storage;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
-use redrive::log_dir::files::OffsetCheckpoint;
 use redrive::testing::{MemoryStorage, Operation};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::handle::{ManualLogs, options, recovered};

@@ -143,7 +143,7 @@ impl Replica {
             key
         }));
         let records = keys.iter().map(|key| CoordinatorRecord { timestamp_ms, key, value: bytes.as_deref() });
-        self.log.append_coordinator_records(records, self.epoch, timestamp_ms).expect("an append");
+        self.log.append_as_coordinator(records, self.epoch, timestamp_ms).expect("an append");
     }
 
     pub(crate) fn replicate(&self) {

@@ -117,7 +117,7 @@ impl Topic {
         value.encode(ValueVersion::V1, &mut bytes).expect("a value");
         let record = CoordinatorRecord { timestamp_ms: NOW, key: &key, value: Some(&bytes) };
         let log = &self.logs[partition as usize];
-        log.append_coordinator_records([record], leader_epoch, NOW).expect("an append");
+        log.append_as_coordinator([record], leader_epoch, NOW).expect("an append");
         self.replicate(partition);
     }
 

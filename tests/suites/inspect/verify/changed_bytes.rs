@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::Range;
 
-use redrive::inspect::verify::FindingKind;
+use redrive::internals::verify::FindingKind;
 use redrive_tests::corpus;
 use redrive_tests::naive;
 use redrive_tests::scale::scaled;

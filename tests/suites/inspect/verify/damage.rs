@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use redrive::inspect::verify::Severity;
+use redrive::internals::verify::Severity;
 use redrive_tests::logs::{BatchSpec, RecordSpec, reseal};
 
 use super::orders::*;

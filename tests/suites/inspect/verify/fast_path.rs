@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicBool;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use redrive::inspect::verify::Verify;
+use redrive::internals::verify::Verify;
 use redrive::producer_state::ProducerStateManager;
 use redrive::testing::MemoryStorage;
 use redrive_tests::logs::BatchSpec;

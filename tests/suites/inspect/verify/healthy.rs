@@ -1,6 +1,6 @@
 //! Files that look inconsistent but that healthy writers leave, each next to the damage that it resembles.
 
-use redrive::inspect::verify::Severity;
+use redrive::internals::verify::Severity;
 use redrive_tests::logs::BatchSpec;
 
 use super::orders::*;

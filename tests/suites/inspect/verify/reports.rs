@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use redrive::Error;
-use redrive::inspect::verify::{FindingKind, Severity, Verify, VerifyReport};
+use redrive::internals::verify::{FindingKind, Severity, Verify, VerifyReport};
 use redrive::io::{FileSystem, Storage};
 use redrive::testing::MemoryStorage;
 use redrive_tests::files::{files_below, read_tree};

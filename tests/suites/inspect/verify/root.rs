@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use redrive::inspect::verify::{Finding, Verify, VerifyReport};
+use redrive::internals::verify::{Finding, Verify, VerifyReport};
 use redrive::testing::MemoryStorage;
 
 const CLEAN: (&str, &[u8]) = (".kafka_cleanshutdown", b"{\"version\":0,\"brokerEpoch\":1}");

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::BatchFrame;
-use redrive::internals::{BatchFacts, Segment, SegmentConfig, SegmentWriter};
-use redrive::segment::index::AbortedTransaction;
-use redrive::segment::{NeedsRecovery, SegmentFileKind, SegmentFileState};
+use redrive::internals::index::AbortedTransaction;
+use redrive::internals::{BatchFacts, Segment, SegmentConfig, SegmentFileState, SegmentWriter};
+use redrive::segment::{NeedsRecovery, SegmentFileKind};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::log::{Fixture, NOW, places};
 

@@ -4,10 +4,10 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
+use redrive::internals::{TableCheckpoint, TableSettings, TableSnapshot};
 use redrive::io::FileSystem;
 use redrive::log::Log;
 use redrive::log_dir::LogDir;
-use redrive::replay::{TableCheckpoint, TableSettings, TableSnapshot};
 use redrive::{Error, Isolation, Offset};
 use redrive_tests::corpus::fixtures;
 use redrive_tests::harness::log::{Fixture, NOW, every_batch, log_name, memory, on_disk, places};

@@ -6,8 +6,8 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
+use redrive::internals::{TableSettings, TableSnapshot};
 use redrive::log::{Log, LogConfig};
-use redrive::replay::{TableSettings, TableSnapshot};
 use redrive::{Error, Isolation, Offset};
 use redrive_tests::harness::log::{Fixture, NOW, log_name, memory, on_disk};
 use redrive_tests::logs::{BatchSpec, Codec};

@@ -1,7 +1,7 @@
 //! What a table costs in memory and in reads of the log.
 
+use redrive::internals::TableSnapshot;
 use redrive::log::LogConfig;
-use redrive::replay::TableSnapshot;
 use redrive::{Error, Isolation, Offset, ReadUpTo};
 use redrive_tests::harness::log::{every_batch, memory, on_disk};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::num::NonZero;
 use std::sync::Arc;
 
+use redrive::internals::{TableCheckpoint, TableRecord, TableSettings, TableSnapshot};
 use redrive::log::Log;
-use redrive::replay::{TableCheckpoint, TableRecord, TableSettings, TableSnapshot};
 use redrive::{Isolation, Offset};
 use redrive_tests::harness::log::{Fixture, follow};
 use redrive_tests::logs::{BatchSpec, CONTROL, Codec, RecordSpec, TRANSACTIONAL, encode_record};

@@ -5,10 +5,11 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use redrive::compaction::Cleaner;
+use redrive::internals::{TableCheckpoint, TableSettings, TableSnapshot};
 use redrive::io::FileSystem;
 use redrive::log::{Log, LogConfig};
 use redrive::log_dir::LogDir;
-use redrive::replay::{CpuPath, IoChoice, TableCheckpoint, TableSettings, TableSnapshot};
+use redrive::replay::{CpuPath, IoChoice};
 use redrive::{Isolation, Offset};
 use redrive_tests::harness::log::{
     Fixture, NOW, cleanable_from, every_batch, follow, memory, on_disk, with_map_for,

@@ -1,8 +1,9 @@
 //! A load is complete or refused.
 
 use redrive::batch::Limits;
+use redrive::internals::TableSnapshot;
 use redrive::log::Log;
-use redrive::replay::{IoChoice, TableSnapshot};
+use redrive::replay::IoChoice;
 use redrive::{Error, Isolation, Offset};
 use redrive_tests::harness::log::{Fixture, NOW, every_batch, index_name, log_name, memory};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, encode_record, reseal};

@@ -11,8 +11,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use redrive::Store;
-use redrive::internals::{FileUsers, StoreFileKind, has_intact_batch, is_open_elsewhere};
-use redrive::io::{FileSystem, Overlay, Storage};
+use redrive::internals::{FileUsers, Overlay, StoreFileKind, has_intact_batch, is_open_elsewhere};
+use redrive::io::{FileSystem, Storage};
 use redrive::log_dir::LogDir;
 use redrive::log_dir::files::layout::{META_PROPERTIES, RECOVERY_POINTS};
 use redrive::store::StoreOptions;

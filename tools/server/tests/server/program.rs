@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use redrive::inspect::Inspector;
+use redrive::internals::inspect::Inspector;
 use redrive::io::FileSystem;
 use redrive_kafka::{Process, Signal};
 use redrive_tests::seccomp::as_system_service;

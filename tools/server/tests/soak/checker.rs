@@ -11,8 +11,10 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
-use redrive::inspect::verify::{Finding, FindingKind, Severity, Verify, VerifyReport};
-use redrive::inspect::{Inconsistency, InconsistencyKind, Inspector};
+use redrive::internals::inspect::Inspector;
+use redrive::internals::verify::{
+    Finding, FindingKind, Inconsistency, InconsistencyKind, Severity, Verify, VerifyReport,
+};
 use redrive_tests::logs::Rng;
 
 use crate::damage::{DAMAGE, Damage};

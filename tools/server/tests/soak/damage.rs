@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::path::PathBuf;
 
-use redrive::inspect::verify::PartitionReport;
+use redrive::internals::verify::PartitionReport;
 use redrive_tests::logs::Rng;
 
 use crate::image::{Image, base_offset};

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use redrive::batch::TransactionMarker;
-use redrive::inspect::IdState;
+use redrive::internals::inspect::IdState;
 use redrive::log::LogOffsets;
 use redrive::producer_state::OngoingTransaction;
 use redrive::types::Offset;

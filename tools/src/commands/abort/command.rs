@@ -11,7 +11,7 @@ use std::time::SystemTime;
 
 use redrive::Error;
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
-use redrive::inspect::{Inspector, Origin, Verdict, assigned_replicas};
+use redrive::internals::inspect::{Inspector, Origin, Verdict, assigned_replicas};
 use redrive::internals::{can_salvage, is_replicated_by_servers};
 use redrive::io::{FileSystem, Storage};
 use redrive::log::{AppendError, MarkerRequest};

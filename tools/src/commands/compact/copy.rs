@@ -8,15 +8,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::internals::{OpenOptions, mark_compacted_copy, open_like_kafka, read_small, replace_file};
+use redrive::internals::{
+    CleanShutdown, OffsetCheckpoint, OpenOptions, SegmentFileName, SegmentFileState, mark_compacted_copy,
+    open_like_kafka, read_small, replace_file,
+};
 use redrive::io::FileSystem;
 use redrive::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS,
     META_PROPERTIES, PARTITION_METADATA, RECOVERY_POINTS,
 };
-use redrive::log_dir::files::{CleanShutdown, OffsetCheckpoint};
 use redrive::log_dir::{LogDir, PartitionDir};
-use redrive::segment::{SegmentFileName, SegmentFileState};
 
 use super::cleaning::{Cleaned, Cleaning};
 use super::work::{CompactionPhase, CompactionPhases};

@@ -4,8 +4,8 @@
 use std::ops::ControlFlow;
 
 use redrive::Error;
+use redrive::internals::Frame;
 use redrive::log::{AppendError, Log};
-use redrive::segment::Frame;
 use redrive::types::Offset;
 
 /// The most bytes of batches after the split point. They are held in memory, so a log with more is not split.

@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use redrive::Error;
-use redrive::inspect::IdHistory;
-use redrive::internals::ExpiredTombstones;
+use redrive::internals::inspect::IdHistory;
+use redrive::internals::{ExpiredTombstones, TableSettings, TableSnapshot};
 use redrive::log_dir::{LogDir, PartitionDir};
-use redrive::replay::{IoChoice, TableSettings, TableSnapshot};
+use redrive::replay::IoChoice;
 
 use super::cleaning::{Cleaning, Kept};
 use super::work::CompactionPhases;

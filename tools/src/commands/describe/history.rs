@@ -6,7 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use redrive::Error;
-use redrive::inspect::HistoryRecord;
+use redrive::internals::inspect::HistoryRecord;
 use redrive::transaction_log::TransactionState::{self, Ongoing, PrepareAbort};
 use serde::Serialize;
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use redrive::Error;
 use redrive::batch::Limits;
-use redrive::inspect::IdHistory;
+use redrive::internals::inspect::IdHistory;
 use redrive::log_dir::PinnedLog;
 use redrive::replay::Loaded;
 use redrive::transaction_log::{TransactionState, decode_utf8, partition_for};

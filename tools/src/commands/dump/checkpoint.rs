@@ -3,14 +3,12 @@
 
 use std::path::Path;
 
-use redrive::internals::GUARD;
+use redrive::internals::{CleanShutdown, GUARD, OffsetCheckpoint, PartitionMetadata};
 use redrive::log_dir::files::layout::{
     CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, META_PROPERTIES,
     PARTITION_METADATA, RECOVERY_POINTS,
 };
-use redrive::log_dir::files::{
-    CleanShutdown, LeaderEpochCheckpoint, MetaProperties, OffsetCheckpoint, PartitionMetadata,
-};
+use redrive::log_dir::files::{LeaderEpochCheckpoint, MetaProperties};
 
 use super::event::{DumpEvent, ScanError, Sink, file_problem};
 use super::input::read_whole;

@@ -7,9 +7,9 @@ use std::io;
 
 use redrive::Error;
 use redrive::batch::BatchFrame;
-use redrive::batch::legacy::LegacyMessage;
+use redrive::internals::index::AbortedTransaction;
+use redrive::internals::legacy::LegacyMessage;
 use redrive::producer_state::ProducerEntry;
-use redrive::segment::index::AbortedTransaction;
 
 /// One thing found in a file.
 #[derive(Debug)]

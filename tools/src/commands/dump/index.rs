@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::path::Path;
 
 use redrive::batch::{BatchFrame, Decompressor, Limits};
-use redrive::segment::index::{
+use redrive::internals::index::{
     IndexError, OffsetIndex, OffsetIndexEntry, TimeIndex, TimeIndexEntry, TransactionIndex,
 };
 use redrive::types::Offset;

@@ -4,9 +4,8 @@ use std::io;
 use std::path::Path;
 
 use redrive::batch::{FrameError, FramePrefix, PREFIX_LEN};
-use redrive::internals::read_small;
+use redrive::internals::{SegmentReader, read_small};
 use redrive::io::{FileSystem, Storage};
-use redrive::segment::SegmentReader;
 
 use super::event::ScanError;
 

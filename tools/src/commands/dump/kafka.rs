@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::io::{self, Write};
 
-use redrive::batch::legacy::LegacyMessage;
 use redrive::batch::{BatchFrame, Compression, ControlRecord, ControlRecordType, Record};
+use redrive::internals::legacy::LegacyMessage;
 use redrive::producer_state::ProducerEntry;
 use redrive::transaction_log::decode_utf8;
 

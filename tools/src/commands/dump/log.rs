@@ -5,8 +5,8 @@
 
 use std::borrow::Cow;
 
-use redrive::batch::legacy::LegacyMessage;
 use redrive::batch::{Batch, BatchFrame, Decompressor, FrameError, Limits, Record};
+use redrive::internals::legacy::LegacyMessage;
 
 use super::args::DumpArgs;
 use super::event::{Damage, DumpEvent, RecordEvent, RecordFormat, ScanError, Sink, timestamp_type};

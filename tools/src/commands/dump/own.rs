@@ -3,8 +3,8 @@
 
 use std::io::{self, Write};
 
-use redrive::batch::legacy::LegacyMessage;
 use redrive::batch::{BatchFrame, Compression, ControlRecord, Header, Record};
+use redrive::internals::legacy::LegacyMessage;
 use redrive::producer_state::ProducerEntry;
 use redrive::transaction_log::decode_utf8;
 use serde::{Serialize, Serializer};

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use redrive::inspect::{Diagnosis, Inspector, Verdict};
+use redrive::internals::inspect::{Diagnosis, Inspector, Verdict};
 use redrive::io::FileSystem;
 use redrive::log_dir::LogDir;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;

@@ -6,7 +6,7 @@
 use hashbrown::HashMap;
 use redrive::Error;
 use redrive::batch::{BatchFrame, ControlRecord, Record};
-use redrive::inspect::IdHistory;
+use redrive::internals::inspect::IdHistory;
 use redrive::log_dir::PinnedLog;
 use redrive::offsets_log::{Key, OffsetCommit, OffsetKey};
 use redrive::types::{Offset, ProducerId};

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use redrive::inspect::Origin;
 use redrive::internals::ColdCollect;
+use redrive::internals::inspect::Origin;
 use redrive::log_dir::{Cluster, LogDir};
 use redrive::replay::CommittedOffset;
 use redrive::types::TopicPartition;

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use redrive::inspect::Assignments;
+use redrive::internals::inspect::Assignments;
 use redrive::io::FileSystem;
 use redrive::log_dir::{LogDir, PinnedLog};
 use redrive::replay::{Cancel, Checkpoints, IoChoice};

@@ -8,9 +8,9 @@ use std::path::PathBuf;
 
 use clap::builder::Resettable;
 use redrive::Error;
+use redrive::internals::SegmentFileName;
 use redrive::log::LogRecords;
 use redrive::producer_state::{CommittedRecords, ConsumeOptions, ConsumedRecord, Isolation};
-use redrive::segment::SegmentFileName;
 use redrive::types::Offset;
 
 use super::checks::{check_transaction_indexes, end_object, suggest_dump, suggest_next_offset};

@@ -26,10 +26,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use redrive::Error;
 use redrive::batch::Limits;
+use redrive::internals::{TableRecord, TableSettings, TableSnapshot};
 use redrive::log::Log;
 use redrive::log_dir::Cluster;
 use redrive::producer_state::Isolation;
-use redrive::replay::{IoChoice, TableRecord, TableSettings, TableSnapshot};
+use redrive::replay::IoChoice;
 use redrive::types::TopicPartition;
 use serde::Serialize;
 

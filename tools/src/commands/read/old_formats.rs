@@ -6,8 +6,8 @@
 use std::path::Path;
 
 use redrive::Error;
-use redrive::batch::legacy::{LegacyError, LegacyMessage};
 use redrive::batch::{BatchBuilder, Decompressor, Limits, NewRecord};
+use redrive::internals::legacy::{LegacyError, LegacyMessage};
 use redrive::internals::unsupported;
 use redrive::log::{LogView, ReadUpTo};
 use redrive::producer_state::Isolation;

@@ -9,7 +9,7 @@ use std::num::NonZero;
 
 use hashbrown::HashMap;
 use redrive::Error;
-use redrive::replay::{TableRecord, TableSnapshot};
+use redrive::internals::{TableRecord, TableSnapshot};
 use serde::Serialize;
 
 use crate::output::console::{Console, Style};

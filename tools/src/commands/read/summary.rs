@@ -5,8 +5,7 @@ use std::cmp::Reverse;
 use std::io::{self, Write};
 
 use redrive::Error;
-use redrive::internals::ColdSort;
-use redrive::replay::TableSnapshot;
+use redrive::internals::{ColdSort, TableSnapshot};
 use serde::{Serialize, Serializer};
 
 use crate::output::json::base64;

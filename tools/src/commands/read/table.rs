@@ -9,11 +9,11 @@ use std::num::NonZero;
 use std::sync::Arc;
 
 use redrive::Error;
+use redrive::internals::{TableCheckpoint, TableSettings, TableSnapshot};
 use redrive::io::FileSystem;
 use redrive::log::Log;
 use redrive::log_dir::files::layout::META_PROPERTIES;
 use redrive::producer_state::Isolation;
-use redrive::replay::{TableCheckpoint, TableSettings, TableSnapshot};
 
 use super::checks::check_transaction_indexes;
 use crate::failure::Status;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::internals::{
-    ColdSort, LogDirRecovery, LogManager, OpenOptions, discard_manifest, open_for_recovery, read_small,
+    CleanShutdown, ColdSort, LogDirRecovery, LogManager, OpenOptions, discard_manifest, open_for_recovery,
+    read_small,
 };
 use redrive::io::Storage;
 use redrive::log::LogConfig;
-use redrive::log_dir::files::CleanShutdown;
 use redrive::log_dir::files::layout::CLEAN_SHUTDOWN;
 use redrive::log_dir::{JournalStatus, LogDir, MissingRecords, PartitionDir};
 use redrive::types::TopicPartition;

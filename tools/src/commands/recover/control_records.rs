@@ -8,10 +8,9 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::{BatchFrame, ControlRecord, ControlRecordType, Decompressor, Limits};
-use redrive::internals::Segment;
+use redrive::internals::{Frame, Segment, SegmentFileState};
 use redrive::io::FileSystem;
 use redrive::log::LogListing;
-use redrive::segment::{Frame, SegmentFileState};
 
 /// Fails if the segments that recovery would replay have a control record of an unknown type. After a clean shutdown,
 /// recovery replays nothing, so nothing is read.

@@ -12,11 +12,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::internals::{Segment, StoreFileKind, has_intact_batch, read_full_at};
+use redrive::internals::{
+    DirectoryName, DirectoryState, Segment, SegmentFileState, StoreFileKind, has_intact_batch, read_full_at,
+};
 use redrive::io::{FileSystem, Storage, StorageFile};
 use redrive::log::{LogListing, RecoveryPoint, SegmentInfo};
-use redrive::log_dir::{DirectoryName, DirectoryState, JournalStatus, LogDir, NoticeKind, PartitionDir};
-use redrive::segment::SegmentFileState;
+use redrive::log_dir::{JournalStatus, LogDir, NoticeKind, PartitionDir};
 use redrive::types::Offset;
 
 use super::report::{Report, Settings};

@@ -6,11 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::internals::{FileChange, SalvageReport, SalvagedLog, Segment, StoreFileKind};
+use redrive::internals::{FileChange, SalvageReport, SalvagedLog, Segment, SegmentFileState, StoreFileKind};
 use redrive::io::Storage;
 use redrive::log::LogRecovery;
 use redrive::log_dir::{MissingRecords, Notice, NoticeKind};
-use redrive::segment::SegmentFileState;
 use redrive::types::{Offset, TopicPartition};
 
 use crate::failure::Status;

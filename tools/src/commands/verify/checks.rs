@@ -9,10 +9,10 @@
 
 use std::collections::BTreeSet;
 
-use redrive::inspect::verify::{Finding, FindingKind as Kind, VerifyReport};
-use redrive::inspect::{Assignments, Origin};
-use redrive::internals::ColdCollect;
-use redrive::log_dir::{DirectoryState, LogDir};
+use redrive::internals::inspect::{Assignments, Origin};
+use redrive::internals::verify::{Finding, FindingKind as Kind, VerifyReport};
+use redrive::internals::{ColdCollect, DirectoryState};
+use redrive::log_dir::LogDir;
 use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use serde::Serialize;

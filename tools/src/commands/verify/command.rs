@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use redrive::inspect::Inspector;
-use redrive::inspect::verify::{FindingKind, Severity, Verify, VerifyProgress, VerifyReport};
+use redrive::internals::inspect::Inspector;
+use redrive::internals::verify::{FindingKind, Severity, Verify, VerifyProgress, VerifyReport};
 use redrive::io::FileSystem;
 use redrive::log_dir::PartitionDir;
 use redrive::log_dir::files::layout::RECOVERY_POINTS;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::Limits;
-use redrive::inspect::Origin;
-use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, Severity, VerifyReport};
+use redrive::internals::inspect::Origin;
+use redrive::internals::verify::{Finding, FindingKind as Kind, PartitionReport, Severity, VerifyReport};
 use redrive::io::FileSystem;
 use redrive::log_dir::LogDir;
 use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;

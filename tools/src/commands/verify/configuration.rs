@@ -4,7 +4,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use redrive::inspect::verify::{Finding, FindingKind, Severity};
+use redrive::internals::verify::{Finding, FindingKind, Severity};
 use redrive::log_dir::LogDir;
 use redrive::log_dir::files::layout::META_PROPERTIES;
 

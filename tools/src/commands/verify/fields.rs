@@ -1,6 +1,6 @@
 //! The JSON fields that are specific to each kind of finding.
 
-use redrive::inspect::verify::FindingKind as Kind;
+use redrive::internals::verify::FindingKind as Kind;
 use serde_json::{Value, json};
 
 use crate::output::json::path_text;

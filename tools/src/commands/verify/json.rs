@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use redrive::inspect::verify::{LeftOut, PartitionReport, Severity, VerifyCounts};
+use redrive::internals::verify::{LeftOut, PartitionReport, Severity, VerifyCounts};
 use serde::Serialize;
 use serde_json::Value;
 

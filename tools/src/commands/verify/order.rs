@@ -1,7 +1,7 @@
 //! The order in which `verify` prints its findings. Those that stop a broker or a coordinator come first, and causes
 //! come before their effects.
 
-use redrive::inspect::verify::{Finding, FindingKind as Kind, Severity};
+use redrive::internals::verify::{Finding, FindingKind as Kind, Severity};
 use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 

@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, Severity, VerifyReport};
-use redrive::inspect::{Assignments, Diagnosis, Origin};
+use redrive::internals::inspect::{Assignments, Diagnosis, Origin};
+use redrive::internals::verify::{Finding, FindingKind as Kind, PartitionReport, Severity, VerifyReport};
 use redrive::internals::{ColdCollect, ColdSort};
 use redrive::log_dir::LogDir;
 use redrive::log_dir::files::layout::{LEADER_EPOCHS, META_PROPERTIES};

@@ -5,8 +5,10 @@
 
 use std::path::Path;
 
-use redrive::inspect::verify::{Finding, FindingKind, LeftOut, Severity, VerifyReport};
-use redrive::inspect::{CrossCheck, Decision, Inconsistency, InconsistencyKind};
+use redrive::internals::inspect::Decision;
+use redrive::internals::verify::{
+    CrossCheck, Finding, FindingKind, Inconsistency, InconsistencyKind, LeftOut, Severity, VerifyReport,
+};
 use redrive::types::{Offset, TopicPartition};
 use serde_json::{Value, json};
 

@@ -5,7 +5,7 @@
 
 use std::cmp::Reverse;
 
-use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, VerifyReport};
+use redrive::internals::verify::{Finding, FindingKind as Kind, PartitionReport, VerifyReport};
 
 use super::configuration::error_at;
 use crate::diagnosis::connection::Connection;

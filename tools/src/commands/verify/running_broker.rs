@@ -3,7 +3,7 @@
 //! The running broker may have the only copy of the lost records, either in deleted files that it still has open, or in
 //! a coordinator's memory. Every repair stops the broker, so those records must be saved first.
 
-use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, VerifyReport};
+use redrive::internals::verify::{Finding, FindingKind as Kind, PartitionReport, VerifyReport};
 
 use super::startup::{is_log_damaged, is_metadata, partition_dir};
 use crate::diagnosis::connection::Connection;

@@ -3,8 +3,8 @@
 use std::os::unix::fs::MetadataExt;
 
 use nix::sys::statvfs::{FsFlags, statvfs};
-use redrive::inspect::Origin;
-use redrive::inspect::verify::{Finding, FindingKind};
+use redrive::internals::inspect::Origin;
+use redrive::internals::verify::{Finding, FindingKind};
 use redrive::log_dir::LogDir;
 use redrive::log_dir::files::layout::META_PROPERTIES;
 

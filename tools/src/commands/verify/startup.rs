@@ -5,8 +5,9 @@
 
 use std::fs;
 
-use redrive::inspect::verify::{Finding, FindingKind as Kind, PartitionReport, Severity, VerifyReport};
-use redrive::inspect::{CrossCheck, InconsistencyKind};
+use redrive::internals::verify::{
+    CrossCheck, Finding, FindingKind as Kind, InconsistencyKind, PartitionReport, Severity, VerifyReport,
+};
 use redrive::log::SegmentInfo;
 use redrive::log_dir::{LogDir, PartitionDir};
 

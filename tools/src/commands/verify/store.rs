@@ -1,6 +1,6 @@
 //! Predicts whether a redrive store can open its directory, by running the store's recovery in memory.
 
-use redrive::inspect::verify::{Finding, FindingKind};
+use redrive::internals::verify::{Finding, FindingKind};
 use redrive::internals::{can_salvage, check_store_recovery, check_stored_partitions};
 use redrive::log_dir::LogDir;
 use redrive::{Error, StoreError};

@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
-use redrive::inspect::CrossCheck;
-use redrive::inspect::verify::{LeftOut, Severity, VerifyReport};
 use redrive::internals::ColdSort;
+use redrive::internals::verify::{CrossCheck, LeftOut, Severity, VerifyReport};
 
 use super::order::Urgency;
 use super::report::{Report, Row};

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use redrive::TopicConfig;
-use redrive::inspect::{Assignments, Origin};
+use redrive::internals::inspect::{Assignments, Origin};
 use redrive::internals::stored_topics;
 use redrive::io::FileSystem;
 use redrive::log_dir::{LogDir, MissingRecords, PartitionDir};

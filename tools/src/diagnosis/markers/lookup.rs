@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use redrive::inspect::{Inspector, MarkerState};
 use redrive::internals::ColdCollect;
+use redrive::internals::inspect::{Inspector, MarkerState};
 use redrive::replay::TransactionEntry;
 use redrive::transaction_log::TransactionState;
 

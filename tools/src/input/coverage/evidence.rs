@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::inspect::{Assignments, CheckedReplica, Origin};
-use redrive::internals::{read_small, truncations};
+use redrive::internals::inspect::{Assignments, CheckedReplica, Origin};
+use redrive::internals::{OffsetCheckpoint, read_small, truncations};
 use redrive::io::FileSystem;
+use redrive::log_dir::files::LeaderEpochCheckpoint;
 use redrive::log_dir::files::layout::{CHECKPOINT_BYTES_MAX, LEADER_EPOCHS, LOG_STARTS};
-use redrive::log_dir::files::{LeaderEpochCheckpoint, OffsetCheckpoint};
 use redrive::log_dir::{LogCopy, LogDir, PartitionDir};
 use redrive::replay::PartitionStats;
 use redrive::types::{Offset, TopicPartition};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
 
-use redrive::inspect::{Assignments, Origin};
+use redrive::internals::inspect::{Assignments, Origin};
 use redrive::internals::topic_ids_in;
 use redrive::log_dir::LogDir;
 use redrive::log_dir::files::Uuid;

@@ -54,7 +54,7 @@ impl Anchor {
 
     /// The bytes that were appended after the anchor, or `None` if its segment is no longer the active one.
     pub(crate) fn bytes_after_in_active(&self, view: &LogView) -> Option<u64> {
-        let active = view.pinned_segments().last()?;
+        let active = view.segments().last()?;
         let is_active = active.base_offset() == self.covered.base_offset && self.is_in(view);
         is_active.then(|| active.size().saturating_sub(self.covered.len))
     }
@@ -75,7 +75,7 @@ fn segment_up_to(
     view: &LogView,
     end: Offset,
 ) -> Result<Option<(PinnedFiles, SegmentInfo)>, Error> {
-    let Some(segment) = view.pinned_segments().iter().rfind(|segment| segment.base_offset() < end) else {
+    let Some(segment) = view.segments().iter().rfind(|segment| segment.base_offset() < end) else {
         return Ok(None);
     };
     let last = Offset(end.0 - 1);

@@ -205,8 +205,7 @@ impl FetchPass {
         // A read stops at the end of its segment. If that is not the active segment, it will not grow, so respond now.
         if let Some((base_offset, _)) = fetch.position {
             let view = partition.log().view();
-            self.is_final |=
-                view.pinned_segments().last().is_some_and(|active| active.base_offset() > base_offset);
+            self.is_final |= view.segments().last().is_some_and(|active| active.base_offset() > base_offset);
         }
         let end = match isolation {
             Isolation::ReadCommitted => fetch.offsets.last_stable_offset,

@@ -248,7 +248,7 @@ impl Partition {
     /// the future, and its file may have been written long after it, so the earlier of the two counts.
     fn last_write_ms(&self) -> Result<i64> {
         let view = self.log().view();
-        match view.pinned_segments().iter().rfind(|segment| segment.size() > 0) {
+        match view.segments().iter().rfind(|segment| segment.size() > 0) {
             // Some storages keep no modification times.
             Some(last) => Ok(last.largest_timestamp()?.min(last.modified_ms().unwrap_or(i64::MAX))),
             None => Ok(self.0.context.now_ms()),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::{fs, io};
 
-use redrive::inspect::verify::Verify;
+use redrive::internals::verify::Verify;
 use redrive::io::Storage;
 use redrive::store::{FetchedOffset, block_on};
 use redrive::testing::CrashStorage;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use redrive::inspect::verify::Verify;
+use redrive::internals::verify::Verify;
 use redrive::io::FileSystem;
 use redrive_tests::logs::TRANSACTIONAL;
 use redrive_tests::naive::{NaiveOptions, load_partition, next_batch};

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use redrive::inspect::{Inspector, UndecidedReason, Verdict};
+use redrive::internals::inspect::{Inspector, UndecidedReason, Verdict};
 use redrive::internals::is_replicated_by_servers;
 use redrive::io::FileSystem;
 use redrive::log_dir::LogDir;

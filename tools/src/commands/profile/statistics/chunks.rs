@@ -16,11 +16,10 @@ use std::{mem, thread};
 use parking_lot::{Condvar, Mutex};
 use redrive::Error;
 use redrive::batch::{HEADER_LEN, Limits};
-use redrive::internals::BatchRange;
+use redrive::internals::{Access, BatchRange, Frame, Next, SegmentReader};
 use redrive::io::Storage;
 use redrive::log::LogListing;
 use redrive::replay::{Cancel, PartitionStats};
-use redrive::segment::{Access, Frame, Next, SegmentReader};
 use redrive::types::Offset;
 
 use super::history::{Layout, Place};

@@ -8,11 +8,10 @@ use std::num::NonZero;
 use std::time::Instant;
 
 use redrive::batch::Limits;
-use redrive::internals::{ColdSort, LogWalk, memory_headroom, read_small};
+use redrive::internals::{ColdSort, LogWalk, OffsetCheckpoint, memory_headroom, read_small};
 use redrive::io::FileSystem;
 use redrive::log::LogListing;
 use redrive::log_dir::PinnedLog;
-use redrive::log_dir::files::OffsetCheckpoint;
 use redrive::replay::{IoUsed, LoadedOffsets, OffsetMap, PartitionMap, PartitionStats};
 use redrive::types::TopicPartition;
 

@@ -14,7 +14,7 @@ use std::ops::ControlFlow;
 use hashbrown::DefaultHashBuilder;
 use redrive::Error;
 use redrive::batch::HEADER_LEN;
-use redrive::inspect::IdHistory;
+use redrive::internals::inspect::IdHistory;
 use redrive::internals::{BatchRange, LogWalk, SharedWalk, ValueOutline, WalkBuffers, WalkedRecord};
 use redrive::replay::PartitionMap;
 use redrive::transaction_log::{Key, TransactionState, decode_utf8};

@@ -151,7 +151,7 @@ impl IdOffsetsWriter {
         let mut is_intact = true;
         let mut is_done = false;
 
-        for segment in &view.pinned_segments()[view.segment_number(from)..] {
+        for segment in &view.segments()[view.segment_number(from)..] {
             segment.visit_from(from, |found| {
                 // A step may exceed its size until it has an entry, because a step without entries makes no progress.
                 is_done = found.frame.last_offset() >= until
