@@ -41,8 +41,12 @@ pub mod workload;
 struct ReadmeExamples;
 
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/embedding/README.md")]
-struct EmbeddingExamples;
+#[doc = include_str!("../../docs/embedding/replay.md")]
+struct ReplayExamples;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/embedding/store.md")]
+struct StoreExamples;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/embedding/logs.md")]
