@@ -1,92 +1,26 @@
 //! The dependencies in the engine and in each crate of the tools point one way, so that each can be read from the
 //! bottom up.
 //!
-//! Three rules are checked on the source text, each followed by a test of its search:
+//! Three rules are checked on the source text:
 //!
-//! - A top-level module of the engine uses only those that `lib.rs` declares before it.
-//! - The files in a directory of the engine have no import cycle.
-//! - No crate of the tools has an import cycle, and no command imports another.
+//! - A layer of the engine uses only those that `lib.rs` declares before it, and so does a part of `store`.
+//! - The files and directories in one directory have no import cycle, at any depth.
+//! - No command imports another.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::tidy::{code, declared_module, files, root};
 
-/// The `modules` that are named after `crate::`, in a path or as the items of a list, each with its line number.
-fn modules_used<'a>(text: &'a str, modules: &'a [String]) -> BTreeSet<(usize, &'a str)> {
-    let mut used = BTreeSet::new();
-    for (number, path) in numbered_paths(code(text)) {
-        let name = path.strip_prefix("crate::").and_then(|inside| inside.split("::").next());
-        if let Some(module) = modules.iter().find(|module| Some(module.as_str()) == name) {
-            used.insert((number, module.as_str()));
-        }
-    }
-    used
-}
-
-/// The engine's top-level modules from the lowest layer up, which is the order in which `lib.rs` declares them.
-fn engine_layers() -> Vec<String> {
-    let lib = fs::read_to_string(root().join("engine/src/lib.rs")).expect("lib.rs");
-    lib.lines().filter_map(declared_module).map(str::to_owned).collect()
-}
-
-#[test]
-fn each_engine_module_uses_only_lower_layers() {
-    let source = root().join("engine/src");
-    let modules = engine_layers();
-    assert!(modules.len() >= 9, "{modules:?}");
-    let position = |module: &str| modules.iter().position(|m| m == module);
-
-    let mut uses = 0;
-    for (path, text) in files(&[".rs"]) {
-        let Ok(inside) = path.strip_prefix(&source) else { continue };
-        let first = inside.components().next().expect("a name").as_os_str().to_string_lossy().into_owned();
-        let module = first.strip_suffix(".rs").unwrap_or(&first).to_owned();
-        // These only re-export.
-        if module == "lib" || module == "internals" {
-            continue;
-        }
-
-        let own = position(&module).unwrap_or_else(|| panic!("{} is not declared in lib.rs", path.display()));
-        for (line, used) in modules_used(&text, &modules) {
-            assert!(position(used) <= Some(own), "{}:{line}: {module} must not use {used}", path.display());
-            uses += 1;
-        }
-    }
-    assert!(uses > 50, "{uses} uses found");
-}
-
-#[test]
-fn a_use_of_a_layer_is_found_in_every_form() {
-    let modules = engine_layers();
-    let sample =
-        "use crate::io::{Storage, read};\nuse crate::{batch, log::X};\nfn f() { crate::error::Error }";
-    let seen = modules_used(sample, &modules);
-    assert_eq!(seen.into_iter().collect::<Vec<_>>(), [(1, "io"), (2, "batch"), (2, "log"), (3, "error")]);
-
-    let long_list = "use crate::{\n    batch::{X, error},\n    log::Y,\n};";
-    assert_eq!(Vec::from_iter(modules_used(long_list, &modules)), [(2, "batch"), (3, "log")]);
-
-    let inline_tests = "mod tests {\n    use crate::log::X;\n}";
-    assert_eq!(Vec::from_iter(modules_used(inline_tests, &modules)), [(2, "log")]);
-}
-
-/// The [`numbered_paths`] of a file, without their numbers and without its inline tests.
-fn paths(text: &str) -> Vec<String> {
-    let lines = code(text).take_while(|(_, line)| !line.ends_with("mod tests {"));
-    numbered_paths(lines).into_iter().map(|(_, path)| path).collect()
-}
-
-/// The paths that start with `crate` or `super`, and all imports, each with its line number.
+/// The paths that start with `crate` or `super`, and all imports of a file, without its inline tests.
 /// `use a::{b, c::d as e}` gives `a::b` and `a::c::d`.
-fn numbered_paths<'a>(lines: impl Iterator<Item = (usize, &'a str)>) -> Vec<(usize, String)> {
+fn paths(text: &str) -> Vec<String> {
     let mut paths = Vec::new();
     // The prefixes of the open lists of a `use`.
     let mut lists: Vec<String> = Vec::new();
     let mut is_import = false;
 
-    for (number, line) in lines {
+    for (_, line) in code(text).take_while(|(_, line)| !line.ends_with("mod tests {")) {
         let is_separator = |c: char| !c.is_alphanumeric() && !matches!(c, '_' | ':');
         // A piece is a word or path with the one character that ends it, such as `a::{` or `b,`.
         for piece in line.split_inclusive(is_separator) {
@@ -98,7 +32,7 @@ fn numbered_paths<'a>(lines: impl Iterator<Item = (usize, &'a str)>) -> Vec<(usi
             } else if is_import && piece.ends_with('{') {
                 lists.push(path);
             } else if is_in_crate || (is_import && !word.is_empty()) {
-                paths.push((number, path));
+                paths.push(path);
             }
 
             if piece.ends_with('}') {
@@ -108,76 +42,6 @@ fn numbered_paths<'a>(lines: impl Iterator<Item = (usize, &'a str)>) -> Vec<(usi
         }
     }
     paths
-}
-
-/// The import cycles among the files of one directory. `sources` has each file by its path below the crate's root.
-fn sibling_cycles(sources: &BTreeMap<PathBuf, String>) -> Vec<String> {
-    let mut graph = Graph::new();
-    for (file, text) in sources {
-        // A `mod.rs` is the parent of the files beside it. A `tests.rs` only tests.
-        if ["mod.rs", "tests.rs"].iter().any(|name| file.ends_with(name)) {
-            continue;
-        }
-
-        let directory = file.parent().expect("a directory");
-        let absolute = format!("crate::{}::", directory.to_string_lossy().replace('/', "::"));
-        let exports = sources.get(&directory.join("mod.rs")).map(|text| paths(text)).unwrap_or_default();
-        for path in paths(text) {
-            let Some(inside) = path.strip_prefix("super::").or(path.strip_prefix(&absolute)) else {
-                continue;
-            };
-            let name = inside.split("::").next().expect("a name");
-            // The name is a sibling's, or that of an item which `mod.rs` re-exports from a sibling.
-            let export = exports.iter().find(|export| export.ends_with(&format!("::{name}")));
-            let exporter = export.and_then(|export| export.split("::").next());
-            let mut siblings =
-                [Some(name), exporter].into_iter().flatten().map(|name| directory.join(format!("{name}.rs")));
-            if let Some(used) =
-                siblings.find(|sibling| sources.contains_key(sibling)).filter(|used| used != file)
-            {
-                graph.entry(module_in(file)).or_default().insert(module_in(&used));
-            }
-        }
-    }
-    graph.keys().filter_map(|start| shortest_cycle(&graph, start)).collect()
-}
-
-#[test]
-fn the_sibling_files_of_the_engine_have_no_import_cycle() {
-    let source = root().join("engine/src");
-    let inside = |(path, text): (PathBuf, String)| Some((path.strip_prefix(&source).ok()?.to_owned(), text));
-    let sources: BTreeMap<_, _> = files(&[".rs"]).into_iter().filter_map(inside).collect();
-    assert!(sources.len() > 300, "{} files found", sources.len());
-
-    let cycles = sibling_cycles(&sources);
-    assert!(cycles.is_empty(), "move what these share to one of them, or to a new file: {cycles:#?}");
-}
-
-#[test]
-fn a_cycle_of_three_siblings_is_found_in_every_form() {
-    for (import, is_found) in [
-        ("use super::a::A;", true),
-        ("use super::{c::C, a::{self, A as Other}};", true),
-        ("use super::{\n    C,\n    A,\n};", true),
-        ("use crate::log::a::A;", true),
-        ("use crate::{error::Error, log::A};", true),
-        ("fn f() { super::a::g() }", true),
-        ("use super::c::A;", false),
-        ("use crate::other::a::A;", false),
-        ("/// See [`super::a::A`].", false),
-        ("#[cfg(test)]\nmod tests {\n    use crate::log::a::A;\n}", false),
-    ] {
-        let sources = [
-            ("log/mod.rs", "pub use a::A;\npub use c::C;"),
-            ("log/a.rs", "use super::between::Between;"),
-            ("log/between.rs", "use super::b::B;"),
-            ("log/b.rs", import),
-            ("log/c.rs", ""),
-        ];
-        let sources = sources.map(|(path, text)| (PathBuf::from(path), text.to_owned()));
-        let cycle = "log::a -> log::between -> log::b -> log::a";
-        assert_eq!(sibling_cycles(&sources.into()), Vec::from_iter(is_found.then_some(cycle)), "{import}");
-    }
 }
 
 /// A module's path below its crate's root, such as `["commands", "dump"]`.
@@ -230,9 +94,7 @@ fn import_graph(sources: &BTreeMap<PathBuf, String>) -> Graph {
         if file.to_string_lossy().ends_with("tests.rs") {
             continue;
         }
-        // A re-export that keeps an old path working is not a dependency.
-        let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with("pub use crate::")).collect();
-        imports.insert(module_in(file), paths(&lines.join("\n")));
+        imports.insert(module_in(file), paths(text));
     }
 
     let mut graph = Graph::new();
@@ -244,16 +106,19 @@ fn import_graph(sources: &BTreeMap<PathBuf, String>) -> Graph {
     graph
 }
 
-/// Merges the files of each top-level module into one node.
-fn top_level(graph: &Graph) -> Graph {
-    let top = |module: &Module| -> Module { module.iter().take(1).cloned().collect() };
-    let mut merged = Graph::new();
-    for (user, used) in graph {
-        let user = top(user);
-        let others: Vec<Module> = used.iter().map(top).filter(|used| *used != user).collect();
-        merged.entry(user).or_default().extend(others);
+/// The dependencies among the entries of each directory. A use of one module by another counts for the two entries, of the
+/// deepest directory that has both, in which they are.
+fn among_siblings(graph: &Graph) -> Graph {
+    let mut siblings = Graph::new();
+    for (user, all_used) in graph {
+        for used in all_used {
+            let depth = user.iter().zip(used).take_while(|(one, other)| one == other).count();
+            if let (Some(user), Some(used)) = (user.get(..=depth), used.get(..=depth)) {
+                siblings.entry(user.to_vec()).or_default().insert(used.to_vec());
+            }
+        }
     }
-    merged
+    siblings
 }
 
 /// The shortest cycle in which `start` is the least module, as `a -> b -> a`.
@@ -274,49 +139,59 @@ fn shortest_cycle(graph: &Graph, start: &Module) -> Option<String> {
     None
 }
 
-/// The import cycles of a crate: first those among its files, and then those among its top-level modules.
 fn import_cycles(sources: &BTreeMap<PathBuf, String>) -> Vec<String> {
-    let files = import_graph(sources);
-    let mut cycles = Vec::new();
-    for graph in [&files, &top_level(&files)] {
-        cycles.extend(graph.keys().filter_map(|start| shortest_cycle(graph, start)));
-    }
-    cycles
+    let graph = among_siblings(&import_graph(sources));
+    graph.keys().filter_map(|start| shortest_cycle(&graph, start)).collect()
+}
+
+/// The source files of a crate, each by its path below the directory `source`.
+fn sources_in(source: &str) -> BTreeMap<PathBuf, String> {
+    let source = root().join(source);
+    let inside = |(path, text): (PathBuf, String)| Some((path.strip_prefix(&source).ok()?.to_owned(), text));
+    files(&[".rs"]).into_iter().filter_map(inside).collect()
 }
 
 #[test]
-fn no_crate_of_the_tools_has_an_import_cycle() {
-    let tools = root().join("tools");
-    let mut crates: BTreeMap<PathBuf, BTreeMap<PathBuf, String>> = BTreeMap::new();
-    for (path, text) in files(&[".rs"]) {
-        let Ok(path) = path.strip_prefix(&tools) else { continue };
-        let Some(source) = path.ancestors().find(|directory| directory.ends_with("src")) else { continue };
-        let file = path.strip_prefix(source).expect("an ancestor");
-        crates.entry(source.to_owned()).or_default().insert(file.to_owned(), text);
-    }
-    assert!(crates.len() >= 4, "{:?}", crates.keys());
+fn each_layer_of_the_engine_and_of_the_store_uses_only_lower_ones() {
+    let sources = sources_in("engine/src");
+    let graph = among_siblings(&import_graph(&sources));
 
-    let uses: usize = import_graph(&crates[Path::new("src")]).values().map(BTreeSet::len).sum();
-    assert!(uses > 500, "{uses} uses found");
+    for file in ["lib.rs", "store/mod.rs"].map(Path::new) {
+        let parent = module_in(file);
+        let declared = sources[file].lines().filter_map(declared_module);
+        let layers = Vec::from_iter(declared.map(|name| [&parent[..], &[name.to_owned()]].concat()));
 
-    let mut cycles = Vec::new();
-    for (source, sources) in &crates {
-        let in_crate = import_cycles(sources).into_iter();
-        cycles.extend(in_crate.map(|cycle| format!("tools/{}: {cycle}", source.display())));
+        let mut uses = 0;
+        for (position, layer) in layers.iter().enumerate() {
+            for used in graph.get(layer).into_iter().flatten() {
+                assert!(layers[..position].contains(used), "{layer:?} must not use {used:?}");
+                uses += 1;
+            }
+        }
+        assert!(uses > 30, "{uses} uses found below {}", file.display());
     }
-    assert!(cycles.is_empty(), "move what these share to one of them, or to a new file: {cycles:#?}");
+}
+
+#[test]
+fn no_directory_has_an_import_cycle() {
+    for source in ["engine/src", "tools/src", "tools/server/src", "tools/security/src", "tools/wire/src"] {
+        let sources = sources_in(source);
+        assert!(sources.len() > 1, "{source} has no modules");
+
+        let cycles = import_cycles(&sources);
+        assert!(
+            cycles.is_empty(),
+            "{source}: move what these share to one of them, or to a new file: {cycles:#?}"
+        );
+    }
 }
 
 #[test]
 fn no_command_imports_another() {
-    let source = root().join("tools/src");
-    let in_crate = files(&[".rs"]).into_iter();
-    let sources =
-        in_crate.filter_map(|(path, text)| Some((path.strip_prefix(&source).ok()?.to_owned(), text)));
     let command_of = |module: &Module| module.get(1).filter(|_| module[0] == "commands").cloned();
 
     let mut imports = Vec::new();
-    for (user, used) in import_graph(&sources.collect()) {
+    for (user, used) in import_graph(&sources_in("tools/src")) {
         let Some(command) = command_of(&user) else { continue };
         let others = used.iter().filter(|used| command_of(used).is_some_and(|other| other != command));
         imports.extend(others.map(|used| format!("{} -> {}", user.join("::"), used.join("::"))));
@@ -325,9 +200,10 @@ fn no_command_imports_another() {
 }
 
 #[test]
-fn an_import_cycle_is_found_among_files_and_among_top_level_modules() {
+fn an_import_cycle_is_found_at_every_depth() {
     let among_files = "log::a -> log::b -> log::c -> log::a";
     let among_modules = "log -> tool -> log";
+    let with_directory = "log::c -> log::inner -> log::c";
     for (import, cycle) in [
         ("use super::a::A;", Some(among_files)),
         ("use super::{a, d::D};", Some(among_files)),
@@ -335,9 +211,11 @@ fn an_import_cycle_is_found_among_files_and_among_top_level_modules() {
         ("use crate::A;", Some(among_files)),
         ("fn f() { super::a::g() }", Some(among_files)),
         ("use crate::tool::Tool;", Some(among_modules)),
+        ("use super::{\n    d::{D, self},\n    A as Other,\n};", Some(among_files)),
+        ("use super::inner::x::X;", Some(with_directory)),
+        ("/// See [`super::a::A`].", None),
         ("use super::{d::A, DefinedInParent};", None),
         ("use std::a::A;", None),
-        ("pub use crate::tool::Tool;", None),
         ("#[cfg(test)]\nmod tests {\n    use crate::log::a::A;\n}", None),
     ] {
         let sources = [
@@ -347,6 +225,9 @@ fn an_import_cycle_is_found_among_files_and_among_top_level_modules() {
             ("log/b.rs", "use super::c::C;"),
             ("log/c.rs", import),
             ("log/d.rs", ""),
+            ("log/inner/mod.rs", ""),
+            ("log/inner/x.rs", ""),
+            ("log/inner/y.rs", "use crate::log::c::C;"),
             ("tool.rs", "use crate::log::d::D;"),
         ];
         let sources = sources.map(|(path, text)| (PathBuf::from(path), text.to_owned()));
