@@ -230,7 +230,8 @@ impl Core {
             progress: ArcSwap::new(progress),
             notifications: Mutex::default(),
             has_notifications: AtomicBool::new(false),
-            schedule: Mutex::default(),
+            // The log has no syncer until its owner sets a mode.
+            schedule: Mutex::new(SyncSchedule { durability: Durability::PageCache, ..Default::default() }),
             journal: OnceLock::new(),
             listener: OnceLock::new(),
         }

@@ -69,7 +69,8 @@ impl Log {
     /// To simply iterate over the records of all segments, use [`Log::records`].
     ///
     /// The bytes are a [`Region`] of the mapped segment, not a copy. **An append does not raise the high watermark,** so
-    /// a fetch is empty until you call [`update_high_watermark`](Self::update_high_watermark).
+    /// a fetch is empty until you call [`sync_and_publish`](Self::sync_and_publish), or with replicas
+    /// [`update_high_watermark`](Self::update_high_watermark).
     ///
     /// ```
     /// use redrive::{FetchLimits, Isolation, NewRecord, Offset, batch::BatchBuilder, log::LeaderRequest};
@@ -82,7 +83,7 @@ impl Log {
     /// let record = NewRecord { timestamp: now_ms, value: Some(b"12 apples"), ..NewRecord::default() };
     /// let mut batch = BatchBuilder::new(Offset(0)).push(&record)?.build()?;
     /// log.append_as_leader(&mut batch, &LeaderRequest::new(leader_epoch, now_ms))?.ok_or("no whole batch")?;
-    /// log.update_high_watermark(log.log_end_offset())?;
+    /// log.sync_and_publish()?;
     ///
     /// let fetched = log.fetch(Offset(0), &FetchLimits::default(), Isolation::ReadUncommitted)?;
     /// assert_eq!(fetched.bytes[..], batch[..]);

@@ -19,7 +19,7 @@ use crate::log_dir::{
     Admission, Claim, DirectoryName, DirectoryState, LockedDirectory, LogDir, LogDirRecovery, LogManager,
     OpenOptions, OpenPlan, take_over,
 };
-use crate::runtime::durability::{Durability, GroupCommit};
+use crate::runtime::durability::Durability;
 use crate::runtime::scheduler::WallClock;
 use crate::sys::clock::{Clock, SystemClock};
 use crate::sys::io::{FileSystem, Storage};
@@ -93,7 +93,7 @@ impl LogsOptions {
             config,
             topics: BTreeMap::new(),
             cleaner: LogCleanerConfig::default(),
-            durability: Durability::Group(GroupCommit::default()),
+            durability: Durability::default(),
             clock: None,
             is_manual: false,
             storage: None,

@@ -9,7 +9,7 @@ use super::verification_sender::VerificationSender;
 use crate::coordinator::{Authorizer, CoordinatorObserver, MarkerSender, ProducerIds};
 use crate::format::types::{Offset, TopicPartition};
 use crate::log_dir::StoreRole;
-use crate::runtime::durability::{Durability, GroupCommit};
+use crate::runtime::durability::Durability;
 use crate::sys::clock::{Clock, SystemClock};
 use crate::sys::io::{FileSystem, Storage};
 
@@ -57,7 +57,7 @@ impl Default for StoreOptions {
     fn default() -> Self {
         Self {
             properties: Properties::new(),
-            durability: Durability::Group(GroupCommit::default()),
+            durability: Durability::default(),
             keeps_open_transactions: false,
             is_replicated: false,
             durable_ends: BTreeMap::new(),
