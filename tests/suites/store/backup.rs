@@ -281,16 +281,22 @@ fn a_new_volume_is_a_valid_target_despite_its_lost_and_found() -> Outcome {
 fn a_backup_is_open_to_no_user_to_whom_its_store_is_closed() -> Outcome {
     let mode_of = |path: &Path| fs::metadata(path).map(|metadata| metadata.permissions().mode() & 0o777);
     let dir = tempfile::tempdir()?;
-    let data = dir.path().join("data");
+    let parent = dir.path().join("parent");
+    fs::create_dir(&parent)?;
+    let data = parent.join("data");
     let store = Store::open(&data)?;
     let read_only = || Store::options().read_only().open(&data);
 
-    // The columns are the modes of the store, of the target if that exists, and of the backup.
-    for (number, (store_mode, target_mode, expected)) in
-        [(0o700, None, 0o700), (0o750, Some(0o777), 0o750), (0o755, Some(0o700), 0o700)]
-            .into_iter()
-            .enumerate()
-    {
+    // The columns are the modes of the store's parent, of the store, of the target if that exists, and of the backup.
+    let cases = [
+        (0o755, 0o700, None, 0o700),
+        (0o755, 0o750, Some(0o777), 0o750),
+        (0o755, 0o755, Some(0o700), 0o700),
+        (0o700, 0o755, Some(0o755), 0o700),
+        (0o710, 0o755, Some(0o755), 0o750),
+    ];
+    for (number, (parent_mode, store_mode, target_mode, expected)) in cases.into_iter().enumerate() {
+        fs::set_permissions(&parent, fs::Permissions::from_mode(parent_mode))?;
         fs::set_permissions(&data, fs::Permissions::from_mode(store_mode))?;
         let target = dir.path().join(number.to_string());
         if let Some(mode) = target_mode {
@@ -298,7 +304,7 @@ fn a_backup_is_open_to_no_user_to_whom_its_store_is_closed() -> Outcome {
             fs::set_permissions(&target, fs::Permissions::from_mode(mode))?;
         }
         store.backup(&target)?;
-        assert_eq!(mode_of(&target)?, expected, "{store_mode:o}");
+        assert_eq!(mode_of(&target)?, expected, "{parent_mode:o}, {store_mode:o}");
     }
 
     store.close()?;

@@ -104,13 +104,25 @@ impl Storage for FileSystem {
     fn restrict_access(&self, path: &Path, model: &Path) -> io::Result<()> {
         const GROUP: u32 = 0o070;
         const OTHERS: u32 = 0o007;
+        const SEARCH: u32 = 0o011;
         let found = fs::metadata(path)?;
-        let model = fs::metadata(model)?;
+        // To a directory of another group, the members of the group of `path` count as others.
+        let granted_by = |directory: &Path| {
+            let other = fs::metadata(directory)?;
+            let for_others = other.mode() & OTHERS;
+            let for_group = if found.gid() == other.gid() { other.mode() & GROUP } else { for_others << 3 };
+            io::Result::Ok(for_group | for_others)
+        };
 
-        // To the model, the members of another group count as others.
-        let for_others = model.mode() & OTHERS;
-        let for_group = if found.gid() == model.gid() { model.mode() & GROUP } else { for_others << 3 };
-        let excess = found.mode() & (GROUP | OTHERS) & !(for_group | for_others);
+        // A directory above the model keeps out those who cannot search it. One that is above both does so for both.
+        let mut granted = granted_by(model)?;
+        let target = fs::canonicalize(path)?;
+        for above in fs::canonicalize(model)?.ancestors().take_while(|above| !target.starts_with(above)) {
+            let passable = granted_by(above)? & SEARCH;
+            granted &= passable | passable << 1 | passable << 2;
+        }
+
+        let excess = found.mode() & (GROUP | OTHERS) & !granted;
         if excess == 0 {
             return Ok(());
         }

@@ -101,8 +101,9 @@ pub trait Storage: Debug + Send + Sync {
         Err(read_only())
     }
 
-    /// Takes from a directory each permission that the directory `model` does not give to the same users. Its owner keeps
-    /// all of them. A wrapper should forward this. The default does nothing, for a storage without permissions.
+    /// Takes from a directory each permission that the directory `model` does not give to the same users, also because
+    /// of a directory above it. Its owner keeps all of them. A wrapper should forward this. The default does nothing, for a
+    /// storage without permissions.
     ///
     /// # Errors
     /// Any I/O error.
