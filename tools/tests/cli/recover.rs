@@ -283,11 +283,13 @@ fn segments_after_a_truncation_are_deleted() {
 fn only_a_torn_tail_is_removed_without_consent() {
     // The log has three batches of equal size. Each row has its damage, the recovery point, and whether that is torn.
     type Damage = fn(&mut Vec<u8>, usize);
-    let cases: [(&str, Damage, Option<i64>, bool); 9] = [
+    let cases: [(&str, Damage, Option<i64>, bool); 11] = [
         ("the last batch is incomplete", |log, _| _ = log.pop(), None, true),
         ("zeros follow the batches", |log, _| log.extend([0; 100]), Some(3), true),
         ("an unflushed last batch is corrupt", |log, size| log[3 * size - 2] ^= 1, Some(2), true),
         ("a flushed last batch is corrupt", |log, size| log[3 * size - 2] ^= 1, Some(3), false),
+        ("a flushed last batch is incomplete", |log, _| _ = log.pop(), Some(3), false),
+        ("a flushed last batch has no header", |log, size| log[2 * size..][..20].fill(0), Some(3), false),
         ("the last batch is corrupt and may be flushed", |log, size| log[3 * size - 2] ^= 1, None, false),
         ("an intact batch follows a corrupt one", |log, size| log[2 * size - 2] ^= 1, Some(0), false),
         ("an intact batch follows zeros", |log, size| log[size..2 * size].fill(0), Some(0), false),

@@ -226,10 +226,25 @@ fn is_torn(log: &LogListing, segment: &SegmentInfo, position: u64, offset: Offse
     if has_intact_batch(&*file, position)? {
         return Ok(false);
     }
-    // A batch that has all its bytes can be torn only if it was never flushed.
-    let is_unflushed = !log.recovery.clean_shutdown
-        && matches!(log.recovery.recovery_point, RecoveryPoint::At(flushed) if flushed <= offset);
-    Ok(is_unflushed || is_incomplete(&*file, position)?)
+    match log.recovery.recovery_point {
+        // No crash tears flushed records, whatever is left of them.
+        RecoveryPoint::At(flushed) if flushed > offset => is_all_zeros(&*file, position),
+        RecoveryPoint::At(_) if !log.recovery.clean_shutdown => Ok(true),
+        // A batch that has all its bytes can be torn only if it was never flushed.
+        _ => is_incomplete(&*file, position),
+    }
+}
+
+/// Whether the file has only zeros from `start` on, so that a copy would keep nothing.
+fn is_all_zeros(file: &dyn StorageFile, start: u64) -> io::Result<bool> {
+    let mut buffer = vec![0; COPY_BYTES];
+    for position in (start..file.size()?).step_by(COPY_BYTES) {
+        let read = read_full_at(file, position, &mut buffer)?;
+        if buffer[..read].iter().any(|byte| *byte != 0) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Whether the batch at `position` was never begun, or extends beyond the end of the file.
