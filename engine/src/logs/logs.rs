@@ -126,6 +126,7 @@ impl Logs {
         shortage::explain_each_if_full(&*storage, path, root.failed.values_mut());
         let is_full = was_full || reserve::fill(&root).is_err_and(|error| error.is_disk_full());
 
+        root.end_recovery();
         let upkeep = Upkeep::start(root, files, options.core_settings(), options.durability)?;
         let logs = Self { upkeep: Some(upkeep), options, suspected_losses };
         logs.upkeep().despite_full_disk(is_full, || Ok(()))?;

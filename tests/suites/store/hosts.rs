@@ -3,8 +3,8 @@
 use std::fs::{self, File};
 use std::num::NonZero;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use redrive::log_dir::LogDir;
 use redrive::replay::{IoChoice, IoUsed};
 use redrive::store::{Store, StoreError, TableOptions, Topic, TopicConfig};
 use redrive::{TransactionFilter, block_on};
+use redrive_tests::harness::hooked::hooked;
 use redrive_tests::isolation::ran_in_child;
 use redrive_tests::kernel_probe::{require_eviction, require_uring};
 use redrive_tests::scale::scratch_dir;
@@ -316,6 +317,35 @@ fn a_kernel_without_open_file_description_locks_is_named_in_the_error() -> Outco
         assert!(error.contains("has no open file description locks"), "{error}");
     }
     Ok(())
+}
+
+#[test]
+fn a_replay_fails_while_a_store_is_being_opened_and_works_once_it_runs() -> Outcome {
+    let directory = closed_store()?;
+    let path = directory.path().to_owned();
+    let replay = move || redrive::replay(&path)?.run().map(drop);
+    // After a crash, the journal may have records that the segments lack.
+    fs::remove_file(directory.path().join(".kafka_cleanshutdown"))?;
+
+    // The first segment that the open touches comes after its lock, and before the end of its recovery.
+    let during_open = Arc::new(OnceLock::new());
+    let storage = hooked(Arc::new(FileSystem), {
+        let replay = replay.clone();
+        let during_open = Arc::clone(&during_open);
+        move |_, file| {
+            if file.extension().is_some_and(|extension| extension == "log") {
+                during_open.get_or_init(&replay);
+            }
+            Ok(())
+        }
+    });
+    let store = Store::options().storage(storage).open(&directory)?;
+
+    let error =
+        during_open.get().and_then(|result| result.as_ref().err()).ok_or("the replay has succeeded")?;
+    assert!(error.to_string().contains("another process is opening it"), "{error}");
+    replay()?;
+    Ok(store.close()?)
 }
 
 #[test]

@@ -112,14 +112,14 @@ impl LogDir {
     /// Cost: a listing if there is no journal. After a crash, one read of it and of the unflushed batches.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// [`Error::NeedsRecovery`] while another process is opening the store; [`Error::Io`].
     pub fn journal_status(&self) -> Result<JournalStatus, Error> {
         Ok(self.compare_with_journal()?.map_or(JournalStatus::Complete, JournalRecovery::into_status))
     }
 
     /// The plan for the whole log directory, or `None` if a running store holds it.
     pub(crate) fn compare_with_journal(&self) -> Result<Option<JournalRecovery>, Error> {
-        if self.is_held() {
+        if self.has_running_owner()? {
             return Ok(None);
         }
         let whole = Self::open_root(Arc::clone(self.storage()), self.root(), RootOwner::Detect)?;

@@ -24,7 +24,7 @@ impl LogDir {
         &self,
         partitions: &[&TopicPartition],
     ) -> Result<Vec<TopicPartition>, Error> {
-        if self.is_held() {
+        if self.has_running_owner()? {
             return Ok(Vec::new());
         }
         let files = JournalFiles::list(self.storage(), self.root())?;

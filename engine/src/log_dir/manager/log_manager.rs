@@ -295,6 +295,11 @@ impl LogManager {
         map_on_threads(&logs, threads_for_syncs(self.threads), |log| log.sync()).into_iter().collect()
     }
 
+    /// Lets other processes read the directory as a running one. The owner calls it once the logs have every acknowledged record.
+    pub(crate) fn end_recovery(&self) {
+        self.checkpoints.lock.end_recovery();
+    }
+
     /// Sets the durability of all logs, also of those that are created later.
     pub(crate) fn set_durability(&self, durability: Durability, syncer: &Arc<Syncer>) -> Result<(), Error> {
         assert!(self.durability.set((durability, Arc::clone(syncer))).is_ok(), "the owner sets it once");

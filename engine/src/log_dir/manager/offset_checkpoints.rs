@@ -74,7 +74,7 @@ pub(crate) struct OffsetCheckpoints {
     /// Whether a write has failed since the last [`write_offsets`](Self::write_offsets). A file may then have the right
     /// content without being durable, so the next call also rewrites the files that seem unchanged.
     has_failed_write: AtomicBool,
-    _lock: FileLock,
+    pub(super) lock: FileLock,
 }
 
 #[derive(Debug, Default)]
@@ -99,7 +99,7 @@ impl OffsetCheckpoints {
             high_watermarks: Mutex::default(),
             cleaner_offsets: Mutex::new(cleaner_offsets),
             has_failed_write: AtomicBool::new(false),
-            _lock: lock,
+            lock,
         }
     }
 

@@ -28,7 +28,7 @@ use crate::log_dir::files::{MetaProperties, OffsetCheckpoint, layout};
 use crate::runtime::checkpoint::StoreFileKind;
 use crate::sys::cold::ColdSort;
 use crate::sys::io::storage::{list_names, read_small};
-use crate::sys::io::{Entry, EntryKind, FileLock, Storage};
+use crate::sys::io::{Entry, EntryKind, FileLock, Storage, recovery_name};
 
 /// Directories that Kafka creates but that are not topic partitions.
 const OTHER_DIRECTORIES: [&str; 2] = ["remote-log-index-cache", "__cluster_metadata-0"];
@@ -112,6 +112,8 @@ pub struct LogDir {
     partitions: Vec<PartitionDir>,
     notices: Vec<Notice>,
     is_held: bool,
+    /// Whether the holder had yet to finish its recovery when this view was taken.
+    is_recovering: bool,
     is_single_partition: bool,
     clean_shutdown: bool,
     pub(crate) recovery_points: StoredOffsets,
@@ -259,6 +261,9 @@ impl LogDir {
     /// resolving their paths.
     fn with_root_files(storage: Arc<dyn Storage>, root: PathBuf, listed: &[Entry]) -> Result<Self, Error> {
         let is_held = is_held(&*storage, &root, listed)?;
+        let recovery = recovery_name(&root.join(LOCK));
+        let is_recovering =
+            is_held && storage.is_locked(&recovery).map_err(Error::io("check the lock on", &root))?;
 
         let mut notices = Vec::new();
         let recovery_points = read_checkpoint(&*storage, &root, listed, RECOVERY_POINTS, &mut notices)?;
@@ -271,6 +276,7 @@ impl LogDir {
             partitions: Vec::new(),
             notices,
             is_held,
+            is_recovering,
             is_single_partition: false,
             clean_shutdown,
             recovery_points,
@@ -320,6 +326,7 @@ impl LogDir {
             partitions: Vec::new(),
             notices: Vec::new(),
             is_held: false,
+            is_recovering: false,
             is_single_partition: true,
             clean_shutdown: false,
             recovery_points: entry(Some(recovery_point)),
@@ -358,7 +365,13 @@ impl LogDir {
         };
         let examined =
             self.examined.as_ref().map(|all| self.partitions.iter().zip(all.iter()).map(pass_on).collect());
-        Ok(Self { is_held: self.is_held, partitions: self.partitions.clone(), examined, ..seen })
+        Ok(Self {
+            is_held: self.is_held,
+            is_recovering: self.is_recovering,
+            partitions: self.partitions.clone(),
+            examined,
+            ..seen
+        })
     }
 
     /// Reads a small file whose content is optional. Returns `None` if it is missing, unreadable or malformed.
@@ -456,6 +469,26 @@ impl LogDir {
     /// Whether a running broker holds `.lock`. Files may then change while they are read.
     pub fn is_held(&self) -> bool {
         self.is_held
+    }
+
+    /// Whether an owner runs on the directory, and so has written every acknowledged record to its segment.
+    ///
+    /// # Errors
+    /// [`Error::NeedsRecovery`] if the holder of the lock may be restoring records from a journal or a Raft log. A
+    /// comparison with those would race with it.
+    pub(crate) fn has_running_owner(&self) -> Result<bool, Error> {
+        if !self.is_held || !self.is_recovering {
+            return Ok(self.is_held);
+        }
+        if self.clean_shutdown || !self.has_file(StoreFileKind::Settings.facts().name)? {
+            return Ok(false);
+        }
+        Err(self.being_recovered())
+    }
+
+    pub(crate) fn being_recovered(&self) -> Error {
+        let reason = "another process is opening it, and may have records to restore; try again when that has finished";
+        Error::NeedsRecovery { path: self.root.clone(), reason: reason.to_owned() }
     }
 
     /// [`is_held`](Self::is_held) as of now.

@@ -70,7 +70,7 @@ impl LogDir {
     /// # Errors
     /// [`Error::Io`] if the node's state file cannot be read. If it is missing or damaged, the result is `true`.
     pub fn may_lack_raft_records(&self) -> Result<bool, Error> {
-        if self.is_held() {
+        if self.has_running_owner()? {
             return Ok(false);
         }
         match RaftState::read(self) {

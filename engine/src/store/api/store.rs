@@ -72,6 +72,11 @@ impl StoreOptions {
             store.finish_deletions().map(|()| store)
         })?;
         store.0.catalog().directory()?.fill_reserve(store.0.context())?;
+
+        // A server has yet to apply its Raft log.
+        if !self.is_in_server {
+            store.end_recovery()?;
+        }
         Ok(store)
     }
 }
@@ -97,6 +102,12 @@ impl Store {
     /// found the loss; see [`accept_data_loss`](StoreOptions::accept_data_loss).
     pub fn open(directory: impl AsRef<Path>) -> Result<Self> {
         Self::options().open(directory)
+    }
+
+    /// Lets other processes read the directory as a running one.
+    #[doc(hidden)]
+    pub fn end_recovery(&self) -> Result<()> {
+        self.0.catalog().directory().map(|directory| directory.root.end_recovery())
     }
 
     /// Returns the default options.

@@ -7,10 +7,13 @@
 //! A lock on a file excludes nothing once the file is removed. So the holder also locks one byte of the parent
 //! directory, chosen by the file's name. A directory can have only shared locks, so each holder first takes its own
 //! lock and then checks that there is no other. Brokers do not see the directory lock.
+//!
+//! Until it has recovered the directory, the holder also locks the byte of a second name, [`recovery_name`]. No file has
+//! that name. It takes that byte first, so a reader that finds the file locked and the byte free has found a running owner.
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
@@ -26,6 +29,7 @@ pub(super) struct LockedFile {
     file: File,
     /// The parent directory, unless it cannot be opened or locked.
     directory: Option<File>,
+    path: PathBuf,
     process: Process,
 }
 
@@ -38,21 +42,36 @@ impl LockedFile {
 
     /// Like [`lock`](Self::lock), for a file that is already open for writing.
     pub(super) fn lock_open(file: File, path: &Path) -> io::Result<Self> {
-        set_lock(&file, whole_file(libc::F_WRLCK)).map_err(|errno| match errno {
+        let locks_name =
+            |directory: &File, path: &Path| set_lock(directory, byte_of_name(path, libc::F_RDLCK)).is_ok();
+        let directory = open_parent(path).filter(|directory| locks_name(directory, &recovery_name(path)));
+        let locked = Self { file, directory, path: path.to_owned(), process: Process::current() };
+
+        set_lock(&locked.file, whole_file(libc::F_WRLCK)).map_err(|errno| match errno {
             Errno::EACCES | Errno::EAGAIN => io::ErrorKind::WouldBlock.into(),
             other => explain(other),
         })?;
-        let mut locked = Self { file, directory: None, process: Process::current() };
-        if let Some(directory) = open_parent(path)
-            && set_lock(&directory, byte_of_name(path, libc::F_RDLCK)).is_ok()
+        if let Some(directory) = &locked.directory
+            && locks_name(directory, path)
+            && has_holder(directory, path)
         {
-            let directory = locked.directory.insert(directory);
-            if has_holder(directory, path) {
-                return Err(io::ErrorKind::WouldBlock.into());
-            }
+            return Err(io::ErrorKind::WouldBlock.into());
         }
         Ok(locked)
     }
+
+    /// Releases the lock on the [`recovery_name`].
+    pub(super) fn end_recovery(&self) {
+        if let Some(directory) = &self.directory {
+            // If this fails, readers go on refusing the directory, which is the safe side.
+            let _ = set_lock(directory, byte_of_name(&recovery_name(&self.path), libc::F_UNLCK));
+        }
+    }
+}
+
+/// The name that is locked while the holder of the lock on `path` may still have records to restore.
+pub(crate) fn recovery_name(path: &Path) -> PathBuf {
+    path.with_added_extension("recovering")
 }
 
 impl Drop for LockedFile {

@@ -32,6 +32,7 @@ pub(crate) use changes::Changes;
 pub use direct::DirectFile;
 pub(crate) use failed_syncs::SYNC_FAILED;
 pub use file_cache::FileCache;
+pub(crate) use file_lock::recovery_name;
 pub use file_system::FileSystem;
 pub(crate) use freeing::Freeing;
 pub(crate) use identity::FileChanged;

@@ -1,5 +1,6 @@
 //! The storage traits, and helpers that work on any storage.
 
+use std::any::Any;
 use std::ffi::{OsStr, OsString};
 use std::fmt::Debug;
 use std::io;
@@ -7,6 +8,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::file_lock::LockedFile;
 use super::{Cache, DirectFile, FileId, Region};
 use crate::sys::threshold::Threshold;
 
@@ -186,7 +188,8 @@ pub trait Storage: Debug + Send + Sync {
     }
 
     /// Takes an exclusive lock on a file, creating it if necessary. The lock conflicts with a broker's lock on
-    /// `.lock`, and is released when the result is dropped.
+    /// `.lock`, and is released when the result is dropped. A wrapper must return the inner lock as it is, or a replay never
+    /// takes the directory for running.
     ///
     /// # Errors
     /// `WouldBlock` if the file is already locked, or any I/O error.
@@ -223,13 +226,25 @@ fn read_only() -> io::Error {
 /// A lock that is held until this is dropped.
 #[derive(Debug)]
 pub struct FileLock {
-    _held: Box<dyn Debug + Send + Sync>,
+    held: Box<dyn Guard>,
 }
+
+trait Guard: Any + Debug + Send + Sync {}
+
+impl<T: Any + Debug + Send + Sync> Guard for T {}
 
 impl FileLock {
     /// Wraps a guard that releases the lock when dropped.
     pub fn new(held: impl Debug + Send + Sync + 'static) -> Self {
-        Self { _held: Box::new(held) }
+        Self { held: Box::new(held) }
+    }
+
+    /// Tells readers in other processes that the logs have every acknowledged record. Only a real file's lock has any.
+    pub(crate) fn end_recovery(&self) {
+        let held: &dyn Any = &*self.held;
+        if let Some(file) = held.downcast_ref::<LockedFile>() {
+            file.end_recovery();
+        }
     }
 
     /// A simulated lock that calls `release` when dropped.

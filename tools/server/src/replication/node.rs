@@ -164,6 +164,7 @@ impl Node {
                 error = node.failed() => return Err(error),
             }
         }
+        block_in_place(|| node.store().end_recovery())?;
         Ok(node)
     }
 
