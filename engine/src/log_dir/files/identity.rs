@@ -7,6 +7,10 @@ use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
 
+use base64::Engine;
+use base64::alphabet::URL_SAFE;
+use base64::engine::general_purpose::{GeneralPurpose, NO_PAD};
+
 /// Why one of these files cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -40,17 +44,13 @@ pub struct Uuid(
     pub [u8; 16],
 );
 
-const BASE64_URL: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+/// The four surplus bits of the last character are ignored, as Java ignores them.
+const BASE64_URL: GeneralPurpose =
+    GeneralPurpose::new(&URL_SAFE, NO_PAD.with_decode_allow_trailing_bits(true));
 
 impl fmt::Display for Uuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let bits = u128::from_be_bytes(self.0);
-        // 21 characters of six bits, then one with two bits and four zeros.
-        let digits = (0..22).map(|i| {
-            let shifted = if i < 21 { bits >> (122 - 6 * i) } else { bits << 4 };
-            shifted & 0b11_1111
-        });
-        f.pad(&digits.map(|digit| char::from(BASE64_URL[digit as usize])).collect::<String>())
+        f.pad(&BASE64_URL.encode(self.0))
     }
 }
 
@@ -64,13 +64,8 @@ impl FromStr for Uuid {
 
     /// 22 characters. The four surplus bits of the last one are ignored, as Java ignores them.
     fn from_str(text: &str) -> Result<Self, NotAUuid> {
-        let characters: &[u8; 22] = text.as_bytes().try_into().map_err(|_| NotAUuid)?;
-        let mut bits = 0u128;
-        for (i, &character) in characters.iter().enumerate() {
-            let digit = BASE64_URL.iter().position(|&known| known == character).ok_or(NotAUuid)? as u128;
-            bits = if i < 21 { bits << 6 | digit } else { bits << 2 | digit >> 4 };
-        }
-        Ok(Self(bits.to_be_bytes()))
+        let bytes = BASE64_URL.decode(text).map_err(|_| NotAUuid)?;
+        bytes.try_into().map(Self).map_err(|_| NotAUuid)
     }
 }
 
@@ -128,68 +123,14 @@ pub struct CleanShutdown {
 impl CleanShutdown {
     /// Parses the file. Unreadable content gives an unknown epoch.
     pub fn parse(file: &[u8]) -> Self {
-        let epoch = str::from_utf8(file).ok().and_then(|text| json_member(text, "brokerEpoch"));
-        Self { broker_epoch: epoch.and_then(|epoch| epoch.parse().ok()) }
+        let content = serde_json::from_slice::<serde_json::Value>(file).unwrap_or_default();
+        Self { broker_epoch: content["brokerEpoch"].as_i64() }
     }
 
     /// The file as Kafka writes it since 3.7.
     pub fn encode(broker_epoch: i64) -> String {
         format!("{{\"version\":0,\"brokerEpoch\":{broker_epoch}}}")
     }
-}
-
-/// Returns the text of the member `name` of a JSON object, which must be all of `text`. Values are not validated, but
-/// only skipped by their brackets and quotes. Returns `None` if there is no such member or the object does not end.
-pub(crate) fn json_member<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    let mut rest = text.trim().strip_prefix('{')?.trim_start();
-    let mut found = None;
-    loop {
-        let key_bytes = json_string_bytes(rest)?;
-        let key = &rest[1..key_bytes - 1];
-        rest = rest[key_bytes..].trim_start().strip_prefix(':')?.trim_start();
-        let value_bytes = json_value_bytes(rest)?;
-        let (value, after) = rest.split_at(value_bytes);
-        if key == name {
-            found = Some(value.trim_end());
-        }
-        rest = match after.strip_prefix(',') {
-            Some(next) => next.trim_start(),
-            None if after == "}" => return found,
-            None => return None,
-        };
-    }
-}
-
-/// Length of the string literal at the start of `text`, quotes included.
-fn json_string_bytes(text: &str) -> Option<usize> {
-    let mut escaped = false;
-    let inside = text.strip_prefix('"')?;
-    let end = inside.bytes().position(|byte| {
-        let ends = byte == b'"' && !escaped;
-        escaped = byte == b'\\' && !escaped;
-        ends
-    })?;
-    Some(end + 2)
-}
-
-/// Length of the value at the start of `text`: up to the comma or bracket that ends it.
-fn json_value_bytes(text: &str) -> Option<usize> {
-    let mut depth = 0usize;
-    let mut position = 0;
-    while let Some(&byte) = text.as_bytes().get(position) {
-        match byte {
-            b'"' => {
-                position += json_string_bytes(&text[position..])?;
-                continue;
-            }
-            b'{' | b'[' => depth += 1,
-            b',' | b'}' | b']' if depth == 0 => return Some(position),
-            b'}' | b']' => depth -= 1,
-            _ => {}
-        }
-        position += 1;
-    }
-    None
 }
 
 /// The content of `meta.properties`. It has no encoder, because rewriting the file would lose unknown keys.

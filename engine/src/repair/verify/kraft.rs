@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use serde_json::Value;
+
 use super::finding::{FindingKind, Severity};
 use super::report::{Findings, Location};
 use super::walk::kind_of;
@@ -12,7 +14,6 @@ use crate::format::error::{Error, Reason};
 use crate::format::types::{Offset, TopicPartition};
 use crate::log::{LogListing, RecoveryState, SegmentInfo};
 use crate::log_dir::LogDir;
-use crate::log_dir::files::identity::json_member;
 use crate::log_dir::files::layout::{META_PROPERTIES, PARTITION_METADATA};
 use crate::log_dir::files::{PartitionMetadata, Uuid};
 use crate::repair::inspect::assignment::{
@@ -167,45 +168,50 @@ fn read_snapshot(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
 fn check_quorum_state(bytes: &[u8]) -> Result<(), String> {
     let text = String::from_utf8_lossy(bytes);
     let line = text.lines().next().ok_or("it is empty")?;
-    let version = json_member(line, "data_version").ok_or("it is not a JSON object with a data_version")?;
+    let state: Value = serde_json::from_str(line).unwrap_or_default();
+    let version = state.get("data_version").ok_or("it is not a JSON object with a data_version")?.as_i64();
     let required: &[&str] = match version {
-        "0" => &["leaderId", "leaderEpoch", "votedId", "clusterId", "appliedOffset", "currentVoters"],
-        "1" => &["leaderId", "leaderEpoch", "votedId", "votedDirectoryId"],
+        Some(0) => &["leaderId", "leaderEpoch", "votedId", "clusterId", "appliedOffset", "currentVoters"],
+        Some(1) => &["leaderId", "leaderEpoch", "votedId", "votedDirectoryId"],
         _ => return Err("its data_version is neither 0 nor 1".to_owned()),
     };
 
     // Checks one field. Kafka also parses the fields of the other version, so any field that is present must be valid.
-    let field = |name: &str, kind: &str, is_valid: fn(&str) -> bool| match json_member(line, name) {
+    let field = |name: &str, kind: &str, is_valid: fn(&Value) -> bool| match state.get(name) {
         None if required.contains(&name) => Err(format!("{name} is missing")),
         Some(value) if !is_valid(value) => Err(format!("{name} is not {kind}")),
         _ => Ok(()),
     };
 
     for name in ["leaderId", "leaderEpoch", "votedId"] {
-        field(name, "an integer", |value| value.parse::<i32>().is_ok())?;
+        field(name, "an integer", |value| value.as_i64().is_some_and(fits_i32))?;
     }
-    field("clusterId", "a string", |value| unquoted(value).is_some())?;
-    field("appliedOffset", "an integer", |value| unquoted(value).unwrap_or(value).parse::<i64>().is_ok())?;
+    field("clusterId", "a string", Value::is_string)?;
+    field("appliedOffset", "an integer", |value| integer_or_text(value).is_some())?;
     field("votedDirectoryId", "a directory id", |value| {
-        unquoted(value).is_some_and(|id| id.strip_suffix("==").unwrap_or(id).parse::<Uuid>().is_ok())
+        value.as_str().is_some_and(|id| id.strip_suffix("==").unwrap_or(id).parse::<Uuid>().is_ok())
     })?;
     match version {
-        "0" => field("currentVoters", "a list of voters", is_voter_list),
-        _ => field("currentVoters", "allowed in version 1", |value| matches!(value, "[]" | "null")),
+        Some(0) => field("currentVoters", "a list of voters", is_voter_list),
+        _ => field("currentVoters", "allowed in version 1", |value| {
+            value.is_null() || value.as_array().is_some_and(Vec::is_empty)
+        }),
     }
 }
 
-fn unquoted(value: &str) -> Option<&str> {
-    value.strip_prefix('"')?.strip_suffix('"')
+/// An integer that Kafka also accepts in quotes.
+fn integer_or_text(value: &Value) -> Option<i64> {
+    value.as_i64().or_else(|| value.as_str()?.parse().ok())
+}
+
+fn fits_i32(number: i64) -> bool {
+    i32::try_from(number).is_ok()
 }
 
 /// Whether a JSON value is like `[{"voterId":1},{"voterId":2}]`.
-fn is_voter_list(value: &str) -> bool {
-    let Some(voters) = value.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) else { return false };
-    voters.trim().split_inclusive('}').all(|voter| {
-        let id = json_member(voter.trim_start_matches([',', ' ']), "voterId");
-        id.is_some_and(|id| unquoted(id).unwrap_or(id).parse::<i32>().is_ok())
-    })
+fn is_voter_list(value: &Value) -> bool {
+    let is_voter = |voter: &Value| integer_or_text(&voter["voterId"]).is_some_and(fits_i32);
+    value.as_array().is_some_and(|voters| voters.iter().all(is_voter))
 }
 
 /// Compares whole log directories that have the same node id (MetaPropertiesEnsemble.verify). Each must be given once.
