@@ -6,7 +6,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::*;
-use crate::compaction::Cleaner;
 use crate::format::types::TopicPartition;
 use crate::log::append::CoordinatorRecord;
 use crate::log::core::Reclaim;

@@ -158,11 +158,11 @@ impl TablePartition {
         self.partition.topic_partition().partition
     }
 
-    pub(super) fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::Relaxed)
     }
 
-    pub(super) fn set_failed(&self, has_failed: bool) {
+    pub(crate) fn set_failed(&self, has_failed: bool) {
         self.has_failed.store(has_failed, Ordering::Relaxed);
     }
 

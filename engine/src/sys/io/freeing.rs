@@ -258,6 +258,6 @@ mod tests {
 
         freeing.close();
         drop(add(&freeing, 2 * MIB));
-        assert_eq!(lengths(&freeing), []);
+        assert!(lengths(&freeing).is_empty());
     }
 }
