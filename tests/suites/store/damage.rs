@@ -21,8 +21,8 @@ use super::journal::open_manager;
 use super::layout::{LEADER_EPOCH_AT, MARKER_BYTES, PRODUCER_ID_AT, WITNESS};
 use super::protocol::NO_BROKER_EPOCH;
 use super::support::{
-    ABORT, DIR, Outcome, START_MS, append_as_client, assert_verifies, batch, commit, init, quiet, text,
-    values, values_of,
+    ABORT, DIR, Outcome, START_MS, append_as_client, assert_verifies, batch, commit, eventually, init, quiet,
+    text, values, values_of,
 };
 
 const LOG_STARTS: &str = "log-start-offset-checkpoint";
@@ -422,6 +422,29 @@ fn a_log_start_that_another_program_has_raised_is_kept() -> Outcome {
     image.remove(Path::new(WITNESS)).ok_or("no witness")?;
     let events = options(&restore(&image)).open(DIR)?.get_topic("events").ok_or("no topic")?;
     assert_eq!(values(&events, 0), ["b", "c"]);
+    Ok(())
+}
+
+#[test]
+fn a_lost_log_start_is_restored_if_a_crash_has_left_the_deleted_segment() -> Outcome {
+    let storage = CrashStorage::new(0);
+    let store = options(&storage).open(DIR)?;
+    let events = store.topic("events", TopicConfig::partitions(1))?;
+    let partition = events.partition(0)?;
+    events.append(0, "key", "deleted")?;
+    partition.log().roll(START_MS)?;
+    events.append(0, "key", "kept")?;
+    let segment = content(&storage, SEALED).ok_or("no segment")?;
+
+    events.delete_records(0, 1)?;
+    eventually(|| content(&storage, SEALED).is_none());
+    Ending::Killed.apply(&storage, &store)?;
+    let mut image = capture(&storage);
+    image.insert(SEALED.into(), segment);
+    image.remove(Path::new(LOG_STARTS)).ok_or("no checkpoint")?;
+
+    let events = options(&restore(&image)).open(DIR)?.get_topic("events").ok_or("no topic")?;
+    assert_eq!(values(&events, 0), ["kept"]);
     Ok(())
 }
 

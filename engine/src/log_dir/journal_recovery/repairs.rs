@@ -631,10 +631,17 @@ impl Search<'_> {
             RootCheckpoint::LogStarts if self.has_facts => {
                 // An entry at or below the first segment has no effect, like a missing one.
                 let first = Some(entry.first);
-                if found.max(first) == facts.log_start.max(first) {
+                if found.max(first) != facts.log_start.max(first) {
+                    return Ok(self.later_log_start(partition, expected)?.or(facts.log_start));
+                }
+                if found >= facts.log_start {
                     return Ok(found);
                 }
-                Ok(self.later_log_start(partition, expected)?.or(facts.log_start))
+
+                // A crash can leave a segment that the journal no longer lists. Only the entry hides its records.
+                let log = self.dir.list_segments(partition, Lengths::OfLogs)?.log;
+                let first_stored = log.segments.first().map_or(entry.first, |segment| segment.base_offset);
+                Ok(if facts.log_start > Some(first_stored) { facts.log_start } else { found })
             }
             RootCheckpoint::CleanerOffsets if self.has_facts => Ok(facts.cleaner_offset),
             RootCheckpoint::RecoveryPoints | RootCheckpoint::HighWatermarks
