@@ -6,9 +6,10 @@
 
 use std::collections::BTreeSet;
 use std::ops::{Deref, Range};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use crate::sys::io::memory::resize_zeroed;
+use crate::sys::machine::crc::crc32c;
 
 /// The unit that a device writes atomically, in bytes.
 const SECTOR: usize = 512;
@@ -17,11 +18,24 @@ const PAGE: usize = 4096;
 
 /// Bytes that are copied only when they change. Regions and the copies of a storage share them until then.
 #[derive(Clone, Debug, Default)]
-pub(super) struct SharedBytes(Arc<Vec<u8>>);
+pub(super) struct SharedBytes(Arc<Checksummed>);
+
+#[derive(Clone, Debug, Default)]
+struct Checksummed {
+    bytes: Vec<u8>,
+    /// A search hashes the whole disk at every moment, and most files have not changed since the last one.
+    crc: OnceLock<u32>,
+}
 
 impl SharedBytes {
     pub(super) fn to_mut(&mut self) -> &mut Vec<u8> {
-        Arc::make_mut(&mut self.0)
+        let content = Arc::make_mut(&mut self.0);
+        content.crc.take();
+        &mut content.bytes
+    }
+
+    pub(super) fn crc(&self) -> u32 {
+        *self.0.crc.get_or_init(|| crc32c(self))
     }
 
     fn resize(&mut self, len: usize) {
@@ -35,7 +49,7 @@ impl Deref for SharedBytes {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        &self.0
+        &self.0.bytes
     }
 }
 

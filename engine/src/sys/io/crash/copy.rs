@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 
 use super::content::{CrashContent, Random, Survival};
 use super::{CrashDir, CrashInode, CrashNode, CrashStorage, EntryUpdate, NameChange, reload_from_disk};
-use crate::sys::machine::crc::crc32c;
 
 /// What a crash leaves of the unsynced changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +79,7 @@ fn hash_directory(dir: &CrashDir, hasher: &mut DefaultHasher) {
             CrashNode::Directory(inner) => hash_directory(inner, hasher),
             CrashNode::File(inode) => {
                 let CrashContent { cache, disk, .. } = &*inode.content.lock();
-                [crc32c(cache), crc32c(disk)].hash(hasher);
+                [cache.crc(), disk.crc()].hash(hasher);
             }
         }
     }
