@@ -97,12 +97,7 @@ impl Search<'_> {
             );
             omissions.push(Omission { partitions, cause });
         }
-
-        // An open that has begun since the load listed its segments may have replaced the journal that proves a loss.
-        if !self.dir.is_held() && !self.dir.is_clean_shutdown() && self.dir.is_held_now()? {
-            return Err(self.dir.being_recovered());
-        }
-        Ok(())
+        self.dir.check_not_opened_since()
     }
 
     fn of_all_loaded(&self, cause: Error) -> Omission {

@@ -343,7 +343,7 @@ fn a_replay_fails_while_a_store_is_being_opened_and_works_once_it_runs() -> Outc
 
     let error =
         during_open.get().and_then(|result| result.as_ref().err()).ok_or("the replay has succeeded")?;
-    assert!(error.to_string().contains("another process is opening it"), "{error}");
+    assert!(error.to_string().contains("it is being opened"), "{error}");
     replay()?;
     Ok(store.close()?)
 }

@@ -148,6 +148,8 @@ fn a_servers_partitions_count_as_whole_while_it_runs_but_not_without_its_state_f
     assert!(may_lack_records()?);
 
     let running = FileSystem.lock_file(&path.join(".lock"))?;
+    assert!(may_lack_records()?, "the server has yet to apply its Raft log");
+    running.end_recovery();
     assert!(!may_lack_records()?);
     assert!(redrive::replay(&path)?.run_offsets()?.is_complete());
 

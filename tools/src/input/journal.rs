@@ -43,7 +43,7 @@ impl Unapplied {
         match dir.journal_status() {
             Ok(JournalStatus::Unapplied(partitions)) => Some(Self::Journal(partitions)),
             Ok(JournalStatus::Inconsistent(error)) => Some(Self::Unknown(error)),
-            Ok(_) => None,
+            Ok(_) => dir.check_not_opened_since().err().map(Self::Unknown),
             Err(error) => Self::after_error(dir, error),
         }
     }

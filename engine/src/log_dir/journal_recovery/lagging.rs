@@ -19,7 +19,8 @@ impl LogDir {
     /// Cost: a listing and one header. After a crash, one read of the journal.
     ///
     /// # Errors
-    /// [`Error::Inconsistent`] if the store has crashed, and its journal is missing or damaged; [`Error::Io`].
+    /// [`Error::Inconsistent`] if the store has crashed, and its journal is missing or damaged;
+    /// [`Error::NeedsRecovery`] while it is being opened; [`Error::Io`].
     pub(crate) fn lagging_behind_journal(
         &self,
         partitions: &[&TopicPartition],

@@ -260,10 +260,12 @@ impl LogDir {
     /// Reads the top-level files by name. `listed` has any entries of `root` that the caller knows, which saves
     /// resolving their paths.
     fn with_root_files(storage: Arc<dyn Storage>, root: PathBuf, listed: &[Entry]) -> Result<Self, Error> {
-        let is_held = is_held(&*storage, &root, listed)?;
+        let was_held = is_held(&*storage, &root, listed)?;
         let recovery = recovery_name(&root.join(LOCK));
         let is_recovering =
-            is_held && storage.is_locked(&recovery).map_err(Error::io("check the lock on", &root))?;
+            was_held && storage.is_locked(&recovery).map_err(Error::io("check the lock on", &root))?;
+        // A holder that is killed during its recovery releases both locks, perhaps between the two checks.
+        let is_held = is_recovering || (was_held && is_held(&*storage, &root, NO_LISTING)?);
 
         let mut notices = Vec::new();
         let recovery_points = read_checkpoint(&*storage, &root, listed, RECOVERY_POINTS, &mut notices)?;
@@ -480,14 +482,26 @@ impl LogDir {
         if !self.is_held || !self.is_recovering {
             return Ok(self.is_held);
         }
-        if self.clean_shutdown || !self.has_file(StoreFileKind::Settings.facts().name)? {
+        if self.clean_shutdown || !self.has_settings()? {
             return Ok(false);
         }
         Err(self.being_recovered())
     }
 
-    pub(crate) fn being_recovered(&self) -> Error {
-        let reason = "another process is opening it, and may have records to restore; try again when that has finished";
+    /// Fails if an open has begun since this view was taken of a crashed store. That open may have replaced the journal
+    /// which proves that the view lacks records. A caller that has taken the lock itself must not ask.
+    #[doc(hidden)]
+    pub fn check_not_opened_since(&self) -> Result<(), Error> {
+        let may_lack_records = !self.is_held && !self.clean_shutdown && self.has_settings()?;
+        if may_lack_records && self.is_held_now()? { Err(self.being_recovered()) } else { Ok(()) }
+    }
+
+    fn has_settings(&self) -> Result<bool, Error> {
+        self.has_file(StoreFileKind::Settings.facts().name)
+    }
+
+    fn being_recovered(&self) -> Error {
+        let reason = "it is being opened or repaired, and may have records to restore; try again when that has finished";
         Error::NeedsRecovery { path: self.root.clone(), reason: reason.to_owned() }
     }
 

@@ -68,7 +68,8 @@ impl LogDir {
     /// Cost: two lookups, or one small file.
     ///
     /// # Errors
-    /// [`Error::Io`] if the node's state file cannot be read. If it is missing or damaged, the result is `true`.
+    /// [`Error::NeedsRecovery`] while the node is starting; [`Error::Io`] if its state file cannot be read. If that file is
+    /// missing or damaged, the result is `true`.
     pub fn may_lack_raft_records(&self) -> Result<bool, Error> {
         if self.has_running_owner()? {
             return Ok(false);

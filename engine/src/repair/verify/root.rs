@@ -300,6 +300,9 @@ fn check_journal(dir: &LogDir, findings: &mut Findings) {
         Err(Error::Io { path, source, .. }) if is_store_file(dir, &path) => {
             findings.push_io(Location::file(&path), &source);
         }
+        Err(Error::NeedsRecovery { path, reason }) => {
+            findings.push(Location::file(&path), FindingKind::Unreadable(reason));
+        }
         // An unreadable partition has its own finding, and the parent of a copied one may not be listable.
         _ => {}
     }

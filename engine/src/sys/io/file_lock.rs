@@ -42,6 +42,11 @@ impl LockedFile {
 
     /// Like [`lock`](Self::lock), for a file that is already open for writing.
     pub(super) fn lock_open(file: File, path: &Path) -> io::Result<Self> {
+        // A process that cannot get the lock must not make the running holder seem to recover.
+        if is_file_locked(&file)? || is_name_locked(path) {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+
         let locks_name =
             |directory: &File, path: &Path| set_lock(directory, byte_of_name(path, libc::F_RDLCK)).is_ok();
         let directory = open_parent(path).filter(|directory| locks_name(directory, &recovery_name(path)));
@@ -80,11 +85,14 @@ impl Drop for LockedFile {
         if self.process.is_forked() {
             return;
         }
-        // Unlock the directory first, so that the next holder of the file does not find it locked.
-        for file in self.directory.iter().chain([&self.file]) {
-            // If this fails, closing the file still releases the lock.
-            let _ = set_lock(file, whole_file(libc::F_UNLCK));
+        // Unlock the name first, so that the next holder of the file does not find it locked. If a call fails, closing the
+        // file still releases its lock.
+        if let Some(directory) = &self.directory {
+            let _ = set_lock(directory, byte_of_name(&self.path, libc::F_UNLCK));
         }
+        let _ = set_lock(&self.file, whole_file(libc::F_UNLCK));
+        // This comes last, or an open that has failed would seem to be running.
+        self.end_recovery();
     }
 }
 

@@ -240,7 +240,8 @@ impl FileLock {
     }
 
     /// Tells readers in other processes that the logs have every acknowledged record. Only a real file's lock has any.
-    pub(crate) fn end_recovery(&self) {
+    #[doc(hidden)]
+    pub fn end_recovery(&self) {
         let held: &dyn Any = &*self.held;
         if let Some(file) = held.downcast_ref::<LockedFile>() {
             file.end_recovery();

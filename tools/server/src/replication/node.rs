@@ -163,8 +163,10 @@ impl Node {
                 _ = join3(node.until_status(is_ready), granted.notified(), freshness.confirm()) => {}
                 error = node.failed() => return Err(error),
             }
+            block_in_place(|| node.store().end_recovery())?;
+        } else {
+            node.spawn(end_recovery(freshness.clone(), node.store().clone()));
         }
-        block_in_place(|| node.store().end_recovery())?;
         Ok(node)
     }
 
@@ -482,6 +484,13 @@ impl Node {
             failure.send_modify(|first| _ = first.get_or_insert(reason));
         });
     }
+}
+
+/// Lets other processes read the directory once the node has caught up with a leader. Until then, acknowledged records may
+/// be only in the Raft log.
+async fn end_recovery(freshness: Arc<Freshness>, store: Store) -> Result {
+    freshness.confirm().await;
+    Ok(block_in_place(|| store.end_recovery())?)
 }
 
 fn open_store(log_dir: &Path, options: &Options, store: StoreOptions) -> Result<Store> {
