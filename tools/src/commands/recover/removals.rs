@@ -230,6 +230,9 @@ fn is_torn(log: &LogListing, segment: &SegmentInfo, position: u64, offset: Offse
         // No crash tears flushed records, whatever is left of them.
         RecoveryPoint::At(flushed) if flushed > offset => is_all_zeros(&*file, position),
         RecoveryPoint::At(_) if !log.recovery.clean_shutdown => Ok(true),
+        RecoveryPoint::At(_) => is_incomplete(&*file, position),
+        // A clean shutdown has flushed everything.
+        _ if log.recovery.clean_shutdown => is_all_zeros(&*file, position),
         // A batch that has all its bytes can be torn only if it was never flushed.
         _ => is_incomplete(&*file, position),
     }
