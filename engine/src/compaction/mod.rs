@@ -33,8 +33,8 @@
 // Reading order for one pass: `cleaner`, and `parts` for how it reads. Then `dirty` with `scanner`, `key_map` and
 // `record_flags` for the keys. Then `by_keys` with `plan`, or `by_positions`, with `filter`, `sweep` and `output`, and
 // `sum` for the check before the swap. `by_index` gets the positions from a replay.
-// For when a pass runs: `choice` has Kafka's rules, `dead_data` our
-// own, and `store_cleaner` applies both. It runs its passes through `passes`.
+// For when a pass runs: `choice` has Kafka's rules, `dead_data` our own, and `store_cleaner` applies both.
+// It runs its passes through `passes`.
 //
 // This layer may use `replay` and those below it.
 mod by_index;

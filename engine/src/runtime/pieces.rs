@@ -34,6 +34,7 @@ impl Threads {
         }
 
         debug_assert!(is_pool_thread(), "the pieces would run on the caller's pool or the global one");
+        // Only loads run pieces, so a filter for `redrive::replay` should select these spans.
         let parent_span = tracing::trace_span!(target: "redrive::replay::pieces", "pieces").entered();
         let parent = parent_span.id();
         (0..len.div_ceil(piece_len)).into_par_iter().with_max_len(1).all(|number| {

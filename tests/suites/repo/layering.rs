@@ -172,9 +172,32 @@ fn each_layer_of_the_engine_and_of_the_store_uses_only_lower_ones() {
     }
 }
 
+/// Unlike the graph, this covers unit tests. And the graph cannot follow a path through a module that `lib.rs` defines.
+#[test]
+fn the_engine_names_no_higher_layer_and_no_exporting_module() {
+    let sources = sources_in("engine/src");
+    let layers = Vec::from_iter(sources[Path::new("lib.rs")].lines().filter_map(declared_module));
+
+    for (file, text) in &sources {
+        let Some(own) = layers.iter().position(|layer| file.starts_with(layer)) else { continue };
+        for name in layers[own + 1..].iter().chain(&["segment", "producer_state"]) {
+            let path = format!("crate::{name}::");
+            let found = code(text).find(|(_, line)| line.contains(&path));
+            assert_eq!(found, None, "{} must not use {path}", file.display());
+        }
+    }
+}
+
 #[test]
 fn no_directory_has_an_import_cycle() {
-    for source in ["engine/src", "tools/src", "tools/server/src", "tools/security/src", "tools/wire/src"] {
+    for source in [
+        "engine/src",
+        "tools/src",
+        "tools/server/src",
+        "tools/security/src",
+        "tools/wire/src",
+        "tools/replay/src",
+    ] {
         let sources = sources_in(source);
         assert!(sources.len() > 1, "{source} has no modules");
 

@@ -44,7 +44,6 @@ pub struct Uuid(
     pub [u8; 16],
 );
 
-/// The four surplus bits of the last character are ignored, as Java ignores them.
 const BASE64_URL: GeneralPurpose =
     GeneralPurpose::new(&URL_SAFE, NO_PAD.with_decode_allow_trailing_bits(true));
 

@@ -11,7 +11,7 @@ impl AbortedTransaction {
     /// Size of an entry, bytes.
     pub const BYTES: usize = 34;
 
-    /// Decodes an entry, or returns its version if that is not 0. `segment/index/transaction.rs` shows the layout.
+    /// Decodes an entry, or returns its version if that is not 0.
     fn read(entry: &[u8; Self::BYTES]) -> Result<Self, i16> {
         let at = |position: usize| i64::from_be_bytes(std::array::from_fn(|i| entry[position + i]));
         match i16::from_be_bytes([entry[0], entry[1]]) {
