@@ -62,7 +62,7 @@ const SIMULATED: [(&str, &str); 20] = [
 ];
 
 /// The other methods, with the reason.
-const EXCEPTIONS: [(&str, &str); 10] = [
+const EXCEPTIONS: [(&str, &str); 11] = [
     ("Broker::fetch", "it only reads, through `Partition::fetch`; the server's tests compare it with Kafka"),
     (
         "Broker::is_internal Partition::check_delete_records Partition::epoch_end Store::suspected_losses",
@@ -76,6 +76,7 @@ const EXCEPTIONS: [(&str, &str); 10] = [
         "they replace a part of the store with the caller's code",
     ),
     ("StoreOptions::durable_ends", "it only makes an open refuse damage; the server's tests cover it"),
+    ("Store::end_recovery", "every open calls it, and only a real file's lock notices"),
     ("StoreOptions::clock", "the system clock itself is simulated"),
     (
         "Broker::coordinator Broker::transaction_version Broker::max_hold GroupPartition::is_current \

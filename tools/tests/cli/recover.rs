@@ -441,7 +441,8 @@ fn a_torn_tail_after_a_clean_shutdown_is_truncated_and_clears_the_broker_epoch()
         let (dir, root) = copy_of(corpus::PLAIN_CASE);
         let log = longest_active_segment(&root);
         let bytes = fs::read(&log).expect("a log");
-        fs::write(&log, &bytes[..bytes.len() - 1]).expect("written");
+        // The tail is the beginning of a batch, above the recovery point.
+        fs::write(&log, [&bytes[..], &bytes[..70]].concat()).expect("written");
         (dir, root)
     };
 

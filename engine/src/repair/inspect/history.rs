@@ -16,7 +16,7 @@ use crate::sys::io::Storage;
 ///
 /// ```
 /// # let log_dir = "../tests/fixtures/txn-state-50/__transaction_state-4".as_ref();
-/// use redrive::{Error, inspect::IdHistory, io::FileSystem, log_dir::LogDir};
+/// use redrive::{Error, internals::inspect::IdHistory, io::FileSystem, log_dir::LogDir};
 ///
 /// let dir = LogDir::open(std::sync::Arc::new(FileSystem), log_dir)?;
 /// let (log, _) = dir.listing(&dir.partitions()[0])?;

@@ -37,7 +37,7 @@ const LOOKUP_VALUE_BYTES_MAX: Threshold<usize> = Threshold::new(32 << 10, &[4]);
 /// those that are deleted later.
 ///
 /// ```
-/// # use redrive::replay::{TableSettings, TableSnapshot};
+/// # use redrive::internals::{TableSettings, TableSnapshot};
 /// # fn show(log: &redrive::log::Log) -> Result<(), redrive::Error> {
 /// let table = TableSnapshot::load(log, &TableSettings::default())?;
 /// println!("{} keys below offset {}", table.len()?, table.offset());

@@ -17,5 +17,5 @@ mod read_only;
 pub(crate) mod store;
 pub(crate) mod table;
 pub(crate) mod topic;
-mod topic_deletion;
+pub(super) mod topic_deletion;
 mod wait_any;

@@ -100,7 +100,7 @@ impl StoreOptions {
     /// Replaces group commit with another mode. With [`Durability::PageCache`] and no replicas, a power loss can lose
     /// the latest commits, or leave a directory that needs [`accept_data_loss`](Self::accept_data_loss).
     /// [`Durability::OnFlush`] needs [`replicated`](Self::replicated). Without replicas, a commit requests its sync
-    /// at once, and the thresholds of [`GroupCommit`] delay only other appends.
+    /// at once, and the thresholds of [`GroupCommit`](crate::GroupCommit) delay only other appends.
     pub fn durability(mut self, durability: Durability) -> Self {
         self.durability = durability;
         self

@@ -4,7 +4,7 @@
 //! own futures, and `blocking` runs the steps that may sync. `holder` fences older producers, `directory_guard` notices a
 //! replaced directory, and `reserve` keeps space for an open on a full disk.
 
-mod blocking;
+pub(super) mod blocking;
 pub(crate) mod context;
 pub(crate) mod directory_guard;
 mod executor;

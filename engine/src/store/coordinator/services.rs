@@ -18,6 +18,7 @@ use crate::coordinator::{
 use crate::format::error::Error;
 use crate::format::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::format::types::{ProducerId, TopicPartition};
+use crate::log::journal::OWN_IDS_FROM;
 use crate::log_dir::EndedTransaction;
 use crate::runtime::scheduler::Due;
 use crate::store::config::options::StoreOptions;
@@ -26,7 +27,6 @@ use crate::store::context::job::Job;
 use crate::store::error::{Result, StoreError};
 use crate::store::partition::catalog::Catalog;
 use crate::store::partition::partition::Partition;
-use crate::store::recovery::consistency::OWN_IDS_FROM;
 
 /// The marker requests that a store may have in flight to its own partitions. With several, new markers join the next sync
 /// instead of waiting for the previous request.

@@ -26,7 +26,7 @@ pub(crate) mod moment;
 pub(crate) mod partition;
 mod partition_wait;
 pub(crate) mod partitioner;
-mod pending_markers;
+pub(super) mod pending_markers;
 pub(crate) mod record;
 pub(crate) mod records;
 pub(crate) mod recovered_commits;

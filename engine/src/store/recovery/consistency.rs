@@ -16,7 +16,7 @@ use crate::format::transaction_log::TransactionState::{self, Ongoing};
 use crate::format::transaction_log::{TRANSACTION_STATE_TOPIC, encode_key};
 use crate::format::types::{ProducerId, TopicPartition};
 use crate::log::append::CoordinatorRecord;
-pub(crate) use crate::log::journal::OWN_IDS_FROM;
+use crate::log::journal::OWN_IDS_FROM;
 use crate::log::{Damage, Log, MarkerRequest, Opener};
 use crate::log_dir::{LogDir, LogManager, PartitionDir};
 use crate::replay::Replay;

@@ -1,5 +1,5 @@
 //! Decides which record counts when a key is in several partitions of a table. That happens after an
-//! [addition](crate::store::topic) of partitions, or because a writer chose so.
+//! [addition](crate::store::partition) of partitions, or because a writer chose so.
 //!
 //! Each of those partitions has a latest record for the key, and the newest of them decides; see [`NewestOfKey`].
 //!

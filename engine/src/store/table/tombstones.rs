@@ -3,7 +3,7 @@
 //! Compaction sees one partition at a time. If it removed such a tombstone, the key's old value in the other partition
 //! would remain, and would appear in the table again.
 //!
-//! A key gets into a second partition if a writer chooses that, or through an [addition](crate::store::topic), after
+//! A key gets into a second partition if a writer chooses that, or through an [addition](crate::store::partition), after
 //! which the partitioner sends some keys elsewhere. The topic records each partition's end offset at each addition.
 //!
 //! The search uses a *snapshot* of each partition, which gives the latest record of each key. The snapshots come from
