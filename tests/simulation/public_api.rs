@@ -128,7 +128,8 @@ fn every_public_method_is_simulated_or_has_a_reason_not_to_be() {
     }
     listed.extend(EXCEPTIONS.iter().flat_map(|(methods, _)| methods.split(' ')).map(str::to_owned));
 
-    let store = sources(&directory.join("../../engine/src/store"));
+    let engine = directory.join("../../engine/src");
+    let store = [sources(&engine.join("store")), sources(&engine.join("repair/salvage"))].concat();
     let public: BTreeSet<_> = store.iter().flat_map(|(_, text)| public_methods(text)).collect();
     let unlisted: Vec<_> = public.difference(&listed).collect();
     assert!(
