@@ -63,16 +63,15 @@ mod tests {
     use std::collections::HashSet;
 
     use super::*;
-    use crate::format::types::ProducerId;
 
     #[test]
     fn consecutive_ids_spread_over_the_table() {
         let one = ProducerHash::default();
         let other = ProducerHash::default();
-        assert_ne!(one.hash_one(ProducerId(7)), other.hash_one(ProducerId(7)));
+        assert_ne!(one.hash_one(7_i64), other.hash_one(7_i64));
         // Fixed keys, because about one random pair in twenty maps consecutive ids to a short cycle.
         let keys = [0x243F_6A88_85A3_08D3_1319_8A2E_0370_7344, 0xA409_3822_299F_31D0_082E_FA98_EC4E_6C89];
-        let hashes = (0..4096).map(|id| ProducerHash { keys }.hash_one(ProducerId(id)));
+        let hashes = (0..4096_i64).map(|id| ProducerHash { keys }.hash_one(id));
         let (buckets, tops): (HashSet<u64>, HashSet<u64>) =
             hashes.map(|hash| (hash % 4096, hash >> 57)).unzip();
         assert!(buckets.len() > 1000 && tops.len() > 100, "{} buckets, {} tops", buckets.len(), tops.len());

@@ -8,10 +8,10 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::content::LogContent;
+use super::last::Last;
 use super::partition::Partition;
 use crate::commands::profile::explanation::analysis::Analysis;
 use crate::commands::profile::statistics::scan::Scan;
-use crate::commands::profile::timing::last::Last;
 use crate::commands::profile::timing::runs::{Spread, TimedLoad, spreads};
 use crate::failure::Status;
 use crate::input::coordinator::Coordinator;

@@ -1,6 +1,4 @@
-//! Times redrive's own loads of a profiled log. `first` chooses the first load's I/O mode, `runs` repeats the load, and
-//! `last` explains which partition finished last.
+//! Times redrive's own loads of a profiled log. `first` chooses the first load's I/O mode, and `runs` repeats the load.
 
 pub(super) mod first;
-pub(super) mod last;
 pub(super) mod runs;

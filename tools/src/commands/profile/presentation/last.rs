@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::commands::profile::presentation::partition::Partition;
+use super::partition::Partition;
 use crate::output::json::seconds;
 use crate::output::text::{count, counted, duration, percent, size};
 
