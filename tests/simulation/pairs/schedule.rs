@@ -357,6 +357,9 @@ fn recover(session: &Arc<Session>) -> Result<(), StoreError> {
         if session.setting.is_store() || session.has_closed.load(Relaxed) {
             let _ = session.run(&[Close]);
             session.run(&[Open])?;
+        } else if session.setting.owner == Owner::Logs {
+            // After a failed write of the reserve, the logs refuse appends until a job has repeated that write.
+            thread::sleep(Duration::from_secs(1));
         }
         recovered = attempt();
     }
