@@ -178,7 +178,7 @@ mod tests {
             .args([
                 "--include-ignored",
                 "--exact",
-                "scan::io_mode::tests::threads_without_a_ring_of_their_own_read_by_position",
+                "replay::scan::io_mode::tests::threads_without_a_ring_of_their_own_read_by_position",
             ])
             .env(CHILD, "1")
             .output()
