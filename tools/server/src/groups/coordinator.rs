@@ -311,7 +311,14 @@ impl Coordinator {
         if self.node.store().get_topic(CONSUMER_OFFSETS_TOPIC).is_none() {
             return Ok(None);
         }
+        self.until_topic_is_settled().await?;
         self.hold(self.broker.group_partition(id)).await.map(Some)
+    }
+
+    /// The store has a new `__consumer_offsets` before this node leads it. A request in between would get NotCoordinator.
+    async fn until_topic_is_settled(&self) -> Result<()> {
+        let settled = self.node.until_topic_is_settled(CONSUMER_OFFSETS_TOPIC);
+        timeout(self.broker.max_hold(), settled).await.map_err(|_| CoordinatorLoadInProgress)
     }
 
     /// Checks that this node may write to a group, and creates the topic on first use. It waits for no load.
@@ -326,7 +333,7 @@ impl Coordinator {
             return Err(CoordinatorNotAvailable);
         }
         if self.node.store().get_topic(CONSUMER_OFFSETS_TOPIC).is_some() {
-            return Ok(());
+            return self.until_topic_is_settled().await;
         }
 
         let partitions = 1;

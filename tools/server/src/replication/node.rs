@@ -244,6 +244,11 @@ impl Node {
         self.0.machine.status.borrow().leader == Some(self.0.peers.node_id)
     }
 
+    /// Waits until this node's store has finished creating, growing or deleting a topic.
+    pub(crate) async fn until_topic_is_settled(&self, topic: &str) {
+        self.until_status(|status| !status.unsettled_topics.contains(topic)).await;
+    }
+
     /// The view may be out of date. Clients get the [current one](Self::current_view).
     pub(crate) fn view(&self) -> View {
         let status = self.0.machine.status.borrow();

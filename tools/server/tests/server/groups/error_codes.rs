@@ -30,21 +30,19 @@ fn a_real_broker_answers_as_written() {
     let broker = kafka.start(dir.path(), &settings).unwrap();
     let address = broker.address().parse().unwrap();
 
-    // Kafka creates each coordinator's topic on first use, so the script has to wait for the transactions' too.
+    // Kafka creates each coordinator's topic on first use, so the script has to wait for both.
     let mut client = Client::new(&[address]);
     client.create_topic("orders", 2, 1, &[]).unwrap();
     redrive_wire::Producer::init(client, "warm-up", redrive_wire::Protocol::V2).unwrap();
+    let mut socket = Socket::connect(address);
+    socket.ask(&FindCoordinatorRequest::default().with_key(text("any")));
+    eventually("the group coordinator", || socket.commit_offset(&Member::new("warm-up"), 0).is_ok());
 
     run(address);
 }
 
 /// Runs the parts on their own threads, so that one failure does not hide another.
 fn run(address: SocketAddr) {
-    // While one request creates `__consumer_offsets`, another can get an error that a client would retry.
-    let mut socket = Socket::connect(address);
-    socket.ask(&FindCoordinatorRequest::default().with_key(text("any")));
-    eventually("the group coordinator", || socket.commit_offset(&Member::new("warm-up"), 0).is_ok());
-
     std::thread::scope(|scope| {
         for part in [unknown_groups, offsets, rebalances, pending_members, static_members, transactions] {
             scope.spawn(move || part(address));
