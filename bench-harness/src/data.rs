@@ -1,8 +1,8 @@
 //! Generates and caches the log directories of scenarios.
 //!
 //! ```text
-//! DATA/<writer>-<hash of parameters>/logs/       the log directory
-//! DATA/<writer>-<hash of parameters>/made.json   parameters, creation time and totals
+//! DATA/<writer>-<ids>-<partitions>/logs/       the log directory
+//! DATA/<writer>-<ids>-<partitions>/made.json   creation time and totals
 //! ```
 
 use std::fs;
@@ -10,11 +10,9 @@ use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use clap::ValueEnum;
 use redrive_tools::generate::{IdShape, Scenario as Writer, Spec, Volume, generate};
 use redrive_tools::text::now_ms;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 use crate::error::{BenchError, Outcome};
 
@@ -24,52 +22,19 @@ const AGE_MAX_MS: i64 = 14 * 86_400_000;
 const UNSYNCED_COPY_BYTES_MAX: u64 = 1 << 20;
 
 /// The log directory of a scenario, as `redrive generate` makes it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug)]
 pub struct Data {
-    /// The workload, as named by `redrive generate --scenario`.
-    pub writer: Named<Writer>,
-    /// Random seed.
-    pub seed: u64,
+    /// The workload.
+    pub writer: Writer,
     /// Transactional ids.
     pub ids: u64,
-    /// Transactions of each id.
-    pub transactions: NonZero<u32>,
     /// Partitions of the topic.
     pub partitions: NonZero<u32>,
-    /// The format of the ids.
-    pub id_shape: Named<IdShape>,
 }
 
-/// An enum value that is serialised under the name that it has on the command line.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Named<T>(pub T);
-
-impl<T: ValueEnum> Serialize for Named<T> {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        // A variant without a name cannot come from a file or the command line.
-        let value = self.0.to_possible_value();
-        serializer.serialize_str(value.as_ref().map_or("", |value| value.get_name()))
-    }
-}
-
-impl<'de, T: ValueEnum> Deserialize<'de> for Named<T> {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let name = String::deserialize(deserializer)?;
-        let ignore_case = false;
-        T::from_str(&name, ignore_case).map(Self).map_err(|_| {
-            let variants = T::value_variants().iter().filter_map(T::to_possible_value);
-            let names: Vec<String> = variants.map(|value| value.get_name().to_owned()).collect();
-            serde::de::Error::custom(format!("unknown value {name:?}; use one of {}", names.join(", ")))
-        })
-    }
-}
-
-/// Parameters and totals of a generated log directory.
+/// The age and the totals of a generated log directory.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Made {
-    /// Generator parameters.
-    pub data: Data,
     /// Time of the log's end, as Unix time in ms.
     pub now_ms: i64,
     /// Version of the generator's package.
@@ -82,13 +47,17 @@ pub struct Made {
     pub bytes: u64,
 }
 
+const TRANSACTIONS_PER_ID: NonZero<u32> = NonZero::new(5).unwrap();
+
 /// Converts a scenario's data to generator parameters.
-pub fn spec(data: &Data, now_ms: i64) -> Spec {
-    let mut spec = Spec::new(data.writer.0, data.seed, now_ms);
+fn spec(data: &Data, now_ms: i64) -> Spec {
+    let seed = 1;
+    let mut spec = Spec::new(data.writer, seed, now_ms);
     spec.volume = Volume::Ids(data.ids);
-    spec.transactions = data.transactions;
+    spec.transactions =
+        if data.writer == Writer::Distinct { NonZero::<u32>::MIN } else { TRANSACTIONS_PER_ID };
     spec.partitions = data.partitions;
-    spec.id_shape = data.id_shape.0;
+    spec.id_shape = IdShape::Prefix;
     spec.threads = thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN);
     spec
 }
@@ -100,7 +69,7 @@ pub fn spec(data: &Data, now_ms: i64) -> Spec {
 /// [`BenchError::Io`], [`BenchError::Generate`], [`BenchError::Content`].
 pub fn prepare(data: &Data, cache: &Path) -> Result<(PathBuf, Made), BenchError> {
     let now_ms = now_ms();
-    let dir = cache.join(dir_name(data)?);
+    let dir = cache.join(format!("{}-{}-{}", data.writer.name(), data.ids, data.partitions));
     let logs = dir.join("logs");
     let made_path = dir.join("made.json");
 
@@ -108,7 +77,7 @@ pub fn prepare(data: &Data, cache: &Path) -> Result<(PathBuf, Made), BenchError>
         let made: Made = serde_json::from_slice(&text)
             .map_err(BenchError::content(made_path.to_string_lossy().into_owned()))?;
         let is_young = (0..AGE_MAX_MS).contains(&now_ms.saturating_sub(made.now_ms));
-        if made.data == *data && made.generator == env!("CARGO_PKG_VERSION") && is_young {
+        if made.generator == env!("CARGO_PKG_VERSION") && is_young {
             return Ok((logs, made));
         }
     }
@@ -124,7 +93,6 @@ pub fn prepare(data: &Data, cache: &Path) -> Result<(PathBuf, Made), BenchError>
         summary.partitions.iter().map(count).sum::<u64>()
     };
     let made = Made {
-        data: data.clone(),
         now_ms,
         generator: env!("CARGO_PKG_VERSION").to_owned(),
         ids: sum(|partition| partition.ids),
@@ -136,12 +104,6 @@ pub fn prepare(data: &Data, cache: &Path) -> Result<(PathBuf, Made), BenchError>
     let text = serde_json::to_vec_pretty(&made).map_err(BenchError::content("made.json"))?;
     fs::write(&made_path, text).map_err(BenchError::io("write", &made_path))?;
     Ok((logs, made))
-}
-
-fn dir_name(data: &Data) -> Result<String, BenchError> {
-    let text = serde_json::to_string(data).map_err(BenchError::content("the scenario's data"))?;
-    let hash = hex(&Sha256::digest(text));
-    Ok(format!("{}-{}", data.writer.0.name(), &hash[..12]))
 }
 
 /// Lower-case hexadecimal digits.
@@ -222,14 +184,7 @@ mod tests {
     fn a_dataset_is_generated_once_per_set_of_parameters() {
         let cache = tempfile::tempdir().expect("a directory");
         let three = NonZero::new(3).expect("not zero");
-        let mut data = Data {
-            writer: Named(Writer::UpdateHeavy),
-            seed: 1,
-            ids: 300,
-            transactions: three,
-            partitions: three,
-            id_shape: Named(IdShape::Prefix),
-        };
+        let mut data = Data { writer: Writer::UpdateHeavy, ids: 300, partitions: three };
         let (logs, made) = prepare(&data, cache.path()).expect("made");
         assert!(made.ids > 250 && made.records > 1000, "{made:?}");
         let bytes: u64 = segments(&logs)
@@ -242,7 +197,7 @@ mod tests {
         fs::write(&mark, "").expect("a mark");
         assert_eq!(prepare(&data, cache.path()).expect("there"), (logs.clone(), made));
         assert!(mark.exists(), "it was made again");
-        data.seed += 1;
+        data.ids += 1;
         assert_ne!(prepare(&data, cache.path()).expect("made").0, logs);
     }
 }

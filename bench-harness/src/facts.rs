@@ -148,6 +148,11 @@ pub(crate) fn mapped_bytes() -> Outcome<f64> {
     Ok((kib("RssFile:")? + kib("RssShmem:")?) as f64 * 1024.0)
 }
 
+/// The peak resident memory of this process.
+pub(crate) fn resident_bytes_peak() -> u64 {
+    number_after("/proc/self/status", "VmHWM:").unwrap_or(0) * 1024
+}
+
 /// The bytes that this process has dirtied in the page cache or written directly, if the kernel counts them.
 pub(crate) fn storage_written_bytes() -> Option<f64> {
     number_after("/proc/self/io", "write_bytes:").map(|bytes| bytes as f64)

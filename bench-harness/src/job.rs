@@ -4,11 +4,10 @@
 //! id can be looked up, the counts by state are known and the pending completions are listed.
 //!
 //! The parent passes a `Job` as JSON on the command line, and the process prints a `Measured` as JSON. The job is a
-//! load by redrive, or one of two baselines: a plain read of the segments, or a load by the *naive loader*, which is
-//! the simple reference implementation. A load's *answer* is a digest of the state that it has loaded.
+//! load by redrive, or by the *naive loader*, which is the simple reference implementation. A load's *answer* is a
+//! digest of the state that it has loaded.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -23,65 +22,11 @@ use redrive_naive::{self as naive, NaiveMap, NaiveOptions};
 use serde::{Deserialize, Serialize};
 
 use crate::answer::{self, Answer};
-use crate::data;
 use crate::error::BenchError;
-use crate::page_cache::{Cache, bring_and_check};
-use crate::read;
+use crate::logs::ONE_THREAD;
 
 /// The subcommand under which a program must call [`Job::answer_on_stdout`] with the argument after it.
 pub const SUBCOMMAND: &str = "measure-once";
-
-/// The id comparison mode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum IdentityName {
-    /// Compare the full id
-    Exact,
-    /// Compare a keyed hash of the id
-    Hash,
-}
-
-impl From<IdentityName> for Identity {
-    fn from(name: IdentityName) -> Self {
-        match name {
-            IdentityName::Exact => Self::Exact,
-            IdentityName::Hash => Self::Hash,
-        }
-    }
-}
-
-/// The I/O mode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum IoName {
-    /// Select by page cache state
-    Auto,
-    /// Mapped files
-    Mmap,
-    /// Positioned reads
-    Pread,
-}
-
-impl IoName {
-    /// The mode that the load must report, or `None` for any.
-    pub(crate) fn reported(self) -> Option<&'static str> {
-        match self {
-            Self::Auto => None,
-            Self::Mmap => Some("mmap"),
-            Self::Pread => Some("pread"),
-        }
-    }
-}
-
-impl From<IoName> for IoChoice {
-    fn from(name: IoName) -> Self {
-        match name {
-            IoName::Auto => Self::Auto,
-            IoName::Mmap => Self::Mmap,
-            IoName::Pread => Self::Pread,
-        }
-    }
-}
 
 /// A request to a measuring process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,29 +40,36 @@ pub struct Job {
 }
 
 /// The kinds of work.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Work {
-    /// Read mapped bytes.
-    Read {
-        /// Reader threads.
-        threads: NonZero<usize>,
-    },
-    /// Read with direct I/O.
-    ReadDirect,
-    /// Load with redrive repeatedly. Loads after the first reuse memory.
-    Redrive {
-        /// Threads to load with.
-        threads: NonZero<usize>,
-        /// The id comparison mode.
-        identity: IdentityName,
-        /// The I/O mode.
-        io: IoName,
-        /// Number of loads.
-        loads: u32,
-    },
+    /// Load with redrive.
+    Redrive(LoadOptions),
     /// Load with the naive loader.
     Naive,
+}
+
+/// How redrive loads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoadOptions {
+    /// Threads to load with.
+    pub threads: NonZero<usize>,
+    /// Whether ids are told apart only by a keyed hash, instead of by their bytes.
+    pub is_by_hash: bool,
+    /// Whether the load uses `pread`, instead of choosing its I/O mode by the state of the page cache.
+    pub uses_pread: bool,
+    /// Number of loads. Those after the first reuse memory.
+    pub loads: u32,
+}
+
+impl LoadOptions {
+    /// One load on one thread, with default options.
+    pub const USUAL: Self = Self { threads: ONE_THREAD, is_by_hash: false, uses_pread: false, loads: 1 };
+
+    /// One load on this many threads, with default options.
+    pub fn on(threads: NonZero<usize>) -> Self {
+        Self { threads, ..Self::USUAL }
+    }
 }
 
 /// The reply of a measuring process.
@@ -133,7 +85,7 @@ pub struct Measured {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Once {
-    /// Elapsed time as defined in the [module docs](self). For reads, the best of several passes.
+    /// Elapsed time as defined in the [module docs](self).
     pub seconds: f64,
     /// Bytes of the segments.
     pub bytes: u64,
@@ -151,8 +103,6 @@ pub struct Once {
     pub map_bytes_peak: u64,
     /// The I/O mode used.
     pub io: String,
-    /// For reads of mapped bytes: bytes per second that memcpy copied in the same process.
-    pub memcpy_bytes_per_second: f64,
 }
 
 /// A job whose JSON also has a `cpu_path` field: the instruction set that replay uses, such as `avx2`.
@@ -198,48 +148,6 @@ impl Job {
         serde_json::from_slice(&output.stdout).map_err(BenchError::content("the answer of a process"))
     }
 
-    /// Prepares the page cache, and does the work in a new process. Fails unless the work found `totals`: the log's
-    /// bytes, ids and records. Returns the measurement, and any reasons to exclude it as invalid.
-    pub(crate) fn sample(
-        &self,
-        program: &Path,
-        cpu: CpuPath,
-        cache: Cache,
-        totals: [u64; 3],
-    ) -> Result<(Measured, Vec<String>), BenchError> {
-        let mut invalid = Vec::new();
-        if let Err(wrong_cache_state) = bring_and_check(&data::segments(&self.root)?, cache)? {
-            invalid.push(wrong_cache_state);
-        }
-        let measured = self.run_in_on(program, cpu)?;
-
-        // A plain read decodes nothing, so it finds the log's bytes but no ids or records.
-        let [bytes, _ids, _records] = totals;
-        let read_totals = [bytes, 0, 0];
-        let (expected, asked_io) = match self.work {
-            Work::Redrive { io, loads, .. } => (vec![totals; loads as usize], io.reported()),
-            Work::Naive => (vec![totals], None),
-            Work::Read { .. } | Work::ReadDirect => (vec![read_totals], None),
-        };
-        let found: Vec<_> = measured.times.iter().map(|once| [once.bytes, once.ids, once.records]).collect();
-        if found != expected {
-            let problem = format!("{self:?} found {found:?} bytes, ids and records, not {expected:?}");
-            return Err(BenchError::Load(problem));
-        }
-
-        for once in &measured.times {
-            if let Some(asked) = asked_io
-                && asked != once.io
-            {
-                invalid.push(format!("io was {}, not {asked}", once.io));
-            }
-            if once.bytes as f64 / once.seconds < once.memcpy_bytes_per_second {
-                invalid.push("reading was slower than memcpy, so it is not an upper bound".to_owned());
-            }
-        }
-        Ok((measured, invalid))
-    }
-
     /// Runs a job given as JSON and returns the JSON reply.
     ///
     /// # Errors
@@ -259,35 +167,13 @@ impl Job {
     }
 
     fn run_on(&self, cpu: CpuPath) -> Result<Measured, BenchError> {
-        match &self.work {
-            Work::Read { threads } => {
-                let read = read::warm(&data::segments(&self.root)?, *threads)?;
-                let (copied, time) = read.copied;
-                let once = Once {
-                    seconds: read.best.as_secs_f64(),
-                    bytes: read.bytes,
-                    memcpy_bytes_per_second: copied as f64 / time.as_secs_f64(),
-                    io: "mmap".to_owned(),
-                    ..Once::default()
-                };
-                Ok(Measured { times: vec![once], answer: None })
-            }
-            Work::ReadDirect => {
-                let read = read::cold(&data::segments(&self.root)?)?;
-                let once = Once {
-                    seconds: read.best.as_secs_f64(),
-                    bytes: read.bytes,
-                    io: "direct".to_owned(),
-                    ..Once::default()
-                };
-                Ok(Measured { times: vec![once], answer: None })
-            }
-            Work::Redrive { threads, identity, io, loads } => {
+        match self.work {
+            Work::Redrive(options) => {
                 let mut measured = Measured::default();
-                for _ in 0..*loads {
-                    let (once, loaded) = redrive_once(&self.root, *threads, *identity, *io, cpu)?;
+                for _ in 0..options.loads {
+                    let (once, loaded) = redrive_once(&self.root, options, cpu)?;
                     measured.times.push(once);
-                    let is_last_load = measured.times.len() == *loads as usize;
+                    let is_last_load = measured.times.len() == options.loads as usize;
                     if self.answer && is_last_load {
                         measured.answer = Some(answer::of_redrive(&loaded)?);
                     }
@@ -304,20 +190,17 @@ impl Job {
 }
 
 /// Times one load by redrive, and returns the measurement and the loaded state.
-fn redrive_once(
-    root: &Path,
-    threads: NonZero<usize>,
-    identity: IdentityName,
-    io: IoName,
-    cpu: CpuPath,
-) -> Result<(Once, Loaded), BenchError> {
+fn redrive_once(root: &Path, options: LoadOptions, cpu: CpuPath) -> Result<(Once, Loaded), BenchError> {
     let failed = |error: redrive::Error| BenchError::Load(format!("redrive: {error}"));
+    let identity = if options.is_by_hash { Identity::Hash } else { Identity::Exact };
+    let io = if options.uses_pread { IoChoice::Pread } else { IoChoice::Auto };
+
     let started = Instant::now();
     let loaded = Replay::open(Arc::new(FileSystem), [root])
         .map_err(failed)?
-        .threads(threads)
-        .identity(identity.into())
-        .io(io.into())
+        .threads(options.threads)
+        .identity(identity)
+        .io(io)
         .cpu(cpu)
         .run()
         .map_err(failed)?;
@@ -389,12 +272,4 @@ fn common_fields(elapsed: Duration, by_state: BTreeMap<&'static str, u64>, pendi
         pending: pending as u64,
         ..Once::default()
     }
-}
-
-/// The peak resident memory of this process in bytes (`VmHWM`).
-pub(crate) fn resident_bytes_peak() -> u64 {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap_or_default();
-    let kilobytes = line.split_whitespace().next().and_then(|number| number.parse::<u64>().ok());
-    kilobytes.unwrap_or(0) * 1024
 }

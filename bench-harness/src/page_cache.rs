@@ -4,11 +4,9 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use clap::ValueEnum;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use redrive::internals::exact_residency;
 use redrive::io;
-use serde::{Deserialize, Serialize};
 
 use crate::error::BenchError;
 use crate::logs::ONE_THREAD;
@@ -22,8 +20,7 @@ pub(crate) const NO_EVICTION: &str =
     "the file system keeps its files in memory, as tmpfs does; put --data on a disk";
 
 /// State of the page cache before a load.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cache {
     /// All pages are cached
     Warm,
@@ -103,9 +100,9 @@ pub fn bring(files: &[PathBuf], cache: Cache) -> Result<(), BenchError> {
     for path in files {
         match cache {
             Cache::Warm => {
-                read::through_cache(path).map_err(BenchError::io("read", path))?;
-                // On ZFS, only a mapping fills the page cache.
                 let file = std::slice::from_ref(path);
+                read::buffered(file, ONE_THREAD)?;
+                // On ZFS, only a mapping fills the page cache.
                 if check(file, Cache::Warm).is_err() {
                     read::first(file, ONE_THREAD)?;
                 }

@@ -1,16 +1,15 @@
 //! Read bandwidth, the upper bound for any loader.
 //!
 //! Warm segments are mapped, and their bytes are XORed ("summed") with the CPU's widest loads. Each block is read as
-//! two interleaved halves, because a single stream leaves a few percent of memory bandwidth unused. memcpy is timed in
-//! the same process, so that the caller can check that the read is really an upper bound. Cold files are read with
-//! direct I/O on several threads.
+//! two interleaved halves, because a single stream leaves a few percent of memory bandwidth unused. Cold files are read
+//! with direct I/O on several threads.
 
 use std::fs::{File, OpenOptions};
 use std::hint::black_box;
 use std::io;
 use std::num::NonZero;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -29,10 +28,6 @@ use crate::error::BenchError;
 const BLOCK_BYTES: usize = 4 << 20;
 /// Passes over faulted-in memory. The best is used, since this is an upper bound.
 const PASSES: usize = 3;
-/// Maximum size of the memcpy check.
-const COPY_BYTES_MAX: usize = 1 << 30;
-/// Minimum size of the memcpy check, larger than any CPU cache. A debug build's samples are invalid anyway.
-const COPY_BYTES_MIN: usize = if cfg!(debug_assertions) { 1 << 20 } else { 64 << 20 };
 /// Bytes per buffered read, few enough to stay in a core's cache.
 const BUFFERED_BYTES: usize = 256 << 10;
 /// Bytes per direct read.
@@ -40,32 +35,6 @@ const DIRECT_BYTES: usize = 1 << 20;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// Queue depths to try for direct I/O. The best is used.
 const DEPTHS: [usize; 3] = [4, 8, 16];
-
-/// The result of a warm read.
-#[derive(Clone, Copy, Debug)]
-pub struct WarmRead {
-    /// Bytes touched.
-    pub bytes: u64,
-    /// Time of the first pass, with the opening and mapping of the files.
-    pub first: Duration,
-    /// Best time of the later passes.
-    pub best: Duration,
-    /// The bytes that memcpy copied, and its best time, with the same number of threads.
-    pub copied: (u64, Duration),
-    /// Exclusive or of all bytes.
-    pub sum: u8,
-}
-
-/// Reads every byte of the files, split evenly over the threads.
-///
-/// # Errors
-/// [`BenchError::Io`].
-pub fn warm(files: &[PathBuf], threads: NonZero<usize>) -> Result<WarmRead, BenchError> {
-    let FirstPass { blocks, sum, time } = first_pass(files, threads)?;
-    let best = best_later_pass(&blocks, threads);
-    let bytes = blocks.iter().map(|block| block.len() as u64).sum();
-    Ok(WarmRead { bytes, first: time, best, copied: time_memcpy(bytes, threads), sum })
-}
 
 /// Returns the seconds of a first read through a fresh mapping. No load can be faster, because it takes the same page
 /// faults.
@@ -105,6 +74,7 @@ pub(crate) fn first_and_best(files: &[PathBuf], threads: NonZero<usize>) -> Resu
 struct FirstPass {
     /// The mapped files, in blocks of at most `BLOCK_BYTES`.
     blocks: Vec<Region>,
+    #[cfg_attr(not(test), expect(dead_code, reason = "a test checks that it covers every byte"))]
     sum: u8,
     time: Duration,
 }
@@ -129,18 +99,12 @@ fn first_pass(files: &[PathBuf], threads: NonZero<usize>) -> Result<FirstPass, B
 
 /// Sums the blocks again, now without page faults, and returns the best time.
 fn best_later_pass(blocks: &[Region], threads: NonZero<usize>) -> Duration {
-    best_of(|| {
-        black_box(sum_blocks(blocks, threads));
-    })
-}
-
-fn best_of(mut work: impl FnMut()) -> Duration {
-    let timed = (0..PASSES).map(|_| {
+    let times = (0..PASSES).map(|_| {
         let started = Instant::now();
-        work();
+        black_box(sum_blocks(blocks, threads));
         started.elapsed()
     });
-    timed.min().unwrap_or_default()
+    times.min().unwrap_or_default()
 }
 
 /// Gives each thread an equal share of the blocks to sum. The calling thread takes the first share.
@@ -184,24 +148,6 @@ fn sum_by<S: Simd>(simd: S, bytes: &[u8]) -> u8 {
     )
 }
 
-/// Runs memcpy on about this many bytes, and returns the exact count and the best time.
-fn time_memcpy(bytes: u64, threads: NonZero<usize>) -> (u64, Duration) {
-    let bytes = usize::try_from(bytes).unwrap_or(COPY_BYTES_MAX).clamp(COPY_BYTES_MIN, COPY_BYTES_MAX);
-    let from = vec![1_u8; bytes];
-    // A vector of zeros would have untouched pages, which would fault during the first copy.
-    let mut to = vec![2_u8; bytes];
-    let share = bytes.div_ceil(threads.get());
-    let best = best_of(|| {
-        thread::scope(|scope| {
-            for (from, to) in from.chunks(share).zip(to.chunks_mut(share)) {
-                scope.spawn(move || to.copy_from_slice(black_box(from)));
-            }
-        });
-        black_box(&mut to);
-    });
-    (bytes as u64, best)
-}
-
 /// Reads the files through the page cache, each on the next free thread. Returns the number of bytes.
 pub(crate) fn buffered(files: &[PathBuf], threads: NonZero<usize>) -> Result<u64, BenchError> {
     let next = AtomicUsize::new(0);
@@ -234,24 +180,10 @@ pub struct ColdRead {
 /// # Errors
 /// [`BenchError::Io`]; tmpfs may refuse direct I/O.
 pub fn cold(files: &[PathBuf]) -> Result<ColdRead, BenchError> {
-    cold_into(files, Pages::Usual)
-}
-
-/// The memory that direct I/O reads into.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pages {
-    /// As an allocator returns it.
-    Usual,
-    /// Huge pages, if the kernel has any. A read is then one contiguous transfer.
-    Huge,
-}
-
-/// Like [`cold`], into this kind of memory.
-pub(crate) fn cold_into(files: &[PathBuf], pages: Pages) -> Result<ColdRead, BenchError> {
     let mut fastest: Option<ColdRead> = None;
     for depth in DEPTHS {
         let started = Instant::now();
-        let bytes = direct(files, depth, pages)?;
+        let bytes = direct(files, depth)?;
         let elapsed = started.elapsed();
         if fastest.is_none_or(|earlier| elapsed < earlier.best) {
             fastest = Some(ColdRead { bytes, best: elapsed });
@@ -261,7 +193,7 @@ pub(crate) fn cold_into(files: &[PathBuf], pages: Pages) -> Result<ColdRead, Ben
 }
 
 /// Reads the files with direct I/O on `depth` threads, and returns the number of bytes.
-fn direct(files: &[PathBuf], depth: usize, pages: Pages) -> Result<u64, BenchError> {
+fn direct(files: &[PathBuf], depth: usize) -> Result<u64, BenchError> {
     let open = |path: &PathBuf| -> io::Result<(File, u64)> {
         let file = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path)?;
         let bytes = file.metadata()?.len();
@@ -280,12 +212,10 @@ fn direct(files: &[PathBuf], depth: usize, pages: Pages) -> Result<u64, BenchErr
 
     let next = AtomicUsize::new(0);
     let work = || -> Result<u64, BenchError> {
-        let len = if pages == Pages::Huge { HUGE_PAGE_BYTES } else { DIRECT_BYTES };
-        let mut memory =
-            MmapMut::map_anon(len).map_err(|error| BenchError::Load(format!("no buffer: {error}")))?;
-        if pages == Pages::Huge {
-            let _ = memory.advise(Advice::HugePage);
-        }
+        let mut memory = MmapMut::map_anon(HUGE_PAGE_BYTES)
+            .map_err(|error| BenchError::Load(format!("no buffer: {error}")))?;
+        // If the kernel has a huge page, each read is one contiguous transfer.
+        let _ = memory.advise(Advice::HugePage);
         let buffer = &mut memory[..DIRECT_BYTES];
 
         let mut bytes = 0;
@@ -319,29 +249,6 @@ fn read_piece(file: &File, start: u64, buffer: &mut [u8]) -> io::Result<u64> {
     }
 }
 
-/// Reads a file into the page cache and returns its size.
-///
-/// # Errors
-/// If the file cannot be read.
-pub(crate) fn through_cache(path: &Path) -> io::Result<u64> {
-    io::copy(&mut File::open(path)?, &mut Discard(vec![0; BLOCK_BYTES]))
-}
-
-/// A sink that copies its input. With `io::sink`, the file's pages might never really be read.
-struct Discard(Vec<u8>);
-
-impl io::Write for Discard {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(self.0.len());
-        self.0[..taken].copy_from_slice(&bytes[..taken]);
-        Ok(taken)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -371,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn warm_and_cold_reads_cover_whole_files() {
+    fn mapped_and_buffered_reads_cover_whole_files() {
         let dir = tempfile::tempdir().expect("a directory");
         let content = noise(BLOCK_BYTES + 12_345);
         let files = [dir.path().join("a"), dir.path().join("b"), dir.path().join("empty")];
@@ -380,9 +287,9 @@ mod tests {
         std::fs::write(&files[2], []).expect("written");
         let expected = content.iter().chain(&content[..5000]).fold(0, |sum, byte| sum ^ byte);
         for threads in [1, 2, 3, 50] {
-            let read = warm(&files, NonZero::new(threads).expect("not zero")).expect("read");
-            assert_eq!((read.bytes, read.sum), (content.len() as u64 + 5000, expected), "{threads} threads");
-            assert_eq!(buffered(&files, NonZero::new(threads).expect("not zero")).expect("read"), read.bytes);
+            let threads = NonZero::new(threads).expect("not zero");
+            assert_eq!(first_pass(&files, threads).expect("read").sum, expected, "{threads} threads");
+            assert_eq!(buffered(&files, threads).expect("read"), content.len() as u64 + 5000);
         }
     }
 

@@ -29,8 +29,6 @@ const BEGIN: &str = "<!-- bench docs: ";
 const NAME_END: &str = " -->\n";
 const END: &str = "<!-- end -->";
 const NOT_MEASURED: &str = "not measured";
-/// Replaces a table of sides if the stored results have none of its cases.
-const NO_RESULTS: &str = "The stored results do not have these cases.";
 /// Follows a ratio that [disagrees with](Comparison::disagrees_with) the medians in its row.
 const DAGGER: &str = "†";
 const DAGGER_NOTE: &str = "Dividing the row's two medians gives another figure, because the samples vary. The ratio \
@@ -174,10 +172,6 @@ fn measured_cells(set: &ResultSet, figures: &Figures, row: &[String]) -> Option<
 
 /// Formats a block for `page`, which is a path in the repository.
 fn markdown(set: &ResultSet, figures: &Figures, page: &str) -> String {
-    if figures.has_sides && figures.rows.iter().all(|row| measured_cells(set, figures, row).is_none()) {
-        return NO_RESULTS.to_owned();
-    }
-
     let table = table(set, figures);
     if figures.columns.is_empty() {
         return table.concat().join(" ");

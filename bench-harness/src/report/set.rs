@@ -24,19 +24,13 @@ const LOADS: [[&str; 2]; 6] = [
 pub struct ResultSet(pub(super) Vec<(&'static Benchmark, Results)>);
 
 impl ResultSet {
-    /// Reads every `SCENARIO.json` in a directory. Files of the single-scenario subcommands are ignored.
+    /// Reads every `SCENARIO.json` in a directory.
     pub fn read(dir: &Path) -> Outcome<Self> {
         let mut set = Vec::new();
         for benchmark in ALL {
             let path = dir.join(benchmark.name).with_extension("json");
-            if !path.exists() {
-                continue;
-            }
-            let results = Results::read(&path)?;
-            // The file of a single-scenario subcommand does not name its scenario.
-            let is_from_subcommand = results.scenario.is_empty();
-            if !is_from_subcommand {
-                set.push((benchmark, results));
+            if path.exists() {
+                set.push((benchmark, Results::read(&path)?));
             }
         }
         if set.is_empty() {

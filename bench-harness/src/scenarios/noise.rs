@@ -2,8 +2,7 @@
 //!
 //! `b.size` picks a value for a smoke, default or full run. `b.rounds_within` takes a time budget in seconds.
 
-use crate::job::{IdentityName, IoName, Job, Work};
-use crate::logs::ONE_THREAD;
+use crate::job::{Job, LoadOptions, Work};
 use crate::suite::{Bench, Benchmark, Dataset, Outcome, Unit, Writer, alternating};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
@@ -81,12 +80,7 @@ fn compare(b: &mut Bench, data: &Dataset, run: &str, name: &str, loads: u32) -> 
 /// Returns the seconds of `loads` equal loads in a fresh process.
 fn time_loads(b: &Bench, data: &Dataset, loads: u32) -> Outcome<f64> {
     // The first load of a process is slower than the others, so it is not counted.
-    let work = Work::Redrive {
-        threads: ONE_THREAD,
-        identity: IdentityName::Exact,
-        io: IoName::Auto,
-        loads: loads + 1,
-    };
+    let work = Work::Redrive(LoadOptions { loads: loads + 1, ..LoadOptions::USUAL });
     let measured = Job { root: data.root.clone(), work, answer: false }.run_in(&b.options.program)?;
     Ok(measured.times.iter().skip(1).map(|once| once.seconds).sum())
 }

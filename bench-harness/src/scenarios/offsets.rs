@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::offsets_logs::{generate, kafka_load};
 use super::replay::{KAFKA, SINGLE, other_cpu_paths};
-use crate::job::resident_bytes_peak;
+use crate::facts::resident_bytes_peak;
 use crate::logs::ONE_THREAD;
 use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, alternating, count, quantity};
 

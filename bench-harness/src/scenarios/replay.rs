@@ -14,9 +14,8 @@ use redrive::replay::CpuPath;
 use redrive_tools::text::counted;
 
 use super::every_id;
-use crate::job::{IdentityName, IoName, Job, Once, Work, resolve_cpu};
+use crate::job::{Job, LoadOptions, Once, Work, resolve_cpu};
 use crate::logs::ONE_THREAD;
-use crate::read::Pages;
 use crate::storage_reads::StorageReads;
 use crate::suite::{Bench, Benchmark, Cache, Dataset, Outcome, Unit, alternating};
 use crate::{cores, data, page_cache, read};
@@ -60,7 +59,7 @@ pub(super) struct WarmCase {
 
 enum WarmWork {
     /// A load in a fresh process.
-    Load(Work, CpuPath),
+    Load(LoadOptions, CpuPath),
     /// A plain read of the files through a fresh mapping, on this many threads. No load can be faster.
     FirstRead(NonZero<usize>),
     /// A read that also follows the batches and checks their CRCs, on this many threads.
@@ -97,14 +96,9 @@ fn decoded_loads(b: &mut Bench, data: &Dataset) -> Outcome {
     Ok(())
 }
 
-/// Describes one load that tells ids apart by their bytes, and not only by their hashes.
-fn load(threads: NonZero<usize>, io: IoName) -> Work {
-    Work::Redrive { threads, identity: IdentityName::Exact, io, loads: 1 }
-}
-
 /// Loads the user's log directory once, to count its ids, records and bytes.
 fn survey(root: PathBuf) -> Outcome<Dataset> {
-    let job = Job { root, work: load(ONE_THREAD, IoName::Auto), answer: false };
+    let job = Job { root, work: Work::Redrive(LoadOptions::USUAL), answer: false };
     let Once { ids, records, bytes, .. } = job.run()?.times.remove(0);
     if records == 0 || data::segments(&job.root)?.is_empty() {
         let root = job.root.display();
@@ -148,7 +142,7 @@ pub(super) fn by_threads(b: &mut Bench) -> Vec<WarmCase> {
     for threads in thread_counts(b) {
         let name = |line| format!("{line}, {}", counted(threads.get() as u64, "thread"));
         for (line, work) in [
-            ("redrive", WarmWork::Load(load(threads, IoName::Auto), CpuPath::Auto)),
+            ("redrive", WarmWork::Load(LoadOptions::on(threads), CpuPath::Auto)),
             ("first read", WarmWork::FirstRead(threads)),
             ("checked read", WarmWork::CheckedRead(threads)),
         ] {
@@ -167,25 +161,23 @@ pub(super) fn by_threads(b: &mut Bench) -> Vec<WarmCase> {
 /// Returns the loads on one thread that differ from [`SINGLE`] in one option, and [`SINGLE_AGAIN`]. Declares their
 /// ratios.
 fn variants(b: &mut Bench) -> Outcome<Vec<WarmCase>> {
-    let variant = |name, work, cpu| WarmCase { name, work: WarmWork::Load(work, cpu), point: None };
-    let usual = load(ONE_THREAD, IoName::Auto);
+    let variant = |name, options, cpu| WarmCase { name, work: WarmWork::Load(options, cpu), point: None };
+    let usual = LoadOptions::USUAL;
 
     let mut cases = Vec::new();
     for cpu in other_cpu_paths()? {
         let name = format!("{SINGLE}, {cpu}");
         b.speedup(&name, SINGLE);
-        cases.push(variant(name, usual.clone(), cpu));
+        cases.push(variant(name, usual, cpu));
     }
 
-    let by_hash =
-        Work::Redrive { threads: ONE_THREAD, identity: IdentityName::Hash, io: IoName::Auto, loads: 1 };
-    for (name, work) in [
-        (format!("{SINGLE}, pread"), load(ONE_THREAD, IoName::Pread)),
-        (format!("{SINGLE}, by hash"), by_hash),
+    for (name, options) in [
+        (format!("{SINGLE}, pread"), LoadOptions { uses_pread: true, ..usual }),
+        (format!("{SINGLE}, by hash"), LoadOptions { is_by_hash: true, ..usual }),
         (SINGLE_AGAIN.to_owned(), usual),
     ] {
         b.cost(&name, SINGLE);
-        cases.push(variant(name, work, CpuPath::Auto));
+        cases.push(variant(name, options, CpuPath::Auto));
     }
     Ok(cases)
 }
@@ -207,7 +199,7 @@ pub(super) fn measure_warm(b: &mut Bench, data: &Dataset, cases: &[WarmCase], se
 
         for case in alternating(round, cases) {
             let seconds = match &case.work {
-                WarmWork::Load(work, cpu) => b.sample(data, work.clone(), *cpu, Cache::Warm)?.seconds,
+                WarmWork::Load(options, cpu) => b.sample(data, *options, *cpu, Cache::Warm)?.seconds,
                 WarmWork::FirstRead(threads) => read::first(&files, *threads)?,
                 WarmWork::CheckedRead(threads) => read::checked(&files, *threads)?,
             };
@@ -224,7 +216,7 @@ pub(super) fn measure_warm(b: &mut Bench, data: &Dataset, cases: &[WarmCase], se
 fn plain_load(b: &mut Bench, data: &Dataset) -> Outcome {
     // `answer` makes the job return a digest of its map.
     let run_job = |work| Job { root: data.root.clone(), work, answer: true }.run_in(&b.options.program);
-    let own = run_job(load(b.threads(), IoName::Auto))?;
+    let own = run_job(Work::Redrive(LoadOptions::on(b.threads())))?;
     match run_job(Work::Naive) {
         Ok(plain) => {
             b.same_answer("the maps of redrive and the HashMap loader", own.answer, plain.answer)?;
@@ -239,11 +231,13 @@ fn plain_load(b: &mut Bench, data: &Dataset) -> Outcome {
 
 /// Measures time and memory without a mapping, and with a cold cache.
 fn io_modes(b: &mut Bench, data: &Dataset) -> Outcome {
+    let usual = LoadOptions::on(b.threads());
+    let with_pread = LoadOptions { uses_pread: true, ..usual };
     let mapped = b.replay(data, b.threads(), Cache::Warm)?;
     record_memory(b, data, "mmap", &mapped);
 
     for _ in b.rounds_up_to(3) {
-        let once = b.sample(data, load(b.threads(), IoName::Pread), CpuPath::Auto, Cache::Warm)?;
+        let once = b.sample(data, with_pread, CpuPath::Auto, Cache::Warm)?;
         b.same_answer("ids by state", &once.by_state, &mapped.by_state)?;
         b.record("redrive with pread, all threads", Unit::Seconds, once.seconds);
         record_memory(b, data, "pread", &once);
@@ -265,14 +259,14 @@ fn io_modes(b: &mut Bench, data: &Dataset) -> Outcome {
         for &case in alternating(round, cases) {
             match case {
                 COLD => {
-                    let once = cold_load(b, data, COLD, IoName::Auto)?;
+                    let once = cold_load(b, data, COLD, usual)?;
                     if b.valid_sample(COLD, round).is_some() {
                         b.note(format!("With a cold cache, redrive chooses {}.", once.io));
                         record_memory(b, data, "cold", &once);
                     }
                 }
                 COLD_PREAD => {
-                    cold_load(b, data, COLD_PREAD, IoName::Pread)?;
+                    cold_load(b, data, COLD_PREAD, with_pread)?;
                 }
                 _ => direct_read(b, data)?,
             }
@@ -288,7 +282,7 @@ fn direct_read(b: &mut Bench, data: &Dataset) -> Outcome {
     let segments = data::segments(&data.root)?;
     // Where files cannot be evicted, direct I/O only copies memory.
     let not_cold = page_cache::bring_and_check(&segments, Cache::Cold)?.err();
-    match read::cold_into(&segments, Pages::Huge) {
+    match read::cold(&segments) {
         Ok(read) => {
             b.invalid = not_cold;
             b.record(DIRECT_HUGE, Unit::Seconds, read.best.as_secs_f64());
@@ -305,10 +299,10 @@ fn record_memory(b: &mut Bench, data: &Dataset, mode: &str, load: &Once) {
 }
 
 /// Evicts the segments, and records a load's time and the requests that the device has served.
-fn cold_load(b: &mut Bench, data: &Dataset, case: &str, io: IoName) -> Outcome<Once> {
+fn cold_load(b: &mut Bench, data: &Dataset, case: &str, options: LoadOptions) -> Outcome<Once> {
     let requests_so_far = || StorageReads::now(&data.root).ok()?.requests;
     let before = requests_so_far();
-    let once = b.sample(data, load(b.threads(), io), CpuPath::Auto, Cache::Cold)?;
+    let once = b.sample(data, options, CpuPath::Auto, Cache::Cold)?;
 
     // `b.invalid` is set if the cache or the I/O mode was not as asked. Recording a sample clears it, so restore it for
     // the second sample.

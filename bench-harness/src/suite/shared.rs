@@ -7,15 +7,15 @@ use std::{fmt, fs};
 
 use redrive::replay::CpuPath;
 use redrive_kafka::Kafka;
-use redrive_tools::generate::{IdShape, Scenario as Writer};
+use redrive_tools::generate::Scenario as Writer;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::bench::Bench;
 use super::unit::{Unit, count, quantity};
-use crate::data::{Data, Named};
+use crate::data::Data;
 use crate::error::{BenchError, Outcome};
-use crate::job::{IdentityName, IoName, Job, Once, Work};
+use crate::job::{Job, LoadOptions, Once, Work};
 use crate::page_cache::Cache;
 use crate::{broker, data, facts, page_cache};
 
@@ -71,10 +71,7 @@ pub struct KafkaLoad {
 impl Bench {
     /// Returns a dataset, which is generated once per run.
     pub fn dataset(&self, writer: Writer, ids: u64, partitions: u32) -> Outcome<Dataset> {
-        let transactions = if writer == Writer::Distinct { 1 } else { 5 }.try_into()?;
-        let writer = Named(writer);
-        let id_shape = Named(IdShape::Prefix);
-        let spec = Data { writer, seed: 1, ids, transactions, partitions: partitions.try_into()?, id_shape };
+        let spec = Data { writer, ids, partitions: partitions.try_into()? };
         let (root, made) = data::prepare(&spec, &self.options.datasets)?;
         Ok(Dataset { root, ids: made.ids, records: made.records, bytes: made.bytes })
     }
@@ -93,19 +90,31 @@ impl Bench {
 
     /// Times a full replay in a fresh process and checks its counts.
     pub fn replay(&mut self, data: &Dataset, threads: NonZero<usize>, cache: Cache) -> Outcome<Once> {
-        let work = Work::Redrive { threads, identity: IdentityName::Exact, io: IoName::Auto, loads: 1 };
-        self.sample(data, work, CpuPath::Auto, cache)
+        self.sample(data, LoadOptions::on(threads), CpuPath::Auto, cache)
     }
 
     /// Times one load in a fresh process and checks its counts. If the page cache or the I/O mode was not as asked, the
     /// next sample is marked invalid.
-    pub(crate) fn sample(&mut self, data: &Dataset, work: Work, cpu: CpuPath, cache: Cache) -> Outcome<Once> {
-        let job = Job { root: data.root.clone(), work, answer: false };
-        let expected_totals = [data.bytes, data.ids, data.records];
-        let (mut measured, mut invalid_reasons) =
-            job.sample(&self.options.program, cpu, cache, expected_totals)?;
-        self.invalid = invalid_reasons.pop();
-        Ok(measured.times.remove(0))
+    pub(crate) fn sample(
+        &mut self,
+        data: &Dataset,
+        options: LoadOptions,
+        cpu: CpuPath,
+        cache: Cache,
+    ) -> Outcome<Once> {
+        self.invalid = page_cache::bring_and_check(&data::segments(&data.root)?, cache)?.err();
+        let job = Job { root: data.root.clone(), work: Work::Redrive(options), answer: false };
+        let once = job.run_in_on(&self.options.program, cpu)?.times.remove(0);
+
+        self.same_answer(
+            format!("the bytes, ids and records of {job:?} and of its log"),
+            [once.bytes, once.ids, once.records],
+            [data.bytes, data.ids, data.records],
+        )?;
+        if options.uses_pread && once.io != "pread" {
+            self.invalid = Some(format!("io was {}, not pread", once.io));
+        }
+        Ok(once)
     }
 
     /// Returns Kafka with the JVM flags of its start scripts, or reports it as skipped.
@@ -123,11 +132,6 @@ impl Bench {
         };
         self.note(format!("{KAFKA_VERSION_NOTE}{version}."));
         Some(kafka)
-    }
-
-    /// Returns the load times of the first broker that has loaded a dataset, or `None` if Kafka is skipped.
-    pub fn kafka_load(&mut self, data: &Dataset) -> Outcome<Option<KafkaLoad>> {
-        Ok(self.kafka_loads(data)?.first().copied())
     }
 
     /// Returns how many new brokers or clusters measure a case. Their times vary too much for a single sample.
