@@ -47,16 +47,27 @@ pub(crate) fn fetch(version: &str, cache: &Path) -> Result<Kafka, BenchError> {
     Ok(kafka.with_jvm(Jvm::Production { heap_mib: half_of_memory_mib }))
 }
 
+/// Starts a cluster in `dir`. Each node has these settings, and the [`QUIET`] ones.
+pub(crate) fn start(
+    kafka: &Kafka,
+    dir: &Path,
+    brokers: usize,
+    controllers: Controllers,
+    settings: &[&str],
+) -> Outcome<Cluster> {
+    let settings_of_node = |_| QUIET.iter().chain(settings).map(ToString::to_string).collect();
+    Ok(Cluster::start(kafka, dir, brokers, controllers, settings_of_node)?)
+}
+
 /// Runs a broker in `dir` on a copy of the log directory `root`, and checks its answers against a replay. Returns the
 /// seconds of the first load and of the load after re-election. If the page cache was not warm, it also returns the
 /// reason.
 pub(crate) fn load(kafka: &Kafka, root: &Path, dir: &Path) -> Outcome<([f64; 2], Option<String>)> {
     let expected = Expected::of(root)?;
     let count = format!("transaction.state.log.num.partitions={}", expected.partitions);
-    let properties = [&QUIET[..], &[&count, "log.cleaner.enable=false"]].concat();
-    let properties_of_node = |_| properties.iter().map(ToString::to_string).collect();
+    let settings = [&count, "log.cleaner.enable=false"];
     let brokers = 1;
-    let mut cluster = Cluster::start(kafka, dir, brokers, Controllers::Dedicated, properties_of_node)?;
+    let mut cluster = start(kafka, dir, brokers, Controllers::Dedicated, &settings)?;
 
     // The broker adopts the copied partitions when it creates the topic.
     let copy = cluster.broker(BROKER).log_dir();

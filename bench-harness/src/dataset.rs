@@ -2,10 +2,12 @@
 //! ships with the repository, with 50 partitions of `__transaction_state`.
 
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
+
+use crate::error::Outcome;
+use crate::logs;
 
 pub(crate) const SHIPPED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/txn-state-50");
 const TOPIC: &str = "__transaction_state";
@@ -17,22 +19,14 @@ fn partition_dirs() -> Vec<PathBuf> {
     (0..PARTITIONS).map(|number| Path::new(SHIPPED).join(format!("{TOPIC}-{number}"))).collect()
 }
 
-fn segment_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut files: Vec<PathBuf> =
-        fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
-    files.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
-    files.sort();
-    Ok(files)
-}
-
 /// Every batch of the shipped directory, one after the other, in one buffer.
 ///
 /// # Errors
 /// If a file cannot be read.
-pub fn batches() -> io::Result<Vec<u8>> {
+pub fn batches() -> Outcome<Vec<u8>> {
     let mut bytes = Vec::new();
     for dir in partition_dirs() {
-        for file in segment_files(&dir)? {
+        for file in logs::files(&dir, "log")? {
             bytes.extend(fs::read(file)?);
         }
     }
@@ -44,7 +38,7 @@ pub fn batches() -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// If a file cannot be copied.
-pub fn repeated(times: usize) -> io::Result<TempDir> {
+pub fn repeated(times: usize) -> Outcome<TempDir> {
     let memory = Path::new("/dev/shm");
     let parent = if memory.is_dir() { memory.to_path_buf() } else { std::env::temp_dir() };
     let root = tempfile::Builder::new().prefix("redrive-bench-").tempdir_in(parent)?;
@@ -52,7 +46,7 @@ pub fn repeated(times: usize) -> io::Result<TempDir> {
         for (number, dir) in partition_dirs().into_iter().enumerate() {
             let copy = root.path().join(format!("{TOPIC}-{}", round * PARTITIONS + number));
             fs::create_dir(&copy)?;
-            for file in segment_files(&dir)? {
+            for file in logs::files(&dir, "log")? {
                 if let Some(name) = file.file_name() {
                     fs::copy(&file, copy.join(name))?;
                 }

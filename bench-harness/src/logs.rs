@@ -6,9 +6,10 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::compaction::LogCleanerConfig;
-use redrive::internals::CoordinatorRecord;
+use redrive::internals::{CoordinatorBatches, CoordinatorRecord};
 use redrive::io::FileSystem;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::log_dir::files::layout::{CLEAN_SHUTDOWN, RECOVERY_POINTS};
@@ -34,6 +35,13 @@ pub(crate) fn options(config: LogConfig) -> LogsOptions {
         .cleaner(LogCleanerConfig { threads: 0, ..LogCleanerConfig::default() })
         .clock(Arc::new(ManualClock::new(NOW_MS)))
         .storage(Arc::new(FileSystem))
+}
+
+/// Lets this process open as many files as it may, and returns that number.
+pub(crate) fn raise_descriptor_limit() -> Outcome<u64> {
+    let (_, descriptors) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, descriptors, descriptors)?;
+    Ok(descriptors)
 }
 
 /// Opens or creates a log directory that has no threads.
@@ -102,6 +110,15 @@ pub(crate) fn batch(bytes: usize) -> Outcome<Vec<u8>> {
         .push(&NewRecord { timestamp: NOW_MS, key: Some(b"k"), value: Some(&value), headers: &[] })?
         .leader_epoch(LEADER_EPOCH);
     Ok(builder.build()?)
+}
+
+/// Returns the batches that a coordinator writes for `count` copies of [`RECORD`].
+pub(crate) fn coordinator_batches(count: usize) -> Outcome<CoordinatorBatches> {
+    let mut batches = CoordinatorBatches::new(Offset(0), LEADER_EPOCH);
+    for _ in 0..count {
+        batches.push(NOW_MS, RECORD.key, RECORD.value)?;
+    }
+    Ok(batches)
 }
 
 /// Sets the batch's base offset and appends it as a follower.

@@ -8,6 +8,7 @@ use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use redrive::internals::exact_residency;
 use redrive::io;
 
+use crate::data::files_below;
 use crate::error::BenchError;
 use crate::logs::ONE_THREAD;
 use crate::read;
@@ -26,20 +27,6 @@ pub enum Cache {
     Warm,
     /// No page is cached
     Cold,
-}
-
-/// All files in a directory and its subdirectories.
-pub(crate) fn files_below(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
-    let mut files = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            files.extend(files_below(&path)?);
-        } else {
-            files.push(path);
-        }
-    }
-    Ok(files)
 }
 
 /// Evicts the files of an engine that is running in this process, including the pages that redrive has mapped. Dirty

@@ -9,7 +9,6 @@ use std::hint::black_box;
 use std::iter::repeat_n;
 use std::os::unix::fs::FileExt;
 
-use redrive::internals::CoordinatorBatches;
 use redrive::log::ReadUpTo;
 use redrive::types::Offset;
 
@@ -82,10 +81,7 @@ fn follower(b: &mut Bench, bytes: u64) -> Outcome {
 /// Compares appends of `count` coordinator records at a time with `pwrite`.
 fn coordinator(b: &mut Bench, bytes: u64, count: usize) -> Outcome {
     let dir = b.temp_dir()?;
-    let mut batches = CoordinatorBatches::new(Offset(0), 0);
-    for _ in 0..count {
-        batches.push(NOW_MS, RECORD.key, RECORD.value)?;
-    }
+    let batches = logs::coordinator_batches(count)?;
     let appends = bytes / batches.bytes().len() as u64;
     let plain = pwrite(b, batches.bytes(), appends)?;
 

@@ -18,7 +18,9 @@ use sha2::{Digest, Sha256};
 use super::offsets_logs;
 use crate::data::hex;
 use crate::error::BenchError;
-use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, Writer, alternating, count, stdout_of, timed};
+use crate::suite::{
+    Bench, Benchmark, Cache, Outcome, Unit, Writer, alternating, count, output_of, stdout_of, timed,
+};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "binaries",
@@ -176,11 +178,8 @@ impl BinaryWorkload<'_> {
             // The log has no pending commit, so that no row is printed. Only -v gives the time of the load.
             Coordinator::Group => self.command(program, &["offsets", "--pending", "-v"]),
         };
-        let Output { status, stdout, stderr } = command.output().map_err(BenchError::io("start", program))?;
+        let Output { stdout, stderr, .. } = output_of(&mut command)?;
         let stderr = String::from_utf8_lossy(&stderr);
-        if !status.success() {
-            return Err(format!("{command:?} failed ({status}): {}", stderr.trim()).into());
-        }
         let load = match self.coordinator {
             Coordinator::Transaction => serde_json::from_slice(&stdout).ok(),
             Coordinator::Group => stderr.lines().find_map(logged_load),

@@ -8,16 +8,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use redrive::io::FileSystem;
 use redrive::log::LogConfig;
-use redrive::log_dir::files::layout::{CLEAN_SHUTDOWN, META_PROPERTIES, RECOVERY_POINTS};
+use redrive::log_dir::files::layout::META_PROPERTIES;
 use redrive::{Durability, Logs, LogsOptions, Store, TopicConfig, block_on};
 
 use self::hooked::hooked;
 use super::nodes::finish_writeback;
 use super::sides::start_log_driver;
-use crate::logs::{NOW_MS, RECORD};
+use crate::logs::{NOW_MS, RECORD, forget_shutdown, raise_descriptor_limit};
 use crate::suite::{Bench, Benchmark, Outcome, Unit, alternating, timed};
 
 #[path = "../../../tests/support/harness/hooked.rs"]
@@ -41,8 +40,7 @@ const PRODUCERS: usize = 200;
 const SLOW_SYNC: Duration = Duration::from_millis(1);
 
 fn run(b: &mut Bench) -> Outcome {
-    let (_, descriptors) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, descriptors, descriptors)?;
+    let descriptors = raise_descriptor_limit()?;
     let partitions = b.size(20, 10_000, 10_000);
     b.note(format!("There are {partitions} partitions, and {descriptors} descriptors."));
     commit(b, partitions, descriptors)?;
@@ -144,9 +142,4 @@ fn without_guard<T>(root: &Path, run: impl FnOnce() -> Outcome<T>) -> Outcome<T>
     let result = run();
     fs::rename(&hidden, &guard)?;
     result
-}
-
-/// Leaves the directory as after a kill before the first flush.
-fn forget_shutdown(root: &Path) -> Outcome {
-    Ok([CLEAN_SHUTDOWN, RECOVERY_POINTS].iter().try_for_each(|name| fs::remove_file(root.join(name)))?)
 }

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::engines::{self, Engine, Layout, expect_record, redrive_and_fjall};
 use super::steady::Workload;
 use super::table_logs::scramble;
+use crate::data::files_below;
 use crate::facts::storage_read_bytes;
 use crate::page_cache::{self, Cache};
 use crate::storage_reads::StorageReads;
@@ -118,7 +119,7 @@ fn measure(b: &mut Bench, name: &str, case: &ColdCase) -> Outcome {
 
 /// Evicts the files and runs a step. Also returns why its samples are invalid, if some pages stayed in the cache.
 fn run_cold<T: DeserializeOwned>(b: &Bench, case: &ColdCase, step: &str) -> Outcome<(T, Option<String>)> {
-    let eviction = page_cache::bring_and_check(&page_cache::files_below(&case.dir)?, Cache::Cold)?;
+    let eviction = page_cache::bring_and_check(&files_below(&case.dir)?, Cache::Cold)?;
     let not_cold = eviction.err();
     Ok((b.in_child(&[&serde_json::to_string(case)?, step])?, not_cold))
 }

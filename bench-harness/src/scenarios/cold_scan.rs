@@ -12,6 +12,7 @@ use redrive::{Store, Topic};
 use super::engines::{self, Layout};
 use super::steady::Workload;
 use super::table_logs::scramble;
+use crate::data::files_below;
 use crate::facts::storage_read_bytes;
 use crate::page_cache::{self, Cache};
 use crate::read;
@@ -83,7 +84,7 @@ fn run(b: &mut Bench) -> Outcome {
 
 /// Evicts the files and runs a case. Dropping its result is not measured.
 fn measure<T>(b: &mut Bench, name: &str, dir: &Path, case: impl FnOnce() -> Outcome<T>) -> Outcome {
-    let eviction = page_cache::bring_and_check(&page_cache::files_below(dir)?, Cache::Cold)?;
+    let eviction = page_cache::bring_and_check(&files_below(dir)?, Cache::Cold)?;
     // `not_cold` is the reason to exclude the samples, if some pages stayed in the cache.
     let not_cold = eviction.err();
 
@@ -99,7 +100,7 @@ fn measure<T>(b: &mut Bench, name: &str, dir: &Path, case: impl FnOnce() -> Outc
 }
 
 fn read_files(dir: &Path) -> Outcome<u64> {
-    Ok(read::buffered(&page_cache::files_below(dir)?, NonZero::<usize>::MIN)?)
+    Ok(read::buffered(&files_below(dir)?, NonZero::<usize>::MIN)?)
 }
 
 /// Returns the store, so that closing it is not measured.

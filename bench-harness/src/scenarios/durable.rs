@@ -20,9 +20,7 @@ use std::time::{Duration, Instant};
 
 use redrive::Logs;
 use redrive::durability::{Durability, GroupCommit, Ticket};
-use redrive::internals::CoordinatorBatches;
 use redrive::log::{Log, LogConfig};
-use redrive::types::Offset;
 
 use crate::logs::{self, NOW_MS, RECORD};
 use crate::statistics::median;
@@ -182,10 +180,7 @@ pub(super) fn syncs_in_turn(parent: &Path, files: usize, time: Duration) -> Outc
 
 /// Like `syncs_in_turn`, with `records` records in each write.
 fn syncs_of(records: usize, parent: &Path, files: usize, time: Duration) -> Outcome<Vec<Duration>> {
-    let mut batch = CoordinatorBatches::new(Offset(0), 0);
-    for _ in 0..records {
-        batch.push(NOW_MS, RECORD.key, RECORD.value)?;
-    }
+    let batch = logs::coordinator_batches(records)?;
     let files = (0..files).map(|_| tempfile::NamedTempFile::new_in(parent)).collect::<Result<Vec<_>, _>>()?;
     let mut position = 0;
     repeat_for(time, || {
@@ -246,8 +241,7 @@ fn open_loop(log: &Log, interval: Duration, time: Duration) -> Vec<Duration> {
 
 /// [`open_loop`] without a log, which shows what the kernel and the disk contribute at that rate.
 fn plain_open_loop(parent: &Path, interval: Duration, time: Duration) -> Outcome<Vec<Duration>> {
-    let mut batch = CoordinatorBatches::new(Offset(0), 0);
-    batch.push(NOW_MS, RECORD.key, RECORD.value)?;
+    let batch = logs::coordinator_batches(1)?;
     let file = tempfile::NamedTempFile::new_in(parent)?;
     let file = file.as_file();
     thread::scope(|scope| {

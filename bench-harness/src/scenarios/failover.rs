@@ -18,13 +18,13 @@ use std::sync::{OnceLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use redrive_kafka::{Cluster, Controllers, Jvm, Kafka, QUIET, output};
+use redrive_kafka::{Controllers, Jvm, Kafka, output};
 use redrive_wire::{Client, Producer, Protocol};
 
 use super::nodes::{
     ELECTED, KAFKA_ELECTED, Nodes, WAIT_LIMIT, finish_writeback, first_logged, now, until_idle, until_logged,
 };
-use crate::broker::FENCING;
+use crate::broker::{self, FENCING};
 use crate::suite::{Bench, Benchmark, Outcome, Size, Unit, alternating};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
@@ -189,14 +189,13 @@ fn measure(b: &Bench, nodes: &mut Nodes, round: u32) -> Outcome<PhaseEnds> {
 /// Measures one failover of a new Kafka cluster. Also returns the reason to exclude the sample, if any.
 fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<(PhaseEnds, Option<&'static str>)> {
     let dir = b.temp_dir()?;
-    let mut settings = Vec::from(QUIET.map(String::from));
-    settings.push(format!("transaction.state.log.num.partitions={}", state_partitions(b)));
-    settings.push(format!("broker.session.timeout.ms={}", timeout_ms(b)));
-    settings.push(format!("broker.heartbeat.interval.ms={}", timeout_ms(b) / 4));
+    let count = format!("transaction.state.log.num.partitions={}", state_partitions(b));
+    let session = format!("broker.session.timeout.ms={}", timeout_ms(b));
+    let heartbeat = format!("broker.heartbeat.interval.ms={}", timeout_ms(b) / 4);
 
     let brokers = 3;
     let mut cluster =
-        Cluster::start(kafka, dir.path(), brokers, Controllers::Dedicated, |_| settings.clone())?;
+        broker::start(kafka, dir.path(), brokers, Controllers::Dedicated, &[&count, &session, &heartbeat])?;
     cluster.create_transaction_log(Some(data))?;
     let logs = KAFKA_NODES.map(|node| cluster.broker(node).log_file());
     until_logged(&logs, "Completed loading transaction metadata", state_partitions(b))?;

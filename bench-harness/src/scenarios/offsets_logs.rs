@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
 use kafka_protocol::messages::{GroupId, OffsetFetchRequest};
-use redrive_kafka::{Cluster, Controllers, Kafka, QUIET, wait_for};
+use redrive_kafka::{Controllers, Kafka, wait_for};
 use tempfile::TempDir;
 
+use crate::broker;
 use crate::suite::{Bench, Outcome, stdout_of};
 
 const LOAD_LIMIT: Duration = Duration::from_secs(300);
@@ -40,10 +41,9 @@ pub(super) fn kafka_load(b: &Bench, kafka: &Kafka, logs: &Path) -> Outcome<f64> 
     let partitions = loaded.partitions.len();
 
     let count = format!("offsets.topic.num.partitions={partitions}");
-    let settings = [&QUIET[..], &[&count, "log.cleaner.enable=false"]].concat();
-    let settings = |_| settings.iter().map(ToString::to_string).collect();
+    let settings = [&count, "log.cleaner.enable=false"];
     let brokers = 1;
-    let mut cluster = Cluster::start(kafka, dir.path(), brokers, Controllers::First, settings)?;
+    let mut cluster = broker::start(kafka, dir.path(), brokers, Controllers::First, &settings)?;
     cluster.create_offsets_log(Some(logs))?;
 
     let seconds = cluster.broker(1).wait_for("the load", LOAD_LIMIT, |log| {

@@ -9,7 +9,7 @@ use std::fmt::{Debug, Display};
 use std::num::NonZero;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
@@ -369,13 +369,18 @@ pub(crate) fn built_in_cli(program: &Path) -> Command {
 }
 
 /// Runs a command to its end. A failure carries its standard error.
-pub(crate) fn stdout_of(command: &mut Command) -> Outcome<Vec<u8>> {
+pub(crate) fn output_of(command: &mut Command) -> Outcome<Output> {
     let output = command.output().map_err(BenchError::io("start", Path::new(command.get_program())))?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(format!("{command:?} failed ({}): {}", output.status, stderr.trim()).into());
     }
-    Ok(output.stdout)
+    Ok(output)
+}
+
+/// Like [`output_of`], for only the standard output.
+pub(crate) fn stdout_of(command: &mut Command) -> Outcome<Vec<u8>> {
+    Ok(output_of(command)?.stdout)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ mod steady_options;
 mod unit;
 
 pub use bench::{Bench, Options, Size, timed};
-pub(crate) use bench::{built_in_cli, latency_histogram, stdout_of};
+pub(crate) use bench::{built_in_cli, latency_histogram, output_of, stdout_of};
 pub use benchmark::Benchmark;
 pub use redrive_tools::generate::Scenario as Writer;
 pub(crate) use results::Timeline;

@@ -5,13 +5,14 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::time::Duration;
 
-use redrive_kafka::{Cluster, Controllers, Jvm, Kafka, QUIET};
+use redrive_kafka::{Controllers, Jvm, Kafka};
 use serde::Deserialize;
 use serde_json::Value;
 use tempfile::TempDir;
 
 use super::fit::fit;
 use super::shapes::{self, Shape};
+use crate::broker;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, stdout_of};
 
 pub(in crate::scenarios) const BENCHMARK: Benchmark = Benchmark::new(
@@ -165,10 +166,9 @@ pub(in crate::scenarios) fn observe(
 ) -> Outcome<Vec<PartitionLoad>> {
     let dir = b.temp_dir()?;
     let kafka = kafka.clone().with_jvm(Jvm::Production { heap_mib });
-    let mut settings = QUIET.map(String::from).to_vec();
-    settings.push(format!("transaction.state.log.num.partitions={}", expected.len()));
+    let count = format!("transaction.state.log.num.partitions={}", expected.len());
     let brokers = 1;
-    let mut cluster = Cluster::start(&kafka, dir.path(), brokers, Controllers::First, |_| settings.clone())?;
+    let mut cluster = broker::start(&kafka, dir.path(), brokers, Controllers::First, &[&count])?;
     cluster.create_transaction_log(Some(logs))?;
 
     let broker = cluster.broker(1);

@@ -9,14 +9,14 @@ use std::process::Command;
 use std::time::Duration;
 use std::{fs, thread};
 
-use redrive_kafka::{Broker, Cluster, Controllers, Kafka, QUIET, output};
+use redrive_kafka::{Broker, Cluster, Controllers, Kafka, output};
 use tempfile::TempDir;
 
 use super::client::{Application, NO_POSITION, ResumeTimes, WrongPosition};
 use super::history::{History, HistoryShape};
 use super::launch::{BACKOFF, Conditions, EMPTY, KAFKA, Launch, work_before_kill};
 use super::restarts::{FilledStore, dominant_items};
-use crate::broker::{BROKER, CONTROLLER, FENCING, loaded_ids};
+use crate::broker::{self, BROKER, CONTROLLER, FENCING, loaded_ids};
 use crate::data;
 use crate::scenarios::nodes::{KAFKA_ELECTED, WAIT_LIMIT};
 use crate::suite::{Bench, Cache, Outcome, Unit};
@@ -46,9 +46,9 @@ pub(super) struct Peer {
 impl Peer {
     pub(super) fn start(b: &mut Bench, kafka: &Kafka) -> Outcome<Self> {
         let dir = b.temp_dir()?;
-        let mut settings = Vec::from_iter(QUIET.iter().chain(&SETTINGS).map(ToString::to_string));
-        settings.push(format!("broker.heartbeat.interval.ms={}", HEARTBEAT_INTERVAL.as_millis()));
-        let cluster = Cluster::start(kafka, dir.path(), 1, Controllers::Dedicated, |_| settings.clone())?;
+        let heartbeat = format!("broker.heartbeat.interval.ms={}", HEARTBEAT_INTERVAL.as_millis());
+        let settings = [&SETTINGS[..], &[&heartbeat]].concat();
+        let cluster = broker::start(kafka, dir.path(), 1, Controllers::Dedicated, &settings)?;
 
         let mut peer = Self { cluster, is_running: true, empty_heap_bytes: None, _dir: dir };
         peer.cluster.create_transaction_log(None)?;

@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use redrive::Logs;
 use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord, TransactionMarker};
 use redrive::durability::{Durability, GroupCommit};
@@ -80,8 +79,7 @@ const CASES: [(Endings, Comparison); 7] = [
 
 pub(super) fn measure(b: &mut Bench) -> Outcome {
     // Two sides keep several descriptors for each partition.
-    let (_, descriptors_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, descriptors_max, descriptors_max)?;
+    logs::raise_descriptor_limit()?;
     let can_trace = syncs::can_trace(b);
     let divisor = b.size(50, 1, 1);
 

@@ -9,12 +9,12 @@ use kafka_protocol::messages::ListOffsetsRequest;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::protocol::StrBytes;
 use redrive::log_dir::files::layout::CLEAN_SHUTDOWN;
-use redrive_kafka::{Cluster, Controllers, Kafka, QUIET, wait_for};
+use redrive_kafka::{Cluster, Controllers, Kafka, wait_for};
 use redrive_wire::{Client, Producer, Protocol};
 use tempfile::TempDir;
 
 use super::kill_after_reply;
-use crate::broker::BROKER;
+use crate::broker::{self, BROKER};
 use crate::data;
 use crate::scenarios::decided::{self, Decided, ORDERS, STATE_PARTITIONS};
 use crate::scenarios::nodes::{WAIT_LIMIT, finish_writeback};
@@ -88,9 +88,8 @@ pub(super) fn child(arguments: &[String]) -> Outcome {
 
 fn measure_kafka(b: &mut Bench, kafka: &Kafka, decided: Decided) -> Outcome {
     let dir = b.temp_dir()?;
-    let mut settings = Vec::from(QUIET.map(String::from));
-    settings.push(format!("transaction.state.log.num.partitions={STATE_PARTITIONS}"));
-    let mut cluster = Cluster::start(kafka, dir.path(), 1, Controllers::Dedicated, |_| settings.clone())?;
+    let count = format!("transaction.state.log.num.partitions={STATE_PARTITIONS}");
+    let mut cluster = broker::start(kafka, dir.path(), 1, Controllers::Dedicated, &[&count])?;
     cluster.create_transaction_log(None)?;
 
     let address = cluster.broker(BROKER).address().parse()?;
