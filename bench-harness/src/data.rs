@@ -65,45 +65,64 @@ fn spec(data: &Data, now_ms: i64) -> Spec {
 /// Returns the log directory under `cache` and its totals. Generates it if it is missing, or so old that a broker
 /// would soon expire its ids.
 ///
+/// `finish` gets the segments of a new or a reused directory, and may write them again. If it does not complete, the
+/// next call generates the directory anew.
+///
 /// # Errors
 /// [`BenchError::Io`], [`BenchError::Generate`], [`BenchError::Content`].
-pub fn prepare(data: &Data, cache: &Path) -> Result<(PathBuf, Made), BenchError> {
-    let now_ms = now_ms();
+pub fn prepare(
+    data: &Data,
+    cache: &Path,
+    finish: impl FnOnce(&[PathBuf]) -> Result<(), BenchError>,
+) -> Result<(PathBuf, Made), BenchError> {
     let dir = cache.join(format!("{}-{}-{}", data.writer.name(), data.ids, data.partitions));
     let logs = dir.join("logs");
     let made_path = dir.join("made.json");
 
-    if let Ok(text) = fs::read(&made_path) {
-        let made: Made = serde_json::from_slice(&text)
-            .map_err(BenchError::content(made_path.to_string_lossy().into_owned()))?;
-        let is_young = (0..AGE_MAX_MS).contains(&now_ms.saturating_sub(made.now_ms));
-        if made.generator == env!("CARGO_PKG_VERSION") && is_young {
-            return Ok((logs, made));
+    let made = match reusable(&made_path)? {
+        Some(made) => {
+            fs::remove_file(&made_path).map_err(BenchError::io("remove", &made_path))?;
+            made
         }
-    }
-
-    // Any existing data is stale or incomplete.
-    if dir.exists() {
-        fs::remove_dir_all(&dir).map_err(BenchError::io("remove", &dir))?;
-    }
-    fs::create_dir_all(&dir).map_err(BenchError::io("create", &dir))?;
-
-    let summary = generate(&spec(data, now_ms), &logs, &mut ())?;
-    let sum = |count: fn(&redrive_tools::generate::PartitionSummary) -> u64| {
-        summary.partitions.iter().map(count).sum::<u64>()
+        None => generate_anew(data, &dir, &logs)?,
     };
-    let made = Made {
-        now_ms,
-        generator: env!("CARGO_PKG_VERSION").to_owned(),
-        ids: sum(|partition| partition.ids),
-        records: sum(|partition| partition.records),
-        bytes: sum(|partition| partition.bytes),
-    };
+    finish(&segments(&logs)?)?;
 
     // This file is written last, so that it marks the dataset as complete.
     let text = serde_json::to_vec_pretty(&made).map_err(BenchError::content("made.json"))?;
     fs::write(&made_path, text).map_err(BenchError::io("write", &made_path))?;
     Ok((logs, made))
+}
+
+/// Reads the totals of a dataset, unless it is incomplete, too old or from another version.
+fn reusable(made_path: &Path) -> Result<Option<Made>, BenchError> {
+    let Ok(text) = fs::read(made_path) else { return Ok(None) };
+    let made: Made =
+        serde_json::from_slice(&text).map_err(BenchError::content(made_path.to_string_lossy()))?;
+    let is_young = (0..AGE_MAX_MS).contains(&now_ms().saturating_sub(made.now_ms));
+    Ok((made.generator == env!("CARGO_PKG_VERSION") && is_young).then_some(made))
+}
+
+/// Empties `dir`, and generates the log directory `logs` in it.
+fn generate_anew(data: &Data, dir: &Path, logs: &Path) -> Result<Made, BenchError> {
+    // Any existing data is stale or incomplete.
+    if dir.exists() {
+        fs::remove_dir_all(dir).map_err(BenchError::io("remove", dir))?;
+    }
+    fs::create_dir_all(dir).map_err(BenchError::io("create", dir))?;
+
+    let now_ms = now_ms();
+    let summary = generate(&spec(data, now_ms), logs, &mut ())?;
+    let sum = |count: fn(&redrive_tools::generate::PartitionSummary) -> u64| {
+        summary.partitions.iter().map(count).sum::<u64>()
+    };
+    Ok(Made {
+        now_ms,
+        generator: env!("CARGO_PKG_VERSION").to_owned(),
+        ids: sum(|partition| partition.ids),
+        records: sum(|partition| partition.records),
+        bytes: sum(|partition| partition.bytes),
+    })
 }
 
 /// Lower-case hexadecimal digits.
@@ -185,7 +204,7 @@ mod tests {
         let cache = tempfile::tempdir().expect("a directory");
         let three = NonZero::new(3).expect("not zero");
         let mut data = Data { writer: Writer::UpdateHeavy, ids: 300, partitions: three };
-        let (logs, made) = prepare(&data, cache.path()).expect("made");
+        let (logs, made) = prepare(&data, cache.path(), |_| Ok(())).expect("made");
         assert!(made.ids > 250 && made.records > 1000, "{made:?}");
         let bytes: u64 = segments(&logs)
             .expect("a list")
@@ -195,9 +214,15 @@ mod tests {
         assert_eq!(bytes, made.bytes);
         let mark = logs.join("mark");
         fs::write(&mark, "").expect("a mark");
-        assert_eq!(prepare(&data, cache.path()).expect("there"), (logs.clone(), made));
+        assert_eq!(prepare(&data, cache.path(), |_| Ok(())).expect("there"), (logs.clone(), made));
         assert!(mark.exists(), "it was made again");
+
+        let interrupted = prepare(&data, cache.path(), |_| Err(BenchError::Load("interrupted".to_owned())));
+        assert!(interrupted.is_err());
+        prepare(&data, cache.path(), |_| Ok(())).expect("made");
+        assert!(!mark.exists(), "an unfinished dataset was reused");
+
         data.ids += 1;
-        assert_ne!(prepare(&data, cache.path()).expect("made").0, logs);
+        assert_ne!(prepare(&data, cache.path(), |_| Ok(())).expect("made").0, logs);
     }
 }

@@ -29,6 +29,48 @@ pub enum Cache {
     Cold,
 }
 
+/// The size of the writes that create a file. It limits the size of the file's *folios*: runs of pages that the page
+/// cache manages as one unit. Small folios are slower to map.
+#[derive(Clone, Copy)]
+pub(crate) enum Writes {
+    /// Like a broker's appends.
+    Small,
+    Large,
+}
+
+impl Writes {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Small => "small appends",
+            Self::Large => "large writes",
+        }
+    }
+
+    fn bytes(self) -> usize {
+        match self {
+            Self::Small => 4 << 10,
+            Self::Large => 8 << 20,
+        }
+    }
+}
+
+/// Writes the files again, so that they are cached as such writes leave them. An eviction undoes this for good,
+/// because a later read brings large folios back.
+pub(crate) fn rewrite(files: &[PathBuf], writes: Writes) -> Result<(), BenchError> {
+    files.iter().try_for_each(|path| rewrite_file(path, writes).map_err(BenchError::io("rewrite", path)))
+}
+
+fn rewrite_file(path: &Path, writes: Writes) -> std::io::Result<()> {
+    let bytes = fs::read(path)?;
+    // The truncation drops the old folios.
+    let mut file = File::create(path)?;
+    for chunk in bytes.chunks(writes.bytes()) {
+        file.write_all(chunk)?;
+    }
+    // Sync now, so that no later writeback disturbs a measurement.
+    file.sync_data()
+}
+
 /// Evicts the files of an engine that is running in this process, including the pages that redrive has mapped. Dirty
 /// pages stay cached, as do files that are renamed or removed during the call.
 pub(crate) fn evict_in_use(dir: &Path) -> std::io::Result<()> {

@@ -70,14 +70,19 @@ fn partitions(b: &Bench) -> u32 {
 fn run(b: &mut Bench) -> Outcome {
     let data = b.dataset(Writer::Distinct, b.size(1_000, 2_000_000, 10_000_000), partitions(b))?;
     let one_percent = (data.records / 100 / u64::from(partitions(b))) as usize;
-    let dir = prepare(b, &data, PartitionChanges::default())?;
     // A smaller log replays too quickly for these targets.
     let has_targets = b.size(false, false, true);
-    for (name, tail, required, goal) in [("no tail", 0, 20.0, 100.0), ("1 % tail", one_percent, 8.0, 25.0)] {
-        for partition in redrive::replay(dir.path())?.run()?.partitions {
-            append_tail(&partition, tail)?;
-        }
-        for (cache, state) in [(Cache::Warm, "warm"), (Cache::Cold, "cold")] {
+    scattered(b, &data)?;
+
+    // The cold cases come last, because they evict the pages that the dataset's small appends have left.
+    for (cache, state) in [(Cache::Warm, "warm"), (Cache::Cold, "cold")] {
+        let dir = prepare(b, &data, PartitionChanges::default())?;
+        for (name, tail, required, goal) in
+            [("no tail", 0, 20.0, 100.0), ("1 % tail", one_percent, 8.0, 25.0)]
+        {
+            for partition in redrive::replay(dir.path())?.run()?.partitions {
+                append_tail(&partition, tail)?;
+            }
             let cases = ["checkpoints", "full replay", "counts deferred"]
                 .map(|how| format!("{name}, {state}, {how}"));
 
@@ -106,7 +111,6 @@ fn run(b: &mut Bench) -> Outcome {
         against_kafka.required(500.0).goal(3000.0);
     }
     b.note(format!("{} ids, unless a case says otherwise.", count(data.ids as f64)));
-    scattered(b, &data)?;
     by_size(b)
 }
 

@@ -8,8 +8,9 @@ use kafka_protocol::messages::{GroupId, OffsetFetchRequest};
 use redrive_kafka::{Controllers, Kafka, wait_for};
 use tempfile::TempDir;
 
-use crate::broker;
+use crate::page_cache::{self, Writes};
 use crate::suite::{Bench, Outcome, stdout_of};
+use crate::{broker, logs};
 
 const LOAD_LIMIT: Duration = Duration::from_secs(300);
 /// The number of groups whose offsets are compared with the broker's.
@@ -17,7 +18,8 @@ const GROUPS_CHECKED: usize = 1000;
 /// Later versions identify a topic by its id, and not by its name.
 const OFFSET_FETCH_VERSION: i16 = 9;
 
-/// Writes a log with `redrive generate`. `options` start with the workload. The default is one partition.
+/// Writes a log with `redrive generate`, and then again in small appends, as a broker would. `options` start with the
+/// workload. The default is one partition.
 pub(super) fn generate(b: &Bench, keys: u64, options: &str) -> Outcome<TempDir> {
     let dir = b.temp_dir()?;
     let default_partitions = if options.contains("--partitions") { None } else { Some("--partitions=1") };
@@ -30,6 +32,7 @@ pub(super) fn generate(b: &Bench, keys: u64, options: &str) -> Outcome<TempDir> 
             .args(common)
             .arg(dir.path()),
     )?;
+    page_cache::rewrite(&logs::files(dir.path(), "log")?, Writes::Small)?;
     Ok(dir)
 }
 

@@ -71,12 +71,13 @@ fn run(b: &mut Bench) -> Outcome {
         return compare(b, &survey(root)?, WARM_SECONDS);
     }
     let data = b.standard_dataset()?;
-    b.note("The log is compacted and has 50 partitions.");
+    b.note("The log is compacted, has 50 partitions, and was written in 4 KiB appends.");
     b.record("ids", Unit::Count, data.ids as f64);
 
     compare(b, &data, WARM_SECONDS)?;
     b.speedup(SINGLE, CHECKED).required(0.4).goal(0.7);
     decoded_loads(b, &data)?;
+    // This comes last, because its cold cases evict the pages that the appends have left.
     io_modes(b, &data)
 }
 

@@ -16,7 +16,7 @@ use super::unit::{Unit, count, quantity};
 use crate::data::Data;
 use crate::error::{BenchError, Outcome};
 use crate::job::{Job, LoadOptions, Once, Work};
-use crate::page_cache::Cache;
+use crate::page_cache::{Cache, Writes};
 use crate::{broker, data, facts, page_cache};
 
 /// The prefix of the note that names Kafka's version.
@@ -69,10 +69,12 @@ pub struct KafkaLoad {
 }
 
 impl Bench {
-    /// Returns a dataset, which is generated once per run.
+    /// Returns a dataset, which is generated once per run. Each call writes its segments again in small appends, so that
+    /// they are cached as a broker leaves them. Evicting them undoes that, so measure the warm cases before the cold ones.
     pub fn dataset(&self, writer: Writer, ids: u64, partitions: u32) -> Outcome<Dataset> {
         let spec = Data { writer, ids, partitions: partitions.try_into()? };
-        let (root, made) = data::prepare(&spec, &self.options.datasets)?;
+        let in_small_appends = |segments: &[PathBuf]| page_cache::rewrite(segments, Writes::Small);
+        let (root, made) = data::prepare(&spec, &self.options.datasets, in_small_appends)?;
         Ok(Dataset { root, ids: made.ids, records: made.records, bytes: made.bytes })
     }
 

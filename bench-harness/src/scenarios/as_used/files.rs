@@ -1,7 +1,5 @@
 //! Generates the five logs on which whole commands are timed, and controls how their files are held in the page cache.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::slice;
 
@@ -10,6 +8,7 @@ use serde::Deserialize;
 use tempfile::TempDir;
 
 use crate::error::BenchError;
+use crate::page_cache::Writes;
 use crate::suite::{Bench, Cache, Outcome, stdout_of};
 use crate::{logs, page_cache};
 
@@ -53,30 +52,6 @@ impl LogWorkload {
                 "streams --coordinator=group --transactions=100 --group-keys={GROUP_KEYS} --ids={}",
                 100_000 / divisor
             ),
-        }
-    }
-}
-
-/// The size of the writes that create a file. It limits the size of the file's *folios*: runs of pages that the page
-/// cache manages as one unit. Small folios are slower to map.
-#[derive(Clone, Copy)]
-pub(super) enum Writes {
-    Small,
-    Large,
-}
-
-impl Writes {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Small => "small appends",
-            Self::Large => "large writes",
-        }
-    }
-
-    fn bytes(self) -> usize {
-        match self {
-            Self::Small => 4 << 10,
-            Self::Large => 8 << 20,
         }
     }
 }
@@ -127,18 +102,16 @@ impl LogFiles {
 
     pub(super) fn rewrite(&mut self, writes: Writes) -> Outcome {
         self.writes = writes;
-        for segment in &self.segments {
-            rewrite_file(segment, writes).map_err(BenchError::io("rewrite", segment))?;
-        }
-        Ok(())
+        Ok(page_cache::rewrite(&self.segments, writes)?)
     }
 
     /// Brings the log into the page cache, like [`Bench::cache`]. An evicted segment is written again instead of read,
     /// because a read would not restore the size of its folios.
     pub(super) fn warm(&self, b: &mut Bench) -> Outcome {
         for segment in &self.segments {
-            if page_cache::check(slice::from_ref(segment), Cache::Warm).is_err() {
-                rewrite_file(segment, self.writes).map_err(BenchError::io("rewrite", segment))?;
+            let segment = slice::from_ref(segment);
+            if page_cache::check(segment, Cache::Warm).is_err() {
+                page_cache::rewrite(segment, self.writes)?;
             }
         }
         b.cache(self.path(), Cache::Warm)
@@ -149,15 +122,4 @@ impl LogFiles {
         let path = self.path().join(".lock");
         Ok(FileSystem.lock_file(&path).map_err(BenchError::io("lock", &path))?)
     }
-}
-
-fn rewrite_file(path: &Path, writes: Writes) -> io::Result<()> {
-    let bytes = fs::read(path)?;
-    // The truncation drops the old folios.
-    let mut file = File::create(path)?;
-    for chunk in bytes.chunks(writes.bytes()) {
-        file.write_all(chunk)?;
-    }
-    // Sync now, so that no later writeback disturbs a measurement.
-    file.sync_data()
 }

@@ -5,7 +5,8 @@
 //! multiple of the second, or its `speedup` over the second.
 
 use super::commands::{Program, Task};
-use super::files::{LogFiles, LogWorkload, Writes};
+use super::files::{LogFiles, LogWorkload};
+use crate::page_cache::Writes;
 use crate::read;
 use crate::scenarios::binaries;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, alternating, count, quantity, timed};
