@@ -174,8 +174,8 @@ fn run(b: &mut Bench) -> Outcome {
     if syncs::can_trace(b) {
         let dir = b.temp_dir()?;
         let mut command = b.child(&[&transactions.to_string(), &partitions.to_string()]);
-        let all = syncs::trace(b, command.arg(dir.path()))?;
-        b.record("all syncs", Unit::Count, all.count as f64);
+        let all = syncs::count(b, command.arg(dir.path()))?;
+        b.record("all syncs", Unit::Count, all as f64);
     }
     b.note(format!(
         "{transactions} transactions over {partitions} partitions. The load ends with the first marker request, the markers \

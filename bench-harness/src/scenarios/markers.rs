@@ -32,16 +32,14 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "markers",
     "Transaction markers",
     "Times are per marker, on 10 logs in turn. Each appended marker ends an open transaction unless stated; \
-     opening it is not timed. The cases that have a floor are in CPU time, except the three that wait for syncs, which \
-     write one marker in each of 1,000 partitions.",
+     opening it is not timed. The cases that have a floor are in CPU time.",
     |b| {
         measure(b, b.size(1000, 250_000, 500_000))?;
         endings::measure(b)
     },
 )
 // The GiB of disk space and then of memory, each at the default and the full size.
-.gib([2, 3], [3, 4])
-.child(endings::child);
+.gib([2, 3], [3, 4]);
 
 /// Logs that take turns.
 const LOGS: usize = 10;

@@ -85,7 +85,7 @@ fn measure(b: &mut Bench, name: &str, case: &SmallCase, can_trace: bool) -> Outc
         b.record(format!("{name}, bytes written"), Unit::Bytes, bytes);
     }
     if can_trace {
-        let syncs = syncs::trace(b, &b.child(&[&case, "third"]))?.count;
+        let syncs = syncs::count(b, &b.child(&[&case, "third"]))?;
         b.record(format!("{name}, syncs"), Unit::Count, syncs as f64);
     }
     Ok(())

@@ -8,14 +8,6 @@ use crate::suite::{Bench, Outcome, stdout_of};
 /// `getppid` is the call of [`mark`].
 const TRACED: &str = "trace=fsync,fdatasync,syncfs,sync,msync,getppid";
 
-#[derive(Debug, Default, PartialEq)]
-pub(super) struct Syncs {
-    pub(super) count: usize,
-    /// The syncs that began while another was in flight.
-    pub(super) overlapping: usize,
-    pub(super) most_at_once: usize,
-}
-
 /// Returns whether strace works here. If not, reports the counts as skipped.
 pub(super) fn can_trace(b: &mut Bench) -> bool {
     let works = stdout_of(&mut strace("/dev/null".as_ref(), &Command::new("true"))).is_ok();
@@ -31,7 +23,7 @@ pub(super) fn mark() {
 }
 
 /// Runs a command to its end, and counts the syncs of all its threads.
-pub(super) fn trace(b: &Bench, command: &Command) -> Outcome<Syncs> {
+pub(super) fn count(b: &Bench, command: &Command) -> Outcome<usize> {
     let dir = b.temp_dir()?;
     let path = dir.path().join("trace");
     stdout_of(&mut strace(&path, command))?;
@@ -46,22 +38,10 @@ fn strace(output: &std::path::Path, command: &Command) -> Command {
     strace
 }
 
-fn parse(trace: &str) -> Syncs {
+fn parse(trace: &str) -> usize {
     let section = trace.split("getppid(").nth(1).unwrap_or(trace);
-    let mut syncs = Syncs::default();
-    // A call takes two lines if another thread's line comes between its start and its end.
-    let mut in_flight = 0_usize;
-    for line in section.lines() {
-        if line.contains("sync(") || line.contains("syncfs(") {
-            syncs.count += 1;
-            syncs.overlapping += usize::from(in_flight > 0);
-            syncs.most_at_once = syncs.most_at_once.max(in_flight + 1);
-            in_flight += usize::from(line.ends_with("<unfinished ...>"));
-        } else if line.contains("sync resumed>") || line.contains("syncfs resumed>") {
-            in_flight = in_flight.saturating_sub(1);
-        }
-    }
-    syncs
+    // A call may take two lines, of which only the first has its parenthesis.
+    section.lines().filter(|line| line.contains("sync(") || line.contains("syncfs(")).count()
 }
 
 #[cfg(test)]
@@ -69,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_syncs_between_two_marks_count_and_unfinished_ones_overlap() {
+    fn only_the_syncs_between_two_marks_count_and_each_counts_once() {
         let calls = "\
 7 fdatasync(3 <unfinished ...>
 8 fsync(4 <unfinished ...>
@@ -80,7 +60,7 @@ mod tests {
 ";
         let marked = format!("7 fsync(3) = 0\n7 getppid() = 1\n{calls}7 getppid() = 1\n7 fsync(3) = 0\n");
         for trace in [calls, &marked] {
-            assert_eq!(parse(trace), Syncs { count: 4, overlapping: 2, most_at_once: 3 });
+            assert_eq!(parse(trace), 4);
         }
     }
 }

@@ -133,19 +133,13 @@ fn a_headline_run_has_every_restart_and_failover_of_both_shapes() {
     let results = Results::read(&dir.path().join("out/lived-in.json")).expect("a result");
     let samples = |case: &str| results.case(case).expect(case).samples.clone();
     assert_eq!([samples("Flink, ids"), samples("Streams, offsets")], [[200.0], [256.0]]);
+    assert_eq!(samples("Flink, heap per id").len(), 5, "after three kills, a close and a compaction");
     assert_eq!(samples("empty, server, restart after a kill").len(), 1);
     for shape in ["Flink", "Streams"] {
         let samples = |case: &str| samples(&format!("{shape}, {case}"));
-        let restarts =
-            ["clean restart", "restart after a kill", "restart after a compaction and a kill"].map(samples);
-        assert_eq!(restarts.each_ref().map(Vec::len), [1, 2, 1], "the fill also ends with a kill");
-        assert_eq!(samples("slowest restart"), [restarts.concat().into_iter().fold(0.0, f64::max)]);
-        for cold in ["cold clean restart", "cold restart after a kill"] {
-            assert_eq!(samples(cold).len(), 1);
-            assert_eq!(samples(&format!("server, {cold}")).len(), 1);
-        }
-        for warm in ["server, clean restart", "server, restart after a kill"] {
-            assert_eq!(samples(warm).len(), 1);
+        for kind in ["clean restart", "restart after a kill"] {
+            assert_eq!(samples(&format!("server, {kind}")).len(), 1);
+            assert_eq!(samples(&format!("server, cold {kind}")).len(), 1);
         }
         let nested =
             ["election to first OffsetFetch", "election to first commit", "leader's kill to first commit"];
@@ -230,8 +224,7 @@ fn rows_of_sides(against: &str) -> Vec<String> {
     let (code, output) = smoke(dir.path(), &["--only=append,committed,markers,compaction", against]);
     assert_eq!(code, Some(0), "{output}");
 
-    let tables =
-        docs_tables(dir.path(), &["appends", "fetch", "reads", "endings", "synced-endings", "passes"]);
+    let tables = docs_tables(dir.path(), &["appends", "fetch", "reads", "endings", "passes"]);
     let rows = tables.iter().flat_map(|table| table.lines().filter(|line| line.starts_with('|')).skip(2));
     rows.map(str::to_owned).collect()
 }
@@ -239,8 +232,8 @@ fn rows_of_sides(against: &str) -> Vec<String> {
 #[test]
 fn without_kafka_each_comparison_still_has_redrive_and_its_floor() {
     let mut rows = rows_of_sides("--against=none");
-    // These rows need kcat or strace.
-    rows.retain(|row| !row.contains("kcat") && !row.contains("syncs"));
+    // One row needs kcat.
+    rows.retain(|row| !row.contains("kcat"));
     assert_eq!(rows.len(), 34);
     for row in rows {
         let cells = Vec::from_iter(row.split(" | "));
@@ -250,10 +243,10 @@ fn without_kafka_each_comparison_still_has_redrive_and_its_floor() {
 }
 
 #[test]
-#[ignore = "needs Java, kcat and strace; run by .ci/run external"]
+#[ignore = "needs Java and kcat; run by .ci/run external"]
 fn kafka_gives_the_same_answer_in_each_comparison() {
     let rows = rows_of_sides("--against=broker:4.4.0");
-    assert_eq!(rows.len(), 38);
+    assert_eq!(rows.len(), 35);
     assert!(rows.iter().all(|row| !row.contains("not measured")), "{rows:#?}");
 }
 

@@ -1,5 +1,5 @@
-//! Times a compaction pass over `__transaction_state` under `--data`, and the appends to that log: alone, during the
-//! pass, and until the space of the old segments is free.
+//! Times the appends to a log of `__transaction_state` under `--data`: alone, during a compaction pass, and until the
+//! space of the old segments is free.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,7 +17,7 @@ use redrive::{Durability, Logs};
 use super::{STATE_LOG, VERSIONS, completed_value, fill, id_at, write_key};
 use crate::logs::{self, LEADER_EPOCH, NOW_MS};
 use crate::scenarios::arrivals::{Latencies, Window};
-use crate::suite::{Bench, Outcome, Unit, alternate, alternating, timed};
+use crate::suite::{Bench, Outcome, Unit, alternate, alternating};
 
 /// A pass that takes longer fails the scenario.
 pub(super) const PASS_LIMIT: Duration = Duration::from_secs(300);
@@ -108,12 +108,8 @@ fn measure_new_log(b: &mut Bench, round: u32, mode: AppendMode, bytes: u64) -> O
     root.close()?;
     check_newest_records(dir.path(), ids, log_end)?;
 
-    if mode == AppendMode::Unsynced {
-        b.record("background pass", Unit::BytesPerSecond, pass.dirty_bytes as f64 / pass.seconds);
-        b.record("background pass, log size", Unit::Bytes, pass.dirty_bytes as f64);
-    }
     let has_targets = mode == AppendMode::Synced;
-    PhaseLatencies { alone, pass: pass.appends, freeing }.record(b, mode.name(), has_targets);
+    PhaseLatencies { alone, pass, freeing }.record(b, mode.name(), has_targets);
     Ok(())
 }
 
@@ -170,16 +166,8 @@ impl PhaseLatencies {
     }
 }
 
-struct BackgroundPass {
-    dirty_bytes: u64,
-    /// The time from the start of the pass until the new segments and the cleaner checkpoint are durable.
-    seconds: f64,
-    /// The latencies of the appends that began during the pass.
-    appends: Histogram<u64>,
-}
-
-/// Compacts the log on another thread, and appends for as long as that takes.
-fn run_pass(root: &Logs, appender: &PacedAppender<'_>) -> Outcome<BackgroundPass> {
+/// Compacts the log on another thread, and appends for as long as that takes. Returns the latencies of the appends.
+fn run_pass(root: &Logs, appender: &PacedAppender<'_>) -> Outcome<Histogram<u64>> {
     // `Logs::compact` would seal the active segment itself, which a background pass does not.
     let log = appender.log;
     log.roll(NOW_MS)?;
@@ -187,8 +175,8 @@ fn run_pass(root: &Logs, appender: &PacedAppender<'_>) -> Outcome<BackgroundPass
     let dirty_end = log.log_end_offset();
     let dirty_bytes = log.size();
 
-    let (appends, (clean_end, seconds)) = thread::scope(|scope| {
-        let pass = scope.spawn(|| timed(|| root.compact(log)));
+    let (appends, clean_end) = thread::scope(|scope| {
+        let pass = scope.spawn(|| root.compact(log));
         let appends = appender.append_while(PASS_LIMIT, || !pass.is_finished())?;
         Outcome::Ok((appends, pass.join().map_err(|_| "the pass has panicked")?))
     })?;
@@ -201,7 +189,7 @@ fn run_pass(root: &Logs, appender: &PacedAppender<'_>) -> Outcome<BackgroundPass
             format!("the pass has left {bytes_left} of {dirty_bytes} bytes, and not under a tenth").into()
         );
     }
-    Ok(BackgroundPass { dirty_bytes, seconds, appends })
+    Ok(appends)
 }
 
 /// Continues the updates of [`fill`], with one record in each `period`.

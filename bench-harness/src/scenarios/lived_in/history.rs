@@ -9,7 +9,6 @@ use std::collections::hash_map::Entry;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Mutex;
-use std::time::Instant;
 use std::{fmt, thread};
 
 use redrive::store::Producer;
@@ -184,9 +183,7 @@ impl History {
 
     /// Opens the store with default options. Then the oldest id reads its reader's position and commits a record.
     pub(crate) fn restart(&self, dir: &Path) -> Outcome<Restarted> {
-        let started = Instant::now();
         let store = Store::open(dir)?;
-        let open_seconds = started.elapsed().as_secs_f64();
 
         let topic = self.topic(&store)?;
         let producer = store.producer(&self.id(0))?;
@@ -194,7 +191,7 @@ impl History {
         let mut txn = producer.begin()?;
         txn.send(&topic, 0, "key", VALUE)?;
         txn.commit()?;
-        Ok(Restarted { store, position, open_seconds, seconds: started.elapsed().as_secs_f64() })
+        Ok(Restarted { store, position })
     }
 
     /// Fails if the store lacks an acknowledged commit. It must follow [`Self::restart`], which has added one record.
@@ -234,10 +231,6 @@ pub(crate) struct Restarted {
     pub(crate) store: Store,
     /// The position of the first reader in partition 0.
     pub(super) position: i64,
-    /// The time that `Store::open` took.
-    pub(super) open_seconds: f64,
-    /// The time from before `Store::open` until the first commit returned.
-    pub(super) seconds: f64,
 }
 
 #[cfg(test)]

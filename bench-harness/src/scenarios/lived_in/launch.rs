@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::restarts::{CLEAN, KILLED, UNTIL_COMMIT, prepare_cache, random_delay, record_cold};
+use super::restarts::{prepare_cache, random_delay};
 use crate::facts::storage_read_bytes_of;
 use crate::scenarios::nodes::now;
 use crate::storage_reads::StorageReads;
@@ -15,6 +15,8 @@ pub(super) const SERVER: &str = "server";
 pub(super) const KAFKA: &str = "Kafka";
 /// In a case's name, this replaces the name of the store's contents if the log directory has no data.
 pub(super) const EMPTY: &str = "empty";
+/// Ends the names of the cases that count a cold restart's reads.
+const UNTIL_COMMIT: &str = "until the first commit";
 /// The client's pause between attempts. A shorter one would take processor time from Kafka's load.
 pub(super) const BACKOFF: Duration = Duration::from_millis(10);
 
@@ -41,7 +43,7 @@ impl Conditions {
     /// Returns a case's name, such as `Flink, Kafka, cold clean restart`.
     fn case(self, contents: &impl Display, side: &str) -> String {
         let cold = if self.cache == Cache::Cold { "cold " } else { "" };
-        let kind = if self.is_killed { KILLED } else { CLEAN };
+        let kind = if self.is_killed { "restart after a kill" } else { "clean restart" };
         format!("{contents}, {side}, {cold}{kind}")
     }
 }
@@ -65,7 +67,8 @@ impl Launch {
         Ok(Self { conditions, dir: dir.to_owned(), invalid, reads_before, started: now() })
     }
 
-    /// Records one side's time until the Unix time `committed`, and the reads of a cold restart.
+    /// Records one side's time until the Unix time `committed`, and the reads of a cold restart. Unlike the time,
+    /// the reads also hold for other disks.
     pub(super) fn record(self, b: &mut Bench, contents: impl Display, side: &str, pid: u32, committed: f64) {
         let seconds = committed - self.started;
         let case = self.conditions.case(&contents, side);
@@ -73,16 +76,19 @@ impl Launch {
         let kafka = self.conditions.case(&contents, KAFKA);
         b.speedup(&server, &kafka);
 
-        if self.conditions.cache == Cache::Warm {
-            b.invalid = self.invalid;
-            b.record(case, Unit::Seconds, seconds);
-            return;
+        if self.conditions.cache == Cache::Cold
+            && let Some(reads) = self.reads(pid)
+        {
+            reads.record(b, &case, UNTIL_COMMIT, &self.invalid);
+            for what in ["read", "requests"] {
+                b.speedup(
+                    format!("{server}, {what} {UNTIL_COMMIT}"),
+                    format!("{kafka}, {what} {UNTIL_COMMIT}"),
+                );
+            }
         }
-
-        record_cold(b, &case, seconds, self.reads(pid), self.invalid);
-        for what in ["read", "requests"] {
-            b.speedup(format!("{server}, {what} {UNTIL_COMMIT}"), format!("{kafka}, {what} {UNTIL_COMMIT}"));
-        }
+        b.invalid = self.invalid;
+        b.record(case, Unit::Seconds, seconds);
     }
 
     /// The bytes that the new process has read, and the requests that the device has served since the launch.

@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 
 use super::history::{Acknowledged, History, WRITERS};
 use crate::facts::{anonymous_bytes, written_bytes};
-use crate::storage_reads::StorageReads;
 use crate::suite::{Bench, Outcome};
 
 /// A request to a child process.
@@ -57,12 +56,6 @@ pub(super) struct Fill {
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Restart {
-    pub(super) seconds: f64,
-    pub(super) open_seconds: f64,
-    /// The name and seconds of each phase of `Store::open`.
-    pub(super) phases: Vec<(String, f64)>,
-    /// The reads until the first commit, if the kernel counts them.
-    pub(super) reads: Option<StorageReads>,
     /// The process's anonymous memory. Like `ids` and `position`, it is taken after the first commit.
     pub(super) heap_bytes: f64,
     pub(super) ids: u64,
@@ -113,20 +106,13 @@ impl Life {
     }
 
     fn restart(&self, acknowledged: &Acknowledged, first: u64, ending: Ending) -> Outcome {
-        let before = StorageReads::now(&self.dir).ok();
         let restarted = self.history.restart(&self.dir)?;
-        let reads = StorageReads::now(&self.dir).ok().zip(before).map(|(now, before)| now.since(before));
 
         let heap_bytes = anonymous_bytes()?;
         let store = restarted.store;
-        let metrics = store.metrics();
         let mut restart = Restart {
-            seconds: restarted.seconds,
-            open_seconds: restarted.open_seconds,
-            phases: metrics.to_string().lines().filter_map(phase).collect(),
-            reads,
             heap_bytes,
-            ids: metrics.ids,
+            ids: store.metrics().ids,
             position: restarted.position,
             acknowledged: acknowledged.clone(),
         };
@@ -180,12 +166,6 @@ fn compact(store: &Store) -> Outcome {
         store.get_topic(name).ok_or(format!("the store has no {name}"))?.compact()?;
     }
     Ok(())
-}
-
-/// Parses a line of the metrics, if it has a phase of `Store::open`.
-fn phase(line: &str) -> Option<(String, f64)> {
-    let (name, seconds) = line.strip_prefix("txnlog_open_phase_seconds{phase=\"")?.split_once("\"} ")?;
-    Some((name.to_owned(), seconds.parse().ok()?))
 }
 
 fn reply(value: &impl Serialize) -> Outcome {

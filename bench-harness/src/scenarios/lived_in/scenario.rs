@@ -1,5 +1,5 @@
-//! The `lived-in` scenario. It fills two stores with transactions (a *history* each), and then times restarts of the
-//! library, of `redrive-server` and of Kafka on them. This file has the sizes and the order of the measurements.
+//! The `lived-in` scenario. It fills two stores with transactions (a *history* each), and then times restarts of
+//! `redrive-server` and of Kafka on them. This file has the sizes and the order of the measurements.
 
 use super::history::{History, HistoryShape, WRITERS};
 use super::kafka::Peer;
@@ -14,8 +14,8 @@ pub(crate) const BENCHMARK: Benchmark = Benchmark::new(
     "Restart and failover of a store in use",
     "Two stores are filled through `Store`, so that they have producer state and committed offsets as well as ids. Each \
      time runs until a client has read a position and committed a record with the oldest id. A restart of the server or of \
-     Kafka begins with the launch of its process, and both have the same client. The library's restart begins with \
-     `Store::open` in a new process, and a failover with the kill of the leader of three servers. The cache is warm, \
+     Kafka begins with the launch of its process, and both have the same client. A failover begins with \
+     the kill of the leader of three servers. The cache is warm, \
      except that the store's files are evicted before a cold restart. Its bytes are those that the process has read from storage, \
      and its requests those that the whole device has served.",
     run,
@@ -48,7 +48,6 @@ fn run(b: &mut Bench) -> Outcome {
         eprintln!("      {history}: fill and restarts");
         let filled = restarts::measure(b, history)?;
         if history.shape == HistoryShape::Flink {
-            restarts::measure_tenth(b, history)?;
             servers::empty_restarts(b, history)?;
         }
         eprintln!("      {history}: servers");

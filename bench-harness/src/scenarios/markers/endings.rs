@@ -5,42 +5,24 @@
 //! As under transaction version 2, a marker has the next producer epoch, which is that of the next round.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::thread;
+use std::{fs, io};
 
 use redrive::Logs;
 use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord, TransactionMarker};
-use redrive::durability::{Durability, GroupCommit};
 use redrive::log::{LeaderRequest, Log, LogConfig, MarkerRequest};
 use redrive::log_dir::{EndedTransaction, LedLog, end_transactions};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
 use crate::floors::{PlainFile, push_batch};
-use crate::logs::{self, NOW_MS};
+use crate::logs::{self, LEADER_EPOCH, NOW_MS};
 use crate::scenarios::sides::{Comparison, Sample, Side, Sides, digest_of_files};
-use crate::scenarios::syncs;
-use crate::suite::{Bench, Outcome, Unit};
+use crate::suite::{Bench, Outcome};
 
 const TOPIC: &str = "ended";
 /// The partitions of a transaction, if there are several logs.
 const WIDTH: usize = 10;
-/// The threads on which the floor syncs.
-const FLOOR_THREADS: usize = 16;
-
-/// What the markers wait for.
-#[derive(Clone, Copy, PartialEq)]
-enum Wait {
-    Nothing,
-    /// The markers start a leader epoch, so each partition's `leader-epoch-checkpoint` is replaced.
-    NewEpoch,
-    /// A sync of each partition: `Durability::EachAppend`, and `flush.messages=1` in Kafka.
-    Sync,
-    /// Like `Sync`, with redrive's group commit.
-    GroupSync,
-}
 
 #[derive(Clone, Copy)]
 struct Endings {
@@ -51,16 +33,14 @@ struct Endings {
     per_call: usize,
     /// Whether every tenth producer aborts. This needs a single partition.
     has_aborts: bool,
-    wait: Wait,
 }
 
-const SINGLE: Endings =
-    Endings { partitions: 1, transactions: 10_000, per_call: 1, has_aborts: false, wait: Wait::Nothing };
+const SINGLE: Endings = Endings { partitions: 1, transactions: 10_000, per_call: 1, has_aborts: false };
 const BULK: Endings = Endings { per_call: 64, has_aborts: true, ..SINGLE };
 /// One marker in each partition.
 const FAILOVER: Endings = Endings { partitions: 1000, transactions: 1000 / WIDTH, ..SINGLE };
 
-const CASES: [(Endings, Comparison); 7] = [
+const CASES: [(Endings, Comparison); 4] = [
     (SINGLE, Comparison::named("1 per call")),
     (BULK, Comparison::named("64 per call")),
     (
@@ -68,23 +48,15 @@ const CASES: [(Endings, Comparison); 7] = [
         Comparison::named("64 per call, 100,000 open").target(Side::Floor, 3.3, 1.5),
     ),
     (FAILOVER, Comparison::named("1,000 partitions")),
-    (Endings { wait: Wait::NewEpoch, ..FAILOVER }, Comparison::named("new leader epoch").in_wall_time()),
-    (Endings { wait: Wait::Sync, ..FAILOVER }, Comparison::named("synced appends").in_wall_time()),
-    // Kafka has no group commit, so its time would be that of the case above.
-    (
-        Endings { wait: Wait::GroupSync, ..FAILOVER },
-        Comparison::named("group commit").in_wall_time().without_kafkas_time(),
-    ),
 ];
 
 pub(super) fn measure(b: &mut Bench) -> Outcome {
     // Two sides keep several descriptors for each partition.
     logs::raise_descriptor_limit()?;
-    let can_trace = syncs::can_trace(b);
     let divisor = b.size(50, 1, 1);
 
     let mut sides = Sides::new(b)?;
-    for (number, (endings, comparison)) in CASES.into_iter().enumerate() {
+    for (endings, comparison) in CASES {
         let endings = endings.divided_by(divisor);
         let (_root, logs) = endings.open_logs(&sides.clear(Side::Redrive)?)?;
         let mut floor = MarkerFloor::create(endings, &sides.clear(Side::Floor)?)?;
@@ -99,32 +71,8 @@ pub(super) fn measure(b: &mut Bench) -> Outcome {
             let answer = (round < 2).then(|| digest_of_files(&sides.dir(side))).transpose()?;
             Ok(Sample { answer, ..sample.per((endings.transactions * endings.width()) as f64) })
         })?;
-
-        if can_trace && endings.wait != Wait::Nothing {
-            let dir = b.temp_dir()?;
-            let syncs =
-                syncs::trace(b, b.child(&[&number.to_string(), &divisor.to_string()]).arg(dir.path()))?;
-            for (figure, count) in [
-                ("syncs", syncs.count),
-                ("overlapping syncs", syncs.overlapping),
-                ("most syncs at once", syncs.most_at_once),
-            ] {
-                b.record(format!("{}, {figure}", comparison.name), Unit::Count, count as f64);
-            }
-        }
     }
     Ok(())
-}
-
-/// Runs one round of redrive, for strace. Takes the number of a case, the divisor of its size, and a directory.
-pub(super) fn child(arguments: &[String]) -> Outcome {
-    let [number, divisor, dir] = arguments else {
-        return Err("expected a case, a divisor and a directory".into());
-    };
-    let (endings, _) = CASES.get(number.parse::<usize>()?).ok_or("no such case")?;
-    let endings = endings.divided_by(divisor.parse()?);
-    let (_root, logs) = endings.open_logs(dir.as_ref())?;
-    endings.with_redrive(&logs, 0).map(drop)
 }
 
 impl Endings {
@@ -144,11 +92,6 @@ impl Endings {
         (producer * self.width()..(producer + 1) * self.width()).map(|number| number % self.partitions)
     }
 
-    /// Returns the leader epochs of a round's data and of its markers.
-    fn leader_epochs(&self, round: u32) -> [i32; 2] {
-        if self.wait == Wait::NewEpoch { [round as i32, round as i32 + 1] } else { [0, 0] }
-    }
-
     /// Returns the markers of a round. Multiplying by a prime scatters their producers.
     fn markers(&self, round: u32) -> Vec<TransactionMarker> {
         let marker = |number: usize| {
@@ -166,24 +109,18 @@ impl Endings {
 
     /// Returns the open directory, and its logs by partition number.
     fn open_logs(&self, dir: &Path) -> Outcome<(Logs, Vec<Arc<Log>>)> {
-        let durability = match self.wait {
-            Wait::Nothing | Wait::NewEpoch => Durability::PageCache,
-            Wait::Sync => Durability::EachAppend,
-            Wait::GroupSync => Durability::Group(GroupCommit::default()),
-        };
-        let root = Logs::open(dir, logs::options(LogConfig::default()).durability(durability))?;
+        let root = Logs::open(dir, logs::options(LogConfig::default()))?;
         let logs =
             (0..self.partitions as i32).map(|number| root.log(TOPIC, number)).collect::<Result<_, _>>()?;
         Ok((root, logs))
     }
 
     fn with_redrive(&self, logs: &[Arc<Log>], round: u32) -> Outcome<Sample> {
-        let [data_epoch, leader_epoch] = self.leader_epochs(round);
         for producer in 0..self.transactions {
             for partition in self.partitions_of(producer) {
-                let mut batch = data_batch(producer, round, data_epoch)?;
-                let appended =
-                    logs[partition].append_as_leader(&mut batch, &LeaderRequest::new(data_epoch, NOW_MS))?;
+                let mut batch = data_batch(producer, round)?;
+                let appended = logs[partition]
+                    .append_as_leader(&mut batch, &LeaderRequest::new(LEADER_EPOCH, NOW_MS))?;
                 appended.ok_or("no whole batch")?.ticket.wait()?;
             }
         }
@@ -197,15 +134,15 @@ impl Endings {
             let partitions = partitions.map(|number| logs[number].topic_partition().clone()).collect();
             EndedTransaction { marker, transaction_version, partitions }
         }));
-        let lead =
-            |at: &TopicPartition| Ok(LedLog { log: Arc::clone(&logs[at.partition as usize]), leader_epoch });
+        let lead = |at: &TopicPartition| {
+            Ok(LedLog { log: Arc::clone(&logs[at.partition as usize]), leader_epoch: LEADER_EPOCH })
+        };
 
-        syncs::mark();
         let sample = Sample::of(|| {
             if let [log] = logs {
                 for call in requests.chunks(self.per_call) {
                     assert!(
-                        log.append_markers(call, leader_epoch, NOW_MS)?.results.iter().all(Result::is_ok)
+                        log.append_markers(call, LEADER_EPOCH, NOW_MS)?.results.iter().all(Result::is_ok)
                     );
                 }
             } else {
@@ -216,7 +153,6 @@ impl Endings {
             }
             Ok(0)
         })?;
-        syncs::mark();
 
         for log in logs {
             log.update_high_watermark(log.log_end_offset())?;
@@ -229,10 +165,10 @@ impl Endings {
             sides.clear(Side::Kafka)?;
         }
         let Self { partitions, transactions, has_aborts, .. } = self;
-        let [data_epoch, leader_epoch] = self.leader_epochs(round);
-        let syncs = matches!(self.wait, Wait::Sync | Wait::GroupSync);
+        // The last two numbers are the leader epochs of the data and of the markers.
+        let syncs = false;
         sides.ask(&format!(
-            "end {partitions} {transactions} {has_aborts} {syncs} {round} {data_epoch} {leader_epoch}"
+            "end {partitions} {transactions} {has_aborts} {syncs} {round} {LEADER_EPOCH} {LEADER_EPOCH}"
         ))
     }
 }
@@ -241,9 +177,9 @@ fn partition_name(number: usize) -> String {
     format!("{TOPIC}-{number}")
 }
 
-fn data_batch(producer: usize, round: u32, leader_epoch: i32) -> Outcome<Vec<u8>> {
+fn data_batch(producer: usize, round: u32) -> Outcome<Vec<u8>> {
     let mut builder = BatchBuilder::new(Offset(0));
-    builder.producer(ProducerId(producer as i64), round as i16, 0).transactional().leader_epoch(leader_epoch);
+    builder.producer(ProducerId(producer as i64), round as i16, 0).transactional().leader_epoch(LEADER_EPOCH);
     builder.push(&NewRecord { timestamp: NOW_MS, value: Some(&[0; 130]), ..NewRecord::default() })?;
     Ok(builder.build()?)
 }
@@ -257,7 +193,6 @@ struct MarkerFloor {
 }
 
 struct FloorPartition {
-    dir: PathBuf,
     segment: PlainFile,
     next_offset: i64,
 }
@@ -268,30 +203,23 @@ impl MarkerFloor {
         for number in 0..endings.partitions {
             let dir = dir.join(partition_name(number));
             fs::create_dir(&dir)?;
-            partitions.push(FloorPartition {
-                segment: PlainFile::create(&dir.join("0.log"))?,
-                dir,
-                next_offset: 0,
-            });
+            partitions
+                .push(FloorPartition { segment: PlainFile::create(&dir.join("0.log"))?, next_offset: 0 });
         }
         Ok(Self { endings, partitions, transaction_index: PlainFile::create(&dir.join("0.txnindex"))? })
     }
 
     fn run(&mut self, round: u32) -> Outcome<Sample> {
         let endings = self.endings;
-        let [data_epoch, leader_epoch] = endings.leader_epochs(round);
         let markers = endings.markers(round);
         let index_entries = index_entries(&markers, self.partitions[0].next_offset);
         let mut bytes = Vec::new();
 
-        let data = data_batch(0, round, data_epoch)?;
+        let data = data_batch(0, round)?;
         for producer in 0..endings.transactions {
             for number in endings.partitions_of(producer) {
                 self.partitions[number].append([(&data[..], producer as i64)], &mut bytes)?;
             }
-        }
-        if endings.wait != Wait::NewEpoch {
-            self.wait(data_epoch)?;
         }
 
         let template = |committed| -> Outcome<Vec<u8>> {
@@ -300,7 +228,7 @@ impl MarkerFloor {
                 .producer(ProducerId(0), round as i16 + 1, -1)
                 .transactional()
                 .control()
-                .leader_epoch(leader_epoch);
+                .leader_epoch(LEADER_EPOCH);
             Ok(builder
                 .push_marker(NOW_MS, EndTransactionMarker { committed, coordinator_epoch: 0 })?
                 .build()?)
@@ -320,24 +248,7 @@ impl MarkerFloor {
                 let own = entries.split_off(..aborts).ok_or("too few index entries")?;
                 self.transaction_index.append(own.as_flattened())?;
             }
-            self.wait(leader_epoch)?;
             Ok(0)
-        })
-    }
-
-    /// Makes the syncs that the case needs, on many threads.
-    fn wait(&self, leader_epoch: i32) -> Outcome {
-        if self.endings.wait == Wait::Nothing {
-            return Ok(());
-        }
-        let sync = |partition: &FloorPartition| match self.endings.wait {
-            Wait::NewEpoch => partition.replace_epochs(leader_epoch),
-            _ => partition.segment.file.sync_data(),
-        };
-        thread::scope(|scope| {
-            let shares = self.partitions.chunks(self.partitions.len().div_ceil(FLOOR_THREADS));
-            let threads = Vec::from_iter(shares.map(|share| scope.spawn(|| share.iter().try_for_each(sync))));
-            Ok(threads.into_iter().try_for_each(|thread| thread.join().expect("a sync does not panic"))?)
         })
     }
 }
@@ -355,16 +266,6 @@ impl FloorPartition {
             self.next_offset += 1;
         }
         self.segment.append(buffer)
-    }
-
-    /// Replaces a small file atomically and durably.
-    fn replace_epochs(&self, leader_epoch: i32) -> io::Result<()> {
-        let staged = self.dir.join("epochs.tmp");
-        let mut file = File::create(&staged)?;
-        file.write_all(format!("{leader_epoch} {}\n", self.next_offset).as_bytes())?;
-        file.sync_data()?;
-        fs::rename(staged, self.dir.join("epochs"))?;
-        File::open(&self.dir)?.sync_all()
     }
 }
 

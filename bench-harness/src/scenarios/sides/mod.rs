@@ -57,7 +57,6 @@ pub(super) fn start_log_driver(kafka: Kafka, dir: &Path) -> Outcome<Driver> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
     pub(super) cpu_seconds: f64,
-    pub(super) wall_seconds: f64,
     /// A digest of what was read or written. All sides that have one must have the same.
     pub(super) answer: Option<i64>,
 }
@@ -70,17 +69,15 @@ impl Sample {
 
     /// Like [`Self::of`], with the CPU time of another thread or process.
     pub(super) fn on_clock(clock: ClockId, work: impl FnOnce() -> Outcome<i64>) -> Outcome<Self> {
-        let started = Instant::now();
         let cpu_before = Duration::from(clock.now()?);
         let answer = work()?;
         let cpu_time = Duration::from(clock.now()?) - cpu_before;
-        let wall_seconds = started.elapsed().as_secs_f64();
-        Ok(Self { cpu_seconds: cpu_time.as_secs_f64(), wall_seconds, answer: Some(answer) })
+        Ok(Self { cpu_seconds: cpu_time.as_secs_f64(), answer: Some(answer) })
     }
 
-    /// Divides the times by the amount of work.
+    /// Divides the time by the amount of work.
     pub(super) fn per(self, units: f64) -> Self {
-        Self { cpu_seconds: self.cpu_seconds / units, wall_seconds: self.wall_seconds / units, ..self }
+        Self { cpu_seconds: self.cpu_seconds / units, ..self }
     }
 }
 
@@ -92,13 +89,12 @@ pub(super) struct Comparison {
     target: Option<(Side, f64, f64)>,
     /// The time budget of the rounds.
     seconds: u64,
-    is_in_wall_time: bool,
     times_kafka: bool,
 }
 
 impl Comparison {
     pub(super) const fn named(name: &'static str) -> Self {
-        Self { name, target: None, seconds: 2, is_in_wall_time: false, times_kafka: true }
+        Self { name, target: None, seconds: 2, times_kafka: true }
     }
 
     pub(super) const fn target(self, baseline: Side, required: f64, goal: f64) -> Self {
@@ -108,11 +104,6 @@ impl Comparison {
     /// Gives the rounds another time budget, for sides that differ by less than their noise.
     pub(super) const fn for_seconds(self, seconds: u64) -> Self {
         Self { seconds, ..self }
-    }
-
-    /// For work that waits for the disk. Kafka gets no warm-up for it, so an earlier case must have run its code.
-    pub(super) const fn in_wall_time(self) -> Self {
-        Self { is_in_wall_time: true, ..self }
     }
 
     /// Kafka runs only round 0, for its answer.
@@ -171,9 +162,8 @@ impl Sides {
             Some(running) => running,
             None => start_log_driver(self.kafka.clone().ok_or("Kafka is skipped")?, self.dir.path())?,
         };
-        let [cpu_nanos, wall_nanos, answer] = self.driver.insert(driver).ask(request)?;
-        let [cpu_seconds, wall_seconds] = [cpu_nanos, wall_nanos].map(|nanos| nanos as f64 / 1e9);
-        Ok(Sample { cpu_seconds, wall_seconds, answer: Some(answer) })
+        let [cpu_nanos, _wall_nanos, answer] = self.driver.insert(driver).ask(request)?;
+        Ok(Sample { cpu_seconds: cpu_nanos as f64 / 1e9, answer: Some(answer) })
     }
 
     /// Runs the sides in alternating rounds, checks their answers, and records their times.
@@ -187,7 +177,7 @@ impl Sides {
         finish_writeback(b)?;
         let mut sides = vec![Side::Redrive, Side::Kafka, Side::Floor];
         sides.retain(|side| *side != Side::Kafka || self.kafka.is_some());
-        if sides.contains(&Side::Kafka) && comparison.times_kafka && !comparison.is_in_wall_time {
+        if sides.contains(&Side::Kafka) && comparison.times_kafka {
             self.warm_up(b, &mut run)?;
         }
 
@@ -205,9 +195,7 @@ impl Sides {
         sides.retain(|side| *side != Side::Kafka || comparison.times_kafka);
         for round in b.rounds_within(comparison.seconds) {
             for (side, sample) in checked_round(b, &sides, round + 1)? {
-                let seconds =
-                    if comparison.is_in_wall_time { sample.wall_seconds } else { sample.cpu_seconds };
-                b.record(comparison.case(side), Unit::Seconds, seconds);
+                b.record(comparison.case(side), Unit::Seconds, sample.cpu_seconds);
             }
         }
 
@@ -286,7 +274,7 @@ mod tests {
         b.options.size = Size::Smoke;
         Sides::new(&mut b)?.compare(&mut b, &Comparison::named("x"), |_, side, round| {
             let answer = i64::from(side == Side::Floor && round == wrong_round);
-            Ok(Sample { cpu_seconds: round.into(), wall_seconds: 9.0, answer: Some(answer) })
+            Ok(Sample { cpu_seconds: round.into(), answer: Some(answer) })
         })?;
         Ok(b.finish().case("x, floor").expect("a case").samples.clone())
     }
