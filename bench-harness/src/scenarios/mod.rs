@@ -62,7 +62,7 @@ mod ycsb;
 
 /// The scenarios of `bench headlines`, from which the README's table of headlines comes.
 pub const HEADLINES: &[crate::suite::Benchmark] =
-    &[replay::BENCHMARK, lived_in::BENCHMARK, failover::BENCHMARK];
+    &[replay::BENCHMARK, restart::BENCHMARK, failover::BENCHMARK];
 
 /// The scenarios that `bench all` runs by default: those that feed a figure in the README or the manual.
 pub const PUBLISHED: &[&str] = &[

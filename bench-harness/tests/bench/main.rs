@@ -84,13 +84,14 @@ fn check_report(dir: &Path, names: &[&str]) -> usize {
 }
 
 #[test]
-fn all_scenarios_beyond_the_headlines_run_at_smoke_size() {
+fn all_scenarios_without_a_test_of_their_own_run_at_smoke_size() {
+    let tested = [&HEADLINES[..], &["lived-in"]].concat();
     // Scenarios often wait, so several runs share them.
     const RUNS: usize = 3;
     // No run skips `binaries`, which must be left out without its flag.
     let names = || scenarios::ALL.iter().map(|benchmark| benchmark.name).filter(|name| *name != "binaries");
     let run = |first| {
-        let own = Vec::from_iter(names().filter(|name| !HEADLINES.contains(name)).skip(first).step_by(RUNS));
+        let own = Vec::from_iter(names().filter(|name| !tested.contains(name)).skip(first).step_by(RUNS));
         let others = Vec::from_iter(names().filter(|name| !own.contains(name)));
         let dir = scratch_dir();
         let (code, output) = smoke(dir.path(), &["--extra", "--skip", &others.join(",")]);
@@ -101,7 +102,7 @@ fn all_scenarios_beyond_the_headlines_run_at_smoke_size() {
         let runs: [_; RUNS] = std::array::from_fn(|first| scope.spawn(move || run(first)));
         runs.into_iter().map(|run| run.join().expect("a passed run")).sum()
     });
-    assert!(charts > scenarios::ALL.len() - HEADLINES.len(), "{charts}");
+    assert!(charts > scenarios::ALL.len() - tested.len(), "{charts}");
 }
 
 #[test]
@@ -113,10 +114,10 @@ fn the_default_run_has_only_published_scenarios() {
     check_report(dir.path(), &["small"]);
 }
 
-const HEADLINES: [&str; 3] = ["replay", "lived-in", "failover"];
+const HEADLINES: [&str; 3] = ["replay", "restart", "failover"];
 
 #[test]
-fn a_headline_run_has_every_restart_and_failover_of_both_shapes() {
+fn a_headline_run_prints_only_its_table() {
     let dir = scratch_dir();
     let (code, output) = smoke_of("headlines", dir.path(), &[]);
     assert!(code == Some(0) && output.contains("Skipped Kafka"), "{output}");
@@ -129,6 +130,14 @@ fn a_headline_run_has_every_restart_and_failover_of_both_shapes() {
     assert!(!output.contains("== "), "only the report has every case: {output}");
     // A row has no figure if the page cache was not as its case needs it.
     assert!(headlines.iter().any(|line| line.contains(" ms  ") || line.contains(" µs  ")), "{output}");
+}
+
+#[test]
+fn a_lived_in_run_has_every_restart_and_failover_of_both_shapes() {
+    let dir = scratch_dir();
+    let (code, output) = smoke(dir.path(), &["--only=lived-in"]);
+    assert_eq!(code, Some(0), "{output}");
+    check_report(dir.path(), &["lived-in"]);
 
     let results = Results::read(&dir.path().join("out/lived-in.json")).expect("a result");
     let samples = |case: &str| results.case(case).expect(case).samples.clone();
