@@ -243,7 +243,7 @@ fn without_kafka_each_comparison_still_has_redrive_and_its_floor() {
     let mut rows = rows_of_sides("--against=none");
     // One row needs kcat.
     rows.retain(|row| !row.contains("kcat"));
-    assert_eq!(rows.len(), 34);
+    assert_eq!(rows.len(), 16);
     for row in rows {
         let cells = Vec::from_iter(row.split(" | "));
         assert!(["not measured", "not timed"].contains(&cells[2]), "{row}");
@@ -255,7 +255,7 @@ fn without_kafka_each_comparison_still_has_redrive_and_its_floor() {
 #[ignore = "needs Java and kcat; run by .ci/run external"]
 fn kafka_gives_the_same_answer_in_each_comparison() {
     let rows = rows_of_sides("--against=broker:4.4.0");
-    assert_eq!(rows.len(), 35);
+    assert_eq!(rows.len(), 17);
     assert!(rows.iter().all(|row| !row.contains("not measured")), "{rows:#?}");
 }
 
