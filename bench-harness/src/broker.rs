@@ -93,6 +93,19 @@ pub(crate) fn load(kafka: &Kafka, root: &Path, dir: &Path) -> Outcome<([f64; 2],
     Ok(([first_seconds, second_seconds], why_not_warm))
 }
 
+/// Gives a stopped broker the logs of a store. It removes the broker's files whose names have one of the `removed`
+/// endings, and copies the store's files that have one of the `copied` endings. The cluster's metadata stays.
+pub(crate) fn replace_logs(store: &Path, broker: &Path, removed: &[&str], copied: &[&str]) -> Outcome {
+    let files = |dir: &Path, endings: &[&str]| {
+        let mut files = data::files_below(dir)?;
+        files.retain(|file| !file.starts_with(dir.join("__cluster_metadata-0")));
+        files.retain(|file| endings.iter().any(|ending| file.to_string_lossy().ends_with(ending)));
+        Outcome::Ok(files)
+    };
+    files(broker, removed)?.iter().try_for_each(std::fs::remove_file)?;
+    data::copy(&files(store, copied)?, store, broker)
+}
+
 /// The state that a broker must load.
 struct Expected {
     partitions: usize,

@@ -129,11 +129,7 @@ impl Job {
     ///
     /// # Errors
     /// [`BenchError::Load`] with what the process wrote to stderr.
-    pub fn run_in(&self, program: &Path) -> Result<Measured, BenchError> {
-        self.run_in_on(program, CpuPath::Auto)
-    }
-
-    pub(crate) fn run_in_on(&self, program: &Path, cpu: CpuPath) -> Result<Measured, BenchError> {
+    pub fn run_in(&self, program: &Path, cpu: CpuPath) -> Result<Measured, BenchError> {
         let job = serde_json::to_string(&JobOnCpu { cpu_path: cpu.to_string(), job: self.clone() })
             .map_err(BenchError::content("a job"))?;
         let output = Command::new(program)
@@ -155,18 +151,14 @@ impl Job {
     pub fn answer_on_stdout(job: &str) -> Result<String, BenchError> {
         let JobOnCpu { cpu_path, job } = serde_json::from_str(job).map_err(BenchError::content("a job"))?;
         let cpu = cpu_path.parse::<CpuPath>().map_err(BenchError::content("a job"))?;
-        serde_json::to_string(&job.run_on(cpu)?).map_err(BenchError::content("an answer"))
+        serde_json::to_string(&job.run(cpu)?).map_err(BenchError::content("an answer"))
     }
 
     /// Does the work in this process.
     ///
     /// # Errors
     /// [`BenchError::Io`], [`BenchError::Load`].
-    pub fn run(&self) -> Result<Measured, BenchError> {
-        self.run_on(CpuPath::Auto)
-    }
-
-    fn run_on(&self, cpu: CpuPath) -> Result<Measured, BenchError> {
+    pub fn run(&self, cpu: CpuPath) -> Result<Measured, BenchError> {
         match self.work {
             Work::Redrive(options) => {
                 let mut measured = Measured::default();

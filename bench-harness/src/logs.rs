@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord};
 use redrive::compaction::LogCleanerConfig;
 use redrive::internals::{CoordinatorBatches, CoordinatorRecord};
 use redrive::io::FileSystem;
@@ -101,14 +101,31 @@ pub(crate) fn coordinator_config() -> LogConfig {
     LogConfig { cleanup_policy: CleanupPolicy::COMPACT, segment_bytes: 100 << 20, ..LogConfig::default() }
 }
 
+/// A record without headers.
+pub(crate) fn record<'a>(timestamp: i64, key: &'a [u8], value: &'a [u8]) -> NewRecord<'a> {
+    NewRecord { timestamp, key: Some(key), value: Some(value), headers: &[] }
+}
+
+/// Builds a transaction's marker as a batch.
+pub(crate) fn marker_batch(
+    offset: Offset,
+    producer_id: ProducerId,
+    epoch: i16,
+    committed: bool,
+) -> Outcome<Vec<u8>> {
+    let no_sequence = -1;
+    let mut builder = BatchBuilder::new(offset);
+    builder.producer(producer_id, epoch, no_sequence).transactional().control().leader_epoch(LEADER_EPOCH);
+    builder.push_marker(NOW_MS, EndTransactionMarker { committed, coordinator_epoch: 0 })?;
+    Ok(builder.build()?)
+}
+
 /// Builds a batch of one record and about `bytes` bytes.
 pub(crate) fn batch(bytes: usize) -> Outcome<Vec<u8>> {
     // The batch header, the key and the record's framing take about 75 bytes.
     let value: Vec<u8> = (0..bytes - 75).map(|i| (i * 31 % 251) as u8).collect();
     let mut builder = BatchBuilder::new(Offset(0));
-    builder
-        .push(&NewRecord { timestamp: NOW_MS, key: Some(b"k"), value: Some(&value), headers: &[] })?
-        .leader_epoch(LEADER_EPOCH);
+    builder.push(&record(NOW_MS, b"k", &value))?.leader_epoch(LEADER_EPOCH);
     Ok(builder.build()?)
 }
 

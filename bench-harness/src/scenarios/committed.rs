@@ -12,7 +12,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Instant;
 
-use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord};
+use redrive::batch::BatchBuilder;
 use redrive::internals::Frame;
 use redrive::log::Log;
 use redrive::producer_state::Isolation;
@@ -101,12 +101,12 @@ fn measure(b: &mut Bench, log_bytes: u64, chase_bytes: usize) -> Outcome {
 pub(crate) fn write(dir: &Path, name: &str, batch_bytes: usize, log_bytes: u64) {
     let log = logs::open_log(dir, name);
     let value: Vec<u8> = (0..batch_bytes - BATCH_OVERHEAD).map(|i| (i * 31 % 251) as u8).collect();
-    let batch_per_producer = |content: BatchContent<'_>| -> Vec<Vec<u8>> {
-        (0..PRODUCERS).map(|producer| batch(producer, content)).collect()
+    let batch_per_producer = |build: &dyn Fn(ProducerId) -> Outcome<Vec<u8>>| -> Vec<Vec<u8>> {
+        (0..PRODUCERS as i64).map(|producer| build(ProducerId(producer)).expect("a batch")).collect()
     };
-    let mut data = batch_per_producer(BatchContent::Value(&value));
-    let mut commit_markers = batch_per_producer(BatchContent::Marker { committed: true });
-    let mut abort_markers = batch_per_producer(BatchContent::Marker { committed: false });
+    let mut data = batch_per_producer(&|id| data_batch(id, &value));
+    let mut commit_markers = batch_per_producer(&|id| logs::marker_batch(Offset(0), id, 0, true));
+    let mut abort_markers = batch_per_producer(&|id| logs::marker_batch(Offset(0), id, 0, false));
 
     let mut next_offset = 0_usize;
     let mut bytes = Vec::with_capacity(2 * APPEND_BYTES);
@@ -145,32 +145,11 @@ fn is_committed(offset: usize) -> bool {
     !(offset % PRODUCERS).is_multiple_of(10)
 }
 
-/// The only record of a batch.
-#[derive(Clone, Copy)]
-enum BatchContent<'a> {
-    Value(&'a [u8]),
-    Marker { committed: bool },
-}
-
 /// Builds a transactional batch of one record. The caller sets its base offset.
-fn batch(producer: usize, content: BatchContent<'_>) -> Vec<u8> {
+fn data_batch(producer_id: ProducerId, value: &[u8]) -> Outcome<Vec<u8>> {
     let mut builder = BatchBuilder::new(Offset(0));
-    let base_sequence = match content {
-        BatchContent::Value(_) => 0,
-        BatchContent::Marker { .. } => -1,
-    };
-    builder.producer(ProducerId(producer as i64), 0, base_sequence).transactional();
-
-    let pushed = match content {
-        BatchContent::Value(value) => {
-            builder.push(&NewRecord { timestamp: NOW_MS, key: Some(b"k"), value: Some(value), headers: &[] })
-        }
-        BatchContent::Marker { committed } => {
-            builder.control().push_marker(NOW_MS, EndTransactionMarker { committed, coordinator_epoch: 0 })
-        }
-    };
-    pushed.expect("a record").leader_epoch(0);
-    builder.build().expect("a batch")
+    builder.producer(producer_id, 0, 0).transactional().leader_epoch(0);
+    Ok(builder.push(&logs::record(NOW_MS, b"k", value))?.build()?)
 }
 
 #[derive(Default)]

@@ -2,6 +2,8 @@
 //!
 //! `b.size` picks a value for a smoke, default or full run. `b.rounds_within` takes a time budget in seconds.
 
+use redrive::replay::CpuPath;
+
 use crate::job::{Job, LoadOptions, Work};
 use crate::suite::{Bench, Benchmark, Dataset, Outcome, Unit, Writer, alternating};
 
@@ -81,6 +83,7 @@ fn compare(b: &mut Bench, data: &Dataset, run: &str, name: &str, loads: u32) -> 
 fn time_loads(b: &Bench, data: &Dataset, loads: u32) -> Outcome<f64> {
     // The first load of a process is slower than the others, so it is not counted.
     let work = Work::Redrive(LoadOptions { loads: loads + 1, ..LoadOptions::USUAL });
-    let measured = Job { root: data.root.clone(), work, answer: false }.run_in(&b.options.program)?;
+    let measured =
+        Job { root: data.root.clone(), work, answer: false }.run_in(&b.options.program, CpuPath::Auto)?;
     Ok(measured.times.iter().skip(1).map(|once| once.seconds).sum())
 }

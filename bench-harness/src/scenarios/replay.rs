@@ -100,7 +100,7 @@ fn decoded_loads(b: &mut Bench, data: &Dataset) -> Outcome {
 /// Loads the user's log directory once, to count its ids, records and bytes.
 fn survey(root: PathBuf) -> Outcome<Dataset> {
     let job = Job { root, work: Work::Redrive(LoadOptions::USUAL), answer: false };
-    let Once { ids, records, bytes, .. } = job.run()?.times.remove(0);
+    let Once { ids, records, bytes, .. } = job.run(CpuPath::Auto)?.times.remove(0);
     if records == 0 || data::segments(&job.root)?.is_empty() {
         let root = job.root.display();
         return Err(format!(
@@ -216,7 +216,8 @@ pub(super) fn measure_warm(b: &mut Bench, data: &Dataset, cases: &[WarmCase], se
 /// Times the plain `HashMap` loader once, and checks that its map equals redrive's.
 fn plain_load(b: &mut Bench, data: &Dataset) -> Outcome {
     // `answer` makes the job return a digest of its map.
-    let run_job = |work| Job { root: data.root.clone(), work, answer: true }.run_in(&b.options.program);
+    let run_job =
+        |work| Job { root: data.root.clone(), work, answer: true }.run_in(&b.options.program, CpuPath::Auto);
     let own = run_job(Work::Redrive(LoadOptions::on(b.threads())))?;
     match run_job(Work::Naive) {
         Ok(plain) => {

@@ -46,14 +46,14 @@ fn run(b: &mut Bench) -> Outcome {
         let path = path.to_str().ok_or("the data directory's path is not UTF-8")?;
 
         // The first run is not recorded. It leaves a killed store for the runs that are.
-        let mut commits = run_and_kill(b, path, "true", 0)?.commits;
+        let (_, mut commits) = run_and_kill(b, path, "true", 0)?;
         // `checkpoints` is the value of `redrive.checkpoint.enable`.
         for (suffix, checkpoints) in [("", "true"), (", no checkpoints", "false")] {
             for _ in b.rounds_up_to(3) {
                 b.cache(path, Cache::Warm)?;
-                let killed = run_and_kill(b, path, checkpoints, commits)?;
-                commits = killed.commits;
-                b.record(format!("{size}{suffix}"), Unit::Seconds, killed.seconds_to_first_commit);
+                let (seconds, commits_at_reply) = run_and_kill(b, path, checkpoints, commits)?;
+                commits = commits_at_reply;
+                b.record(format!("{size}{suffix}"), Unit::Seconds, seconds);
             }
         }
     }
@@ -68,18 +68,10 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-/// The reply of a process that was then killed.
-struct KilledRun {
-    seconds_to_first_commit: f64,
-    /// The number of commits that the store had at the time of the reply, including those of earlier runs.
-    commits: usize,
-}
-
-/// Runs [`child`] and kills it once it has replied. `earlier_commits` is the count from the previous run's reply.
-fn run_and_kill(b: &Bench, path: &str, checkpoints: &str, earlier_commits: usize) -> Outcome<KilledRun> {
-    let (seconds_to_first_commit, commits) =
-        kill_after_reply(b, &[path, checkpoints, &earlier_commits.to_string()])?;
-    Ok(KilledRun { seconds_to_first_commit, commits })
+/// Runs [`child`] and kills it once it has replied. Returns the seconds to its first commit, and the number of commits
+/// that the store had by then. `earlier_commits` is that number from the previous run.
+fn run_and_kill(b: &Bench, path: &str, checkpoints: &str, earlier_commits: usize) -> Outcome<(f64, usize)> {
+    kill_after_reply(b, &[path, checkpoints, &earlier_commits.to_string()])
 }
 
 /// Starts a child process, kills it once it has printed a line of JSON, and returns that.

@@ -106,7 +106,7 @@ impl Bench {
     ) -> Outcome<Once> {
         self.invalid = page_cache::bring_and_check(&data::segments(&data.root)?, cache)?.err();
         let job = Job { root: data.root.clone(), work: Work::Redrive(options), answer: false };
-        let once = job.run_in_on(&self.options.program, cpu)?.times.remove(0);
+        let once = job.run_in(&self.options.program, cpu)?.times.remove(0);
 
         self.same_answer(
             format!("the bytes, ids and records of {job:?} and of its log"),

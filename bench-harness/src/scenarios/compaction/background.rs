@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
-use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::batch::BatchBuilder;
 use redrive::log::{LeaderRequest, Log, LogConfig};
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::Offset;
@@ -212,7 +212,7 @@ impl PacedAppender<'_> {
         write_key(id_at(self.log.log_end_offset().0 as u64, self.ids), &mut key);
         let value = completed_value();
         let mut builder = BatchBuilder::new(Offset(0));
-        builder.push(&NewRecord { timestamp: NOW_MS, key: Some(&key), value: Some(&value), headers: &[] })?;
+        builder.push(&logs::record(NOW_MS, &key, &value))?;
         let mut batch = builder.build()?;
 
         let started = Instant::now();

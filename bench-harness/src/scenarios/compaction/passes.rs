@@ -7,7 +7,7 @@ use std::io::Write as _;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use redrive::batch::{BatchBuilder, BatchFrame, Compression, Decompressor, Limits, NewRecord};
+use redrive::batch::{BatchBuilder, BatchFrame, Compression, Decompressor, Limits};
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
 use redrive::internals::clean_fastest;
 use redrive::io::{FileSystem, Storage};
@@ -218,12 +218,7 @@ fn zstd_batches(numbers: std::ops::Range<u64>, key_of: impl Fn(u64) -> u64) -> O
         let mut builder = BatchBuilder::new(Offset(0));
         for number in first..first + 50 {
             let (key, value) = key_and_value(key_of(number), number);
-            builder.push(&NewRecord {
-                timestamp: NOW_MS,
-                key: Some(&key),
-                value: Some(&value),
-                headers: &[],
-            })?;
+            builder.push(&logs::record(NOW_MS, &key, &value))?;
         }
         Ok(builder.compression(Compression::Zstd).build()?)
     };

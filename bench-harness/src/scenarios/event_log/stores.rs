@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord};
+use redrive::batch::BatchBuilder;
 use redrive::types::ProducerId;
 use redrive::{Durability, Store, Topic, TopicConfig};
 
@@ -18,8 +18,6 @@ const PRODUCERS: u64 = 64;
 const TRANSACTION_RECORDS: u64 = 5;
 const LEADER_EPOCH: i32 = 0;
 const PRODUCER_EPOCH: i16 = 0;
-/// The sequence number of a marker.
-const NO_SEQUENCE: i32 = -1;
 
 #[derive(Clone, Copy)]
 pub(super) enum CommitShape {
@@ -88,34 +86,29 @@ fn write_interleaved(dir: &Path, records: u64) -> Outcome {
             for producer in 0..PRODUCERS {
                 let producer_id = ProducerId(producer as i64);
                 let will_commit = !(round + producer).is_multiple_of(10);
-                let mut batch = BatchBuilder::new(log.log_end_offset());
-                batch.leader_epoch(LEADER_EPOCH).transactional();
+                let offset = log.log_end_offset();
 
-                if turn == TRANSACTION_RECORDS {
-                    let marker = EndTransactionMarker { committed: will_commit, coordinator_epoch: 0 };
-                    batch
-                        .producer(producer_id, PRODUCER_EPOCH, NO_SEQUENCE)
-                        .control()
-                        .push_marker(NOW_MS, marker)?;
+                let batch = if turn == TRANSACTION_RECORDS {
+                    logs::marker_batch(offset, producer_id, PRODUCER_EPOCH, will_commit)?
                 } else if committed < records {
                     let event = event(committed);
                     let (key, value) = event.split_at(KEY_BYTES);
                     let sequence = (round * TRANSACTION_RECORDS + turn) as i32;
-                    batch.producer(producer_id, PRODUCER_EPOCH, sequence);
-                    batch.push(&NewRecord {
-                        timestamp: NOW_MS,
-                        key: Some(key),
-                        value: Some(value),
-                        headers: &[],
-                    })?;
+                    let mut batch = BatchBuilder::new(offset);
+                    batch
+                        .producer(producer_id, PRODUCER_EPOCH, sequence)
+                        .transactional()
+                        .leader_epoch(LEADER_EPOCH);
+                    batch.push(&logs::record(NOW_MS, key, value))?;
                     if will_commit {
                         committed += 1;
                     }
+                    batch.build()?
                 } else {
                     // The log has enough records. Only the markers of this round are still to be written.
                     continue;
-                }
-                log.append_as_follower(&batch.build()?, LEADER_EPOCH, NOW_MS)?;
+                };
+                log.append_as_follower(&batch, LEADER_EPOCH, NOW_MS)?;
             }
         }
         round += 1;

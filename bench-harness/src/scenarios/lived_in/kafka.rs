@@ -4,10 +4,9 @@
 //! is the transactions that have filled a store, and a *position* is a group's committed offset.
 
 use std::fmt::Display;
-use std::path::Path;
 use std::process::Command;
+use std::thread;
 use std::time::Duration;
-use std::{fs, thread};
 
 use redrive_kafka::{Broker, Cluster, Controllers, Kafka, output};
 use tempfile::TempDir;
@@ -17,7 +16,6 @@ use super::history::{History, HistoryShape};
 use super::launch::{BACKOFF, Conditions, EMPTY, KAFKA, Launch, work_before_kill};
 use super::restarts::{FilledStore, dominant_items};
 use crate::broker::{self, BROKER, CONTROLLER, FENCING, loaded_ids};
-use crate::data;
 use crate::scenarios::nodes::{KAFKA_ELECTED, WAIT_LIMIT};
 use crate::suite::{Bench, Cache, Outcome, Unit};
 
@@ -28,6 +26,9 @@ const SETTINGS: [&str; 4] = [
     // With the default, each kill would be followed by a wait of 9 s for the fencing.
     "broker.session.timeout.ms=3000",
 ];
+/// The endings of the files that belong to the topics' contents, and not to the cluster or to redrive.
+const HISTORY_FILES: &[&str] =
+    &[".log", ".index", ".timeindex", ".txnindex", ".snapshot", "-offset-checkpoint", "-epoch-checkpoint"];
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(300);
 /// The most restarts that are tried in order to get one valid sample.
 const SAMPLE_ATTEMPTS: usize = 10;
@@ -86,7 +87,7 @@ impl Peer {
             application.create_topic()?;
         }
         self.shut_down()?;
-        replace_logs(filled.dir.path(), &self.broker().log_dir())?;
+        broker::replace_logs(filled.dir.path(), &self.broker().log_dir(), HISTORY_FILES, HISTORY_FILES)?;
 
         for (conditions, rounds) in [
             (Conditions::CLEAN, clean_rounds),
@@ -244,24 +245,4 @@ impl Peer {
             }
         }
     }
-}
-
-/// Empties a stopped broker's partitions, and copies a closed store's files and offset checkpoints into its directory.
-fn replace_logs(store: &Path, broker: &Path) -> Outcome {
-    for file in data::files_below(broker)? {
-        if is_history(file.strip_prefix(broker)?) {
-            fs::remove_file(file)?;
-        }
-    }
-    let mut files = data::files_below(store)?;
-    files.retain(|file| file.strip_prefix(store).is_ok_and(is_history));
-    data::copy(&files, store, broker)
-}
-
-/// Whether a path in a log directory belongs to the topics' contents, and not to the cluster or to redrive.
-fn is_history(path: &Path) -> bool {
-    let endings =
-        [".log", ".index", ".timeindex", ".txnindex", ".snapshot", "-offset-checkpoint", "-epoch-checkpoint"];
-    let name = path.to_string_lossy();
-    !path.starts_with("__cluster_metadata-0") && endings.iter().any(|ending| name.ends_with(ending))
 }

@@ -222,17 +222,7 @@ impl MarkerFloor {
             }
         }
 
-        let template = |committed| -> Outcome<Vec<u8>> {
-            let mut builder = BatchBuilder::new(Offset(0));
-            builder
-                .producer(ProducerId(0), round as i16 + 1, -1)
-                .transactional()
-                .control()
-                .leader_epoch(LEADER_EPOCH);
-            Ok(builder
-                .push_marker(NOW_MS, EndTransactionMarker { committed, coordinator_epoch: 0 })?
-                .build()?)
-        };
+        let template = |committed| logs::marker_batch(Offset(0), ProducerId(0), round as i16 + 1, committed);
         let templates = [template(false)?, template(true)?];
         let batch_of = |marker: &TransactionMarker| {
             (&templates[usize::from(marker.end.committed)][..], marker.producer_id.0)

@@ -2,8 +2,8 @@
 //! of the markers that the kill has left unwritten.
 
 use std::path::Path;
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use kafka_protocol::messages::ListOffsetsRequest;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
@@ -15,7 +15,6 @@ use tempfile::TempDir;
 
 use super::kill_after_reply;
 use crate::broker::{self, BROKER};
-use crate::data;
 use crate::scenarios::decided::{self, Decided, ORDERS, STATE_PARTITIONS};
 use crate::scenarios::nodes::{WAIT_LIMIT, finish_writeback};
 use crate::suite::{Bench, Outcome, Unit};
@@ -127,19 +126,8 @@ fn measure_kafka(b: &mut Bench, kafka: &Kafka, decided: Decided) -> Outcome {
 
 /// Leaves a stopped broker's directory as after a kill, with the store's segments. Recovery rebuilds their indexes.
 fn replace_logs(store: &Path, broker: &Path) -> Outcome {
-    let has_ending =
-        |path: &Path, endings: &[&str]| endings.iter().any(|ending| path.to_string_lossy().ends_with(ending));
-
     let of_logs = [".log", "index", ".snapshot", "-offset-checkpoint", "-epoch-checkpoint", CLEAN_SHUTDOWN];
-    for file in data::files_below(broker)? {
-        if has_ending(&file, &of_logs) && !file.starts_with(broker.join("__cluster_metadata-0")) {
-            fs::remove_file(file)?;
-        }
-    }
-
-    let mut segments = data::files_below(store)?;
-    segments.retain(|file| has_ending(file, &[".log"]));
-    data::copy(&segments, store, broker)
+    broker::replace_logs(store, broker, &of_logs, &[".log"])
 }
 
 /// Waits until the last stable offset of each partition has reached its offset in `ends`.

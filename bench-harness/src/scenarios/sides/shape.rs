@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use redrive::batch::{BatchBuilder, Compression, EndTransactionMarker, NewRecord, TransactionMarker};
+use redrive::batch::{BatchBuilder, Compression, EndTransactionMarker, TransactionMarker};
 use redrive::log::{Fetch, LeaderRequest, Log, MarkerRequest};
 use redrive::types::{Offset, ProducerId};
 
@@ -89,7 +89,7 @@ impl Shape {
         for record in number * self.batch_records..(number + 1) * self.batch_records {
             let (key, value) = key_and_value(scramble(record) % 1_000_000, record);
             let timestamp = NOW_MS + (record / 100) as i64;
-            builder.push(&NewRecord { timestamp, key: Some(&key), value: Some(&value), headers: &[] })?;
+            builder.push(&logs::record(timestamp, &key, &value))?;
         }
         Ok(builder.build()?)
     }

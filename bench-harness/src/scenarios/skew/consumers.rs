@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::batch::BatchBuilder;
 use redrive::log::Log;
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit, OffsetKey};
 
@@ -115,12 +115,7 @@ fn append(log: &Log, requests: &[CommitRequest<'_>]) -> Outcome {
 
             value.clear();
             commit.encode(&mut value).expect("there is no metadata");
-            builder.push(&NewRecord {
-                timestamp,
-                key: Some(&assigned.key),
-                value: Some(&value),
-                headers: &[],
-            })?;
+            builder.push(&logs::record(timestamp, &assigned.key, &value))?;
         }
     }
 
