@@ -14,10 +14,9 @@ pub(crate) const BENCHMARK: Benchmark = Benchmark::new(
     "Restart and failover of a store in use",
     "Two stores are filled through `Store`, so that they have producer state and committed offsets as well as ids. Each \
      time runs until a client has read a position and committed a record with the oldest id. A restart of the server or of \
-     Kafka begins with the launch of its process, and both have the same client. A failover begins with \
-     the kill of the leader of three servers. The cache is warm, \
-     except that the store's files are evicted before a cold restart. Its bytes are those that the process has read from storage, \
-     and its requests those that the whole device has served.",
+     Kafka begins with the launch of its process, and both have the same client. A failover begins with the kill of the leader \
+     of three servers. The cache is warm, except that the store's files are evicted before a cold restart. Its bytes are those \
+     that the process has read from storage, and its requests those that the whole device has served.",
     run,
 )
 // Disk space and then memory, each at the default and at the full size.
