@@ -657,13 +657,13 @@ fn a_run_prints_targets_only_with_the_flag_and_always_saves_them() {
 }
 
 #[test]
-fn help_lists_five_commands_and_the_hidden_ones_still_parse() {
+fn help_lists_six_commands_and_the_hidden_ones_still_parse() {
     let help = text(&bench(&["--help"]).stdout);
     let commands =
         help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
     let names = commands.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     let names: Vec<_> = names.filter(|name| !name.is_empty()).collect();
-    assert_eq!(names, ["headlines", "all", "report", "compare", "list", "help"]);
+    assert_eq!(names, ["headlines", "all", "failover", "report", "compare", "list", "help"]);
     for hidden in ["docs", "flamegraph", "gate", "steady"] {
         assert!(
             text(&bench(&[hidden, "--help"]).stdout).contains(&format!("Usage: bench {hidden}")),

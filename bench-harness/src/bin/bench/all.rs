@@ -14,8 +14,6 @@ use redrive_bench::report;
 use redrive_bench::scenarios::{ALL, PUBLISHED};
 use redrive_bench::suite::{Benchmark, Options, Outcome, Results, Runner, Size, SteadyOptions};
 
-/// The default of `--against`.
-const KAFKA: &str = "broker:4.4.0";
 /// The scenario that runs only with `--binaries`.
 const BINARIES: &str = "binaries";
 /// The other scenario that uses `--binaries`.
@@ -34,9 +32,9 @@ pub(crate) struct SuiteFlags {
     #[arg(long)]
     full: bool,
     /// Rounds of every case [default: at least 6 and as many as a time budget allows; fewer for slow cases; 1 with --smoke]
-    #[arg(long, value_name = "N")]
+    #[arg(long, visible_alias = "repeats", value_name = "N")]
     rounds: Option<NonZero<u32>>,
-    /// The Kafka to compare with: broker:VERSION or none [default: broker:4.4.0; none with --smoke]
+    /// The Kafka to compare with: broker:VERSION or none [default: broker:4.4.0 for `all` and `headlines` without --smoke]
     #[arg(long, value_name = "PEER", value_parser = peer)]
     against: Option<String>,
     /// Directory for temporary logs, on the disk to measure [default: target/bench-data]
@@ -92,11 +90,16 @@ fn peer(name: &str) -> Result<String, &'static str> {
     is_valid.then(|| name.to_owned()).ok_or("use broker:VERSION or none")
 }
 
-/// Runs the selected scenarios. `cache` is cargo's target directory.
-pub(crate) fn run(flags: SuiteFlags, selection: Selection, cache: &Path) -> Outcome<ExitCode> {
+/// Runs the selected scenarios. `default_peer` is the default of `--against`, and `cache` is cargo's target directory.
+pub(crate) fn run(
+    flags: SuiteFlags,
+    selection: Selection,
+    default_peer: &str,
+    cache: &Path,
+) -> Outcome<ExitCode> {
     let data = flags.data.clone().unwrap_or_else(|| cache.join("bench-data"));
     let chosen = selection.scenarios()?;
-    let mut options = options(&flags, &selection, cache)?;
+    let mut options = options(&flags, &selection, default_peer, cache)?;
     if let Some(log_dir) = &selection.log_dir {
         let outputs = flags.out.iter().chain([&data]);
         options.log_dir = Some(resolve_log_dir(log_dir, outputs)?);
@@ -160,7 +163,7 @@ impl Selection {
 }
 
 /// Translates the flags into the settings that every scenario gets.
-fn options(flags: &SuiteFlags, selection: &Selection, cache: &Path) -> Outcome<Options> {
+fn options(flags: &SuiteFlags, selection: &Selection, default_peer: &str, cache: &Path) -> Outcome<Options> {
     let mut options = Options::default();
     options.size = if flags.smoke {
         Size::Smoke
@@ -175,7 +178,7 @@ fn options(flags: &SuiteFlags, selection: &Selection, cache: &Path) -> Outcome<O
     let peer = match flags.against.as_deref() {
         Some(peer) => peer,
         None if flags.smoke => "none",
-        None => KAFKA,
+        None => default_peer,
     };
     options.kafka = peer.strip_prefix("broker:").map(str::to_owned);
     let starts_broker_once = selection.is_for_headlines && !flags.full;
@@ -255,8 +258,9 @@ fn check_replaceable(out: &Path, benchmark: &Benchmark, size: &str) -> Outcome {
     let Ok(Results { size: old, error: None, .. }) = Results::read(&path) else { return Ok(()) };
 
     let is_same_size = old == size;
+    let is_smoke_or_unnamed = old == "smoke" || old.is_empty();
     let is_larger_run = old == "default" && size == "full";
-    if is_same_size || old == "smoke" || is_larger_run {
+    if is_same_size || is_smoke_or_unnamed || is_larger_run {
         return Ok(());
     }
 

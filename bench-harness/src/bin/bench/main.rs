@@ -18,6 +18,10 @@ use redrive_bench::job::Job;
 use redrive_bench::scenarios;
 use redrive_bench::suite::{self, Outcome};
 
+/// Defaults of `--against`, which names the Kafka to compare with.
+const KAFKA: &str = "broker:4.4.0";
+const NO_KAFKA: &str = "none";
+
 /// Benchmark redrive against hardware baselines and Kafka
 #[derive(Parser)]
 #[command(
@@ -45,6 +49,9 @@ enum Command {
         #[command(flatten)]
         selection: all::Selection,
     },
+    /// Kill the leader of three nodes and print the timeline that a client saw
+    #[command(after_help = "Examples:\n  bench failover --smoke\n  bench failover --against broker:4.4.0")]
+    Failover(all::SuiteFlags),
     /// Run chosen cases of the scenario `steady`, for any length of time
     #[command(
         hide = true,
@@ -100,14 +107,18 @@ fn execute(command: Command) -> Outcome<ExitCode> {
         Command::Headlines(flags) => {
             let only = scenarios::HEADLINES.iter().collect();
             let selection = all::Selection { only, is_for_headlines: true, ..Default::default() };
-            return all::run(flags, selection, target(&program()?));
+            return all::run(flags, selection, KAFKA, target(&program()?));
         }
         Command::All { flags, selection } => {
-            return all::run(flags, selection, target(&program()?));
+            return all::run(flags, selection, KAFKA, target(&program()?));
+        }
+        Command::Failover(flags) => {
+            let selection = all::Selection { only: vec![all::find("failover")?], ..Default::default() };
+            return all::run(flags, selection, NO_KAFKA, target(&program()?));
         }
         Command::Steady { steady, flags } => {
             let selection = all::Selection { only: vec![all::find("steady")?], steady, ..Default::default() };
-            return all::run(flags, selection, target(&program()?));
+            return all::run(flags, selection, NO_KAFKA, target(&program()?));
         }
         Command::Scenario { name, options } => suite::run_scenario_process(all::find(&name)?, &options)?,
         Command::Child { name, arguments } => all::find(&name)?.run_child(&arguments)?,
