@@ -127,17 +127,15 @@ public final class LogDriver {
         UnifiedLog[] partitions = new UnifiedLog[words.nextInt()];
         int transactions = words.nextInt();
         boolean hasAborts = words.nextBoolean();
-        Map<String, Object> settings = words.nextBoolean() ? Map.of("flush.messages", 1) : Map.of();
         short producerEpoch = words.nextShort();
-        int dataLeaderEpoch = words.nextInt();
         int leaderEpoch = words.nextInt();
         int width = Math.min(partitions.length, 10);
-        for (int number = 0; number < partitions.length; number++) partitions[number] = log("ended-" + number, settings);
+        for (int number = 0; number < partitions.length; number++) partitions[number] = log("ended-" + number, Map.of());
 
         SimpleRecord record = new SimpleRecord(NOW_MS, null, new byte[130]);
         for (int number = 0; number < transactions * width; number++) {
             MemoryRecords data = MemoryRecords.withTransactionalRecords(Compression.NONE, number / width, producerEpoch, 0, record);
-            lead(partitions[number % partitions.length], data, dataLeaderEpoch, AppendOrigin.CLIENT);
+            lead(partitions[number % partitions.length], data, leaderEpoch, AppendOrigin.CLIENT);
         }
 
         String reply = timed(() -> {

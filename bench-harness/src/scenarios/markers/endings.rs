@@ -165,11 +165,7 @@ impl Endings {
             sides.clear(Side::Kafka)?;
         }
         let Self { partitions, transactions, has_aborts, .. } = self;
-        // The last two numbers are the leader epochs of the data and of the markers.
-        let syncs = false;
-        sides.ask(&format!(
-            "end {partitions} {transactions} {has_aborts} {syncs} {round} {LEADER_EPOCH} {LEADER_EPOCH}"
-        ))
+        sides.ask(&format!("end {partitions} {transactions} {has_aborts} {round} {LEADER_EPOCH}"))
     }
 }
 
