@@ -9,18 +9,16 @@ use redrive::log::{AppendError, LogConfig, ReadUpTo};
 use redrive::producer_state::ProducerRejection;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
-    NOW, bases, batches_from, bounds, every_batch, follow, follow_at, lead, lead_at, memory, places,
-    produced, range, request, segments_of, timed, transactional,
+    NOW, bases, batches_from, bounds, every_batch, follow, follow_at, lead, lead_at, memory, produced, range,
+    request, segments_of, timed, transactional,
 };
 use redrive_tests::logs::{BatchSpec, CONTROL, DELETE_HORIZON, LOG_APPEND_TIME, TRANSACTIONAL};
 
-use crate::support::{AT_LEAST_ONE, from_producer};
+use crate::support::{AT_LEAST_ONE, from_producer, new_logs};
 
 #[test]
 fn an_append_larger_than_a_segment_is_rejected() {
-    for dir in places() {
-        let log = dir.open(&segments_of(1));
-
+    for (_dir, log) in new_logs(&segments_of(1)) {
         let refused = lead_at(&log, &range(0, 9), 0, NOW).expect_err("too large");
         assert_eq!(refused.error_name(), Some("RECORD_LIST_TOO_LARGE"));
 
@@ -47,8 +45,7 @@ fn unexpected(refused: &AppendError) -> Option<(RangeInclusive<i64>, i64)> {
 
 #[test]
 fn a_follower_append_below_the_log_end_is_rejected() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         follow(&log, &[range(0, 1)]);
 
         let refused = follow_at(&log, &[range(0, 0)], 0).expect_err("refused");
@@ -60,8 +57,7 @@ fn a_follower_append_below_the_log_end_is_rejected() {
 #[test]
 fn a_follower_append_entirely_below_an_empty_log_is_rejected() {
     let start = 7;
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         log.truncate_fully_and_start_at(Offset(start), None, NOW).expect("restarted");
 
         let refused = follow_at(&log, &[range(4, 6)], 0).expect_err("refused");
@@ -73,8 +69,7 @@ fn a_follower_append_entirely_below_an_empty_log_is_rejected() {
 
 #[test]
 fn a_follower_batch_that_spans_the_end_of_an_empty_log_restarts_the_log_at_it() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         log.truncate_fully_and_start_at(Offset(7), None, NOW).expect("restarted");
 
         follow(&log, &[range(4, 8)]);
@@ -87,24 +82,10 @@ fn a_follower_batch_that_spans_the_end_of_an_empty_log_restarts_the_log_at_it() 
 
 #[test]
 fn a_follower_stores_duplicate_batches() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         follow(&log, &[from_producer(1).records(2).batch(), from_producer(1).records(2).at(2).batch()]);
         assert_eq!(log.log_end_offset(), Offset(4));
         assert_eq!(bounds(&log), [(0, 1), (2, 3)]);
-    }
-}
-
-#[test]
-fn a_follower_stores_a_sequence_that_repeats_within_one_append() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
-        let batches = [0, 1, 2, 3, 3].iter().zip(0..);
-        let batches: Vec<_> =
-            batches.map(|(sequence, at)| from_producer(1).sequence(*sequence).at(at).batch()).collect();
-        follow(&log, &batches);
-        assert_eq!(log.log_end_offset(), Offset(5));
-        assert_eq!(bounds(&log).len(), 5);
     }
 }
 
@@ -115,8 +96,7 @@ fn a_follower_preserves_attribute_bits_through_truncation_and_recovery() {
     let attribute_sets =
         [LOG_APPEND_TIME, TRANSACTIONAL, CONTROL, DELETE_HORIZON, ALL_DEFINED, RESERVED | TRANSACTIONAL];
 
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (dir, log) in new_logs(&every_batch()) {
         let mut batches = Vec::new();
         for (offset, attributes) in (0..).zip(attribute_sets) {
             // A control batch without a marker record ends no transaction.

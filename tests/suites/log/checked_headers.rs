@@ -21,10 +21,11 @@ fn append(log: &Log, offsets: std::ops::Range<i64>) {
     }
 }
 
-fn write_closed_log(dir: &Fixture) {
+fn with_closed_log(dir: Fixture) -> Fixture {
     let log = dir.open(&every_batch());
     append(&log, 0..BATCHES);
     log.close().expect("a closed log");
+    dir
 }
 
 /// The number of batches that a read of up to `count` returns.
@@ -43,8 +44,7 @@ fn damage_in_place(dir: &Fixture, offset: i64) {
 fn every_read_ends_before_a_damaged_header_whatever_was_read_before() {
     for seed in 0..100 {
         let mut rng = Rng::new(seed);
-        let (dir, _) = memory();
-        write_closed_log(&dir);
+        let dir = with_closed_log(memory().0);
         // An open reads the last batches itself.
         let damaged = 2 + rng.below(BATCHES as u64 - 6) as i64;
         dir.edit(log_name(0), |bytes| bytes[(damaged * batch_bytes()) as usize..][..8].fill(0));
@@ -73,8 +73,7 @@ fn a_damaged_length_ends_a_read_before_it_and_does_not_affect_one_after_it() {
     let before = (0, 6);
     let after = (6, BATCHES - 6);
     for reads in [[before, after], [after, before]] {
-        let (dir, _) = memory();
-        write_closed_log(&dir);
+        let dir = with_closed_log(memory().0);
         dir.edit(log_name(0), |bytes| bytes[5 * batch_bytes() as usize + LENGTH_FIELD.end - 1] += 20);
 
         let log = dir.open(&every_batch());
@@ -86,8 +85,7 @@ fn a_damaged_length_ends_a_read_before_it_and_does_not_affect_one_after_it() {
 
 #[test]
 fn damage_after_the_first_read_is_noticed_only_by_the_next_process() {
-    let dir = on_disk();
-    write_closed_log(&dir);
+    let dir = with_closed_log(on_disk());
     let log = dir.open(&every_batch());
     assert_eq!(read(&log, 0, 30).expect("a read"), 30);
 
@@ -101,8 +99,7 @@ fn damage_after_the_first_read_is_noticed_only_by_the_next_process() {
 
 #[test]
 fn the_headers_that_the_process_has_written_are_not_checked_even_after_a_truncation() {
-    let dir = on_disk();
-    write_closed_log(&dir);
+    let dir = with_closed_log(on_disk());
     let log = dir.open(&every_batch());
     append(&log, BATCHES..BATCHES + 20);
     log.truncate_to(Offset(BATCHES + 15), NOW).expect("a truncation");
@@ -113,8 +110,7 @@ fn the_headers_that_the_process_has_written_are_not_checked_even_after_a_truncat
 
 #[test]
 fn a_truncation_does_not_make_unread_headers_count_as_checked() {
-    let dir = on_disk();
-    write_closed_log(&dir);
+    let dir = with_closed_log(on_disk());
     damage_in_place(&dir, 20);
     let log = dir.open(&every_batch());
 

@@ -1,8 +1,8 @@
 //! Readers that overlap with changes to a log. Borrowed bytes must neither change nor be unmapped, because touching a
 //! truncated page kills the process. Concurrent readers see whole batches, in order and without gaps.
 
+use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Barrier};
 use std::thread;
 
 use redrive::batch::{BatchFrame, Limits};
@@ -16,7 +16,8 @@ use redrive_tests::harness::log::{
 use redrive_tests::logs::Rng;
 
 use crate::support::{
-    AT_LEAST_ONE, CRASH, append_timestamps, clean_shutdown, empty_storage, open_log, tiny_segments,
+    AT_LEAST_ONE, CRASH, append_timestamps, clean_shutdown, empty_storage, new_logs, offset_at_time,
+    open_log, shut_down, tiny_segments,
 };
 
 fn config(segment_bytes: u32) -> LogConfig {
@@ -185,8 +186,7 @@ fn borrowed_bytes_survive_a_recovery_that_truncates() {
 fn reopened(dir: &Fixture, config: &LogConfig) -> Log {
     let log = dir.open(config);
     fill(&log, 200);
-    log.close().expect("closed");
-    drop(log);
+    shut_down(log);
     dir.open(config)
 }
 
@@ -209,8 +209,7 @@ fn look_up_random_records(log: &Log, seed: u64) -> usize {
         let base = BatchFrame::new(&read.bytes).expect("a batch").base_offset().0;
         assert_eq!(base, offset / 2 * 2, "each batch has two records");
 
-        let found = log.find_by_timestamp(NOW + offset, ReadUpTo::LogEnd, &Limits::default());
-        assert_eq!(found.expect("a search").map(|found| found.offset.0), Some(offset));
+        assert_eq!(offset_at_time(log, NOW + offset), Some(offset));
     }
 
     let view = log.view();
@@ -223,22 +222,19 @@ fn concurrent_readers_share_one_lazily_loaded_index() {
     let config = config(1 << 20);
     for _ in 0..4 {
         let dir = on_disk();
-        let log = Arc::new(reopened(&dir, &config));
-        let barrier = Arc::new(Barrier::new(READERS + 1));
-        let spawn_reader = |seed| {
-            let log = Arc::clone(&log);
-            let barrier = Arc::clone(&barrier);
-            thread::spawn(move || {
-                barrier.wait();
-                look_up_random_records(&log, seed)
-            })
+        let log = reopened(&dir, &config);
+        let barrier = Barrier::new(READERS + 1);
+        let read = |seed| {
+            barrier.wait();
+            look_up_random_records(&log, seed)
         };
-        let readers: Vec<_> = (0..READERS as u64).map(spawn_reader).collect();
 
-        barrier.wait();
-        write(&log);
-        let indexes: Vec<usize> =
-            readers.into_iter().map(|reader| reader.join().expect("no panic")).collect();
+        let indexes: Vec<usize> = thread::scope(|scope| {
+            let readers = Vec::from_iter((0..READERS as u64).map(|seed| scope.spawn(move || read(seed))));
+            barrier.wait();
+            write(&log);
+            readers.into_iter().map(|reader| reader.join().expect("no panic")).collect()
+        });
         assert!(indexes.windows(2).all(|pair| pair[0] == pair[1]), "one index, shared by all");
         log.close().expect("closed");
 
@@ -322,12 +318,10 @@ fn concurrent_readers_see_whole_batches_without_gaps() {
 /// As in a failover, the directory is reopened while a view of its previous log is still in use.
 #[test]
 fn a_view_survives_truncation_by_a_later_log_in_the_same_directory() {
-    for dir in places() {
-        let log = dir.open(&config(500));
+    for (dir, log) in new_logs(&config(500)) {
         fill(&log, 20);
         let borrowed = Borrowed::of(&log);
-        log.close().expect("closed");
-        drop(log);
+        shut_down(log);
 
         let from = LogState { recovery_point: Offset(0), ..state(CRASH) };
         let (log, report): (Log, LogRecovery) = dir.open_as(&config(500), &from);

@@ -1,20 +1,20 @@
 //! Logs in a process that runs out of file descriptors.
 
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 
-use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord, TransactionMarker};
+use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::durability::Durability;
-use redrive::internals::{LogState, recover_partition};
+use redrive::internals::LogState;
 use redrive::io::Storage;
 use redrive::log::{AppendError, LeaderRequest, Log, LogConfig, MarkerRequest};
 use redrive::producer_state::Isolation;
 use redrive::testing::CrashStorage;
-use redrive::types::{Offset, ProducerId, TopicPartition};
+use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::hooked::with_open_hook;
+use redrive_tests::harness::log::Fixture;
 
 const PLENTY: usize = usize::MAX;
 
@@ -25,9 +25,7 @@ fn open(storage: Arc<dyn Storage>, state: &LogState) -> Log {
         index_interval_bytes: 0,
         ..LogConfig::default()
     };
-    recover_partition(storage, Path::new("/t-0"), TopicPartition::new("t", 0), config, state)
-        .expect("a log")
-        .0
+    Fixture::on(storage, "/t-0").open_as(&config, state).0
 }
 
 /// A log, and the number of opens that succeed before all others fail with EMFILE.
@@ -49,10 +47,8 @@ fn append(log: &Log, offset: i32) -> Result<(), AppendError> {
     let producer_id = ProducerId((offset / 2).into());
     let leader_epoch = offset / 7;
     if offset % 2 == 1 {
-        let end = EndTransactionMarker { committed: producer_id.0 % 3 == 0, coordinator_epoch: 0 };
-        let marker = TransactionMarker { producer_id, producer_epoch: 0, end };
-        let appended =
-            log.append_markers(&[MarkerRequest { marker, transaction_version: 0 }], leader_epoch, 1)?;
+        let marker = MarkerRequest::new(producer_id, 0, producer_id.0 % 3 == 0);
+        let appended = log.append_markers(&[marker], leader_epoch, 1)?;
         assert!(appended.results.iter().all(Result::is_ok), "{:?}", appended.results);
         return Ok(());
     }

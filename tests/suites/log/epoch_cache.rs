@@ -29,7 +29,7 @@ fn assert_entries(mut cache: LeaderEpochFileCache, expected: &[(i32, i64)]) {
 
 #[test]
 fn truncation_from_the_end_removes_epochs_that_start_at_or_after_the_offset() {
-    for (offset, left) in [(20, 3), (11, 2), (10, 1), (0, 0)] {
+    for (offset, left) in [(20, 3), (16, 2), (11, 2), (10, 1), (0, 0)] {
         let mut cache = cache(&[(0, 0), (1, 10), (2, 16)]);
         let changed = cache.truncate_from_end(Offset(offset));
         assert_eq!(cache.entries().len(), left, "{offset}");
@@ -44,13 +44,6 @@ fn a_cleared_cache_has_no_entries() {
     assert!(cache.entries().is_empty());
     assert!(!cache.clear());
     assert_eq!(cache.encode(), "0\n0\n");
-}
-
-#[test]
-fn truncation_at_the_log_end_removes_an_epoch_without_records() {
-    let mut cache = cache(&[(0, 0), (1, 10), (2, 20)]);
-    assert!(cache.truncate_from_end(Offset(20)));
-    assert_eq!(cache.entries().len(), 2);
 }
 
 #[test]

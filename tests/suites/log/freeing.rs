@@ -8,18 +8,18 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
-use redrive::compaction::Cleaner;
 use redrive::io::{FileSystem, Storage};
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::testing::{CrashFault, Operation};
 use redrive::types::Offset;
 use redrive_tests::harness::faults::{Ending, KILL, POWER_LOSS, Sweep, disk_with};
-use redrive_tests::harness::hooked::hooked;
-use redrive_tests::harness::log::{Fixture, NOW, bounds, cleanable_from, lead, log_name, with_map_for};
+use redrive_tests::harness::log::{Fixture, NOW, bounds, lead, log_name};
 use redrive_tests::logs::{BatchSpec, RecordSpec};
 use tempfile::TempDir;
+
+use crate::support::{compact, counting};
 
 /// The batches of the first segment. They make it a little larger than 3 MiB, where the first step ends.
 const BATCHES: i64 = 4;
@@ -45,8 +45,7 @@ fn fill(log: &Log) {
 }
 
 fn compact_and_free(log: &Log) -> Result<usize, redrive::Error> {
-    let unthrottled = |_| std::ops::ControlFlow::Continue(());
-    Cleaner::new(&with_map_for(10))?.clean(log, cleanable_from(log, 0), NOW, &unthrottled)?;
+    compact(log)?;
     log.remove_deleted(i64::MAX)
 }
 
@@ -55,12 +54,7 @@ type StartUse = fn(&Log, &Path) -> Box<dyn Read>;
 
 /// Returns the attempts to shorten the file.
 fn assert_whole_after_a_pass(user: &str, start_use: StartUse) -> usize {
-    let attempts = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&attempts);
-    let storage = hooked(Arc::new(FileSystem), move |call, _| {
-        counted.fetch_add(usize::from(call == "shorten"), Ordering::Relaxed);
-        Ok(())
-    });
+    let (storage, attempts) = counting(Arc::new(FileSystem), |call| call == "shorten");
     let temporary = TempDir::new().expect("a directory");
     let dir = Fixture::on(storage, temporary.path().join("t-0"));
     let log = dir.open(&config());

@@ -3,14 +3,13 @@
 use redrive::Error;
 use redrive::log::ReadUpTo;
 use redrive::types::Offset;
-use redrive_tests::harness::log::{NOW, every_batch, fill, follow, memory, places, range};
+use redrive_tests::harness::log::{NOW, every_batch, fill, follow, memory, range};
 
-use crate::support::AT_LEAST_ONE;
+use crate::support::{AT_LEAST_ONE, new_logs};
 
 #[test]
 fn the_high_watermark_stays_within_the_log_through_appends_and_truncations() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         assert_eq!(log.high_watermark(), Offset(0));
 
         fill(&log, 3);
@@ -35,8 +34,7 @@ fn the_high_watermark_stays_within_the_log_through_appends_and_truncations() {
 
 #[test]
 fn a_high_watermark_update_is_capped_at_the_log_end() {
-    let (dir, _) = memory();
-    let log = dir.open(&every_batch());
+    let log = memory().0.open(&every_batch());
     fill(&log, 100);
 
     for (requested, changed_to) in [(99, Some(99)), (99, None), (100, Some(100)), (100, None), (101, None)] {
@@ -48,8 +46,7 @@ fn a_high_watermark_update_is_capped_at_the_log_end() {
 
 #[test]
 fn incrementing_the_high_watermark_above_the_log_end_fails() {
-    let (dir, _) = memory();
-    let log = dir.open(&every_batch());
+    let log = memory().0.open(&every_batch());
     fill(&log, 5);
 
     let refused = log.increment_high_watermark(Offset(6));
@@ -59,8 +56,7 @@ fn incrementing_the_high_watermark_above_the_log_end_fails() {
 
 #[test]
 fn raising_the_log_start_above_the_high_watermark_fails() {
-    let (dir, _) = memory();
-    let log = dir.open(&every_batch());
+    let log = memory().0.open(&every_batch());
     fill(&log, 30);
     log.update_high_watermark(Offset(25)).expect("an offset");
 
@@ -72,8 +68,7 @@ fn raising_the_log_start_above_the_high_watermark_fails() {
 
 #[test]
 fn a_record_in_a_new_segment_is_readable_once_the_high_watermark_passes_it() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         fill(&log, 3);
         log.update_high_watermark(Offset(3)).expect("an offset");
         assert!(log.roll(NOW).expect("rolled"));

@@ -3,13 +3,12 @@
 //! A log keeps its recently used producers active, and packs the idle ones. `keep_active_producers` lowers that
 //! limit, so that a few dozen producers suffice. With idle producers, a roll leaves its snapshot to be written later.
 
+use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 
-use redrive::batch::{EndTransactionMarker, TransactionMarker};
-use redrive::compaction::Cleaner;
 use redrive::internals::LogManager;
 use redrive::log::{Log, LogConfig, LogRecovery, MarkerRequest};
 use redrive::producer_state::ProducerSnapshot;
@@ -17,15 +16,14 @@ use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::handle::recovered;
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{
-    Fixture, NOW, cleanable_from, follow, lead, lead_at, memory, producers, snapshots, transactional,
-    with_map_for,
+    Fixture, NOW, follow, lead, lead_at, memory, producers, snapshots, transactional,
 };
 use redrive_tests::logs::BatchSpec;
 
-use crate::support::{ANY_GROWTH, BROKER_EPOCH, RECOVERY_CHECKPOINT, from_producer, test_partition};
-
-/// The default of `producer.id.expiration.ms`.
-const DAY_MS: i64 = 86_400_000;
+use crate::support::{
+    ANY_GROWTH, BROKER_EPOCH, COMMIT, DAY_MS, RECOVERY_CHECKPOINT, compact, failing, from_producer,
+    producer_ids, test_partition,
+};
 
 // The layout of a recovery checkpoint: a header, a link to the newest header, and blocks of idle producers.
 const VERSION_FIELD: Range<usize> = 4..8;
@@ -40,6 +38,14 @@ fn open_at(dir: &Fixture, now_ms: i64) -> (LogManager, Arc<Log>, LogRecovery) {
 
 fn open(dir: &Fixture) -> (LogManager, Arc<Log>, LogRecovery) {
     open_at(dir, NOW)
+}
+
+/// Ends the process, with a clean shutdown or a crash.
+fn stop(manager: LogManager, log: Arc<Log>, is_closed: bool) {
+    drop(log);
+    if is_closed {
+        manager.close(BROKER_EPOCH).expect("a clean shutdown");
+    }
 }
 
 /// Producer n writes sequence 7 of epoch 3 at offset n.
@@ -80,9 +86,9 @@ fn assert_known(log: &Log, count: i64) {
         );
 
         // A marker of the earlier epoch is fenced too.
-        let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
-        let marker = TransactionMarker { producer_id: ProducerId(id), producer_epoch: 2, end };
-        let appended = log.append_markers(&[MarkerRequest { marker, transaction_version: 1 }], 0, NOW);
+        let marker =
+            MarkerRequest { transaction_version: 1, ..MarkerRequest::new(ProducerId(id), 2, COMMIT) };
+        let appended = log.append_markers(&[marker], 0, NOW);
         assert!(matches!(appended, Err(redrive::log::AppendError::MarkerRejected { .. })));
     }
 }
@@ -90,6 +96,14 @@ fn assert_known(log: &Log, count: i64) {
 /// The number of batches that recovery read because no checkpoint covered them.
 fn scanned_batches(recovery: &LogRecovery) -> u64 {
     recovery.segments[0].batches
+}
+
+/// Asserts that an open scans this many batches, and then knows this many producers.
+#[track_caller]
+fn assert_recovers(dir: &Fixture, scanned: u64, known: i64) {
+    let (_manager, log, recovery) = open(dir);
+    assert_eq!(scanned_batches(&recovery), scanned);
+    assert_known(&log, known);
 }
 
 fn ids_in_snapshot(dir: &Fixture, offset: i64) -> Vec<i64> {
@@ -124,10 +138,8 @@ fn damage_to_any_byte_of_a_checkpoint_loses_no_producer() {
         drop(checkpointed(&dir));
         dir.edit(RECOVERY_CHECKPOINT, |bytes| if at % 3 == 0 { bytes.truncate(at) } else { bytes[at] ^= 1 });
 
-        let (_manager, log, recovery) = open(&dir);
         // Damage after the header leaves the point from which recovery resumes.
-        assert_eq!(scanned_batches(&recovery), if at < header_len { 40 } else { 10 });
-        assert_known(&log, 40);
+        assert_recovers(&dir, if at < header_len { 40 } else { 10 }, 40);
     }
 }
 
@@ -160,9 +172,7 @@ fn a_later_checkpoint_appends_only_the_producers_that_have_changed() {
     assert_eq!(file[blocks.clone()], first[blocks]);
     assert!((first.len() + 1..first.len() * 5 / 4).contains(&file.len()), "{} bytes", file.len());
 
-    let (_manager, log, recovery) = open(&dir);
-    assert_eq!(scanned_batches(&recovery), 0);
-    assert_known(&log, 17_100);
+    assert_recovers(&dir, 0, 17_100);
 }
 
 #[test]
@@ -175,9 +185,7 @@ fn a_damaged_link_or_newest_header_leaves_the_first_checkpoint() {
             bytes[at] ^= 1;
         });
 
-        let (_manager, log, recovery) = open(&dir);
-        assert_eq!(scanned_batches(&recovery), 100);
-        assert_known(&log, 17_100);
+        assert_recovers(&dir, 100, 17_100);
     }
 }
 
@@ -191,9 +199,7 @@ fn a_deleted_checkpoint_is_written_whole_again() {
     assert!(log.checkpoint_recovery(ANY_GROWTH).expect("a checkpoint"));
     drop((manager, log));
 
-    let (_manager, log, recovery) = open(&dir);
-    assert_eq!(scanned_batches(&recovery), 0);
-    assert_known(&log, 17_200);
+    assert_recovers(&dir, 0, 17_200);
 }
 
 #[test]
@@ -271,12 +277,7 @@ fn changes_by_a_program_that_ignores_the_checkpoint_are_not_hidden_by_it() {
             let (manager, log, _) = open(&dir);
             log.truncate_to(Offset(truncated_to), NOW).expect("a truncation");
             append(&log, truncated_to..end);
-            drop(log);
-            if is_closed {
-                manager.close(BROKER_EPOCH).expect("a clean shutdown")
-            } else {
-                drop(manager)
-            }
+            stop(manager, log, is_closed);
 
             dir.put(RECOVERY_CHECKPOINT, &stale);
             assert_known(&open(&dir).1, end);
@@ -293,14 +294,13 @@ fn idle_producers_expire_in_a_running_log_and_when_a_checkpoint_is_loaded() {
     append(&log, 0..2000);
     log.checkpoint_recovery(ANY_GROWTH).expect("a checkpoint");
 
-    let ids = |log: &Log| Vec::from_iter(producers(log).iter().map(|entry| entry.producer_id.0));
     let odd = Vec::from_iter((1..2000).step_by(2));
     assert_eq!(log.remove_expired_producers(NOW + DAY_MS - 1), 0);
     assert_eq!(log.remove_expired_producers(NOW + DAY_MS), 1000, "the even producers");
-    assert_eq!(ids(&log), odd);
+    assert_eq!(producer_ids(&log), odd);
 
     drop((manager, log));
-    assert_eq!(ids(&open_at(&dir, NOW + DAY_MS).1), odd);
+    assert_eq!(producer_ids(&open_at(&dir, NOW + DAY_MS).1), odd);
 }
 
 #[test]
@@ -311,11 +311,7 @@ fn a_deferred_snapshot_is_written_before_anything_that_depends_on_it() {
         |log| _ = log.truncate_to(Offset(42), NOW).expect("a truncation"),
         |log| _ = log.increment_log_start_offset(Offset(35)).expect("an offset"),
         |log| log.close().expect("closed"),
-        |log| {
-            let mut cleaner = Cleaner::new(&with_map_for(100)).expect("a cleaner");
-            let pace = |_| std::ops::ControlFlow::Continue(());
-            cleaner.clean(log, cleanable_from(log, 0), NOW, &pace).expect("a pass");
-        },
+        |log| _ = compact(log).expect("a pass"),
     ];
 
     for change in changes {
@@ -413,12 +409,7 @@ fn a_checkpoint_at_the_start_of_a_segment_spares_a_restart_the_snapshot() {
         assert!(!log.checkpoint_recovery(ANY_GROWTH).expect("a log"), "the checkpoint is current");
 
         append(&log, 40..end);
-        drop(log);
-        if is_closed {
-            manager.close(BROKER_EPOCH).expect("a clean shutdown")
-        } else {
-            drop(manager)
-        }
+        stop(manager, log, is_closed);
 
         let (_manager, log, recovery) = open(&dir);
         assert_eq!(recovery.producers.snapshot, None);
@@ -454,16 +445,9 @@ fn a_checkpoint_of_other_producers_at_the_same_offset_is_ignored() {
 #[test]
 fn a_deferred_snapshot_that_does_not_fit_leaves_no_file_and_lets_retention_free_the_disk() {
     let (dir, files) = memory();
-    let is_full = Arc::new(AtomicBool::new(false));
-    let full = Arc::clone(&is_full);
-    let failing = hooked(Arc::new(files), move |call, path| {
-        let fails = call == "write_at"
-            && path.to_string_lossy().contains(".snapshot")
-            && full.load(Ordering::Relaxed);
-        if fails { Err(std::io::ErrorKind::StorageFull.into()) } else { Ok(()) }
-    });
-
-    let dir = Fixture::on(failing, &dir.directory);
+    let is_snapshot_write = |call: &str, path: &str| call == "write_at" && path.contains(".snapshot");
+    let (storage, is_full) = failing(Arc::new(files), ErrorKind::StorageFull, is_snapshot_write);
+    let dir = Fixture::on(storage, &dir.directory);
     let (_manager, log) = checkpointed(&dir);
     for id in 40..43 {
         log.roll(NOW).expect("a roll");

@@ -4,12 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
-use redrive::log::{Log, LogConfig, ReadUpTo};
+use redrive::log::{Log, LogConfig};
 use redrive::types::Offset;
 use redrive_tests::harness::hooked::{Hooks, with_hooks};
 use redrive_tests::harness::log::{Fixture, NOW, every_batch, fill, first, index_name, memory};
 
-use crate::support::AT_LEAST_ONE;
+use crate::support::{AT_LEAST_ONE, fill_and_shut_down, offset_at_time};
 
 /// More than one chunk of an index in memory.
 const BATCHES: i64 = 9000;
@@ -33,9 +33,7 @@ fn config() -> LogConfig {
 /// A cleanly closed log with this many batches.
 fn closed(batches: i64) -> Fixture {
     let dir = memory().0;
-    let log = dir.open(&config());
-    fill(&log, batches);
-    log.close().expect("closed");
+    fill_and_shut_down(&dir, &config(), batches);
     dir
 }
 
@@ -45,8 +43,7 @@ fn assert_finds_all(log: &Log) {
         assert_eq!(first(log, offset, 1, AT_LEAST_ONE), Some(offset));
     }
     for offset in (0..log.log_end_offset().0).step_by(97) {
-        let found = log.find_by_timestamp(NOW + offset, ReadUpTo::LogEnd, &log.limits()).expect("a search");
-        assert_eq!(found.map(|record| record.offset), Some(Offset(offset)));
+        assert_eq!(offset_at_time(log, NOW + offset), Some(offset));
     }
 }
 

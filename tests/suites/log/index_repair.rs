@@ -3,25 +3,25 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::ops::Range;
-use std::path::Path;
 use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::{BatchBuilder, Limits, NewRecord};
-use redrive::internals::{LogState, recover_partition};
+use redrive::internals::LogState;
 use redrive::log::{Log, LogConfig, LogRecovery, ReadUpTo};
 use redrive::producer_state::Isolation;
 use redrive::testing::{MemoryStorage, Operation};
-use redrive::types::{Offset, ProducerId, TopicPartition};
+use redrive::types::Offset;
 use redrive_tests::harness::log::{
-    Fixture, NOW, bases, bounds, every_batch, fill, first, follow, index_name, lead, lead_marker, log_name,
-    memory, places, producers, segments_of, singles, snapshots, state, transactional,
+    Fixture, NOW, bounds, every_batch, fill, follow, index_name, lead, lead_marker, log_name, memory, places,
+    producers, segments_of, singles, snapshots, state, transactional,
 };
 
 use crate::support::{
-    ABORT, ABORT_ENTRY_BYTES, AT_LEAST_ONE, CLEAN_SHUTDOWN, CRASH, IndexDamage, OFFSET_ENTRY_BYTES,
-    TIME_ENTRY_BYTES, append_timestamps, clean_shutdown, copy_files, empty_storage, from_producer,
-    killed_at_every_change, open_log, tiny_segments, write_closed_log,
+    ABORT, ABORT_ENTRY_BYTES, Abort, CLEAN_SHUTDOWN, CRASH, IndexDamage, OFFSET_ENTRY_BYTES,
+    TIME_ENTRY_BYTES, aborts, append_timestamps, assert_finds, clean_shutdown, copy_files, empty_storage,
+    fill_and_shut_down, from_producer, killed_at_every_change, new_logs, offset_at_time, open_log, shut_down,
+    tiny_segments,
 };
 
 fn path(base: i64, suffix: &str) -> String {
@@ -42,14 +42,7 @@ fn batches(offsets: Range<i64>) -> Vec<u8> {
 fn open(storage: &MemoryStorage, clean_shutdown: bool) -> (Log, LogRecovery) {
     let config = LogConfig { index_interval_bytes: 100, segment_index_bytes: 1200, ..LogConfig::default() };
     let state = LogState { clean_shutdown, ..LogState::default() };
-    let opened = recover_partition(
-        Arc::new(storage.clone()),
-        Path::new("/t-0"),
-        TopicPartition::new("t", 0),
-        config,
-        &state,
-    )
-    .expect("a log");
+    let opened = Fixture::on(Arc::new(storage.clone()), "/t-0").open_as(&config, &state);
     opened.0.close().expect("a clean shutdown");
     opened
 }
@@ -71,8 +64,7 @@ fn segments(segments: &[(i64, Range<i64>)]) -> MemoryStorage {
 fn assert_holds(log: &Log, offsets: Range<i64>) {
     assert_eq!(log.update_high_watermark(Offset(99)).expect("an offset").0, offsets.end);
     for offset in offsets {
-        let found = log.find_by_timestamp(1000 + offset, ReadUpTo::LogEnd, &Limits::default());
-        assert_eq!(found.expect("a search").map(|found| found.offset.0), Some(offset));
+        assert_eq!(offset_at_time(log, 1000 + offset), Some(offset));
         let mut records = log.records(Offset(offset), Isolation::ReadCommitted);
         assert_eq!(records.next().expect("a read").map(|record| record.offset.0), Some(offset));
     }
@@ -163,14 +155,6 @@ fn overlapping_segments_end_up_with_each_offset_once() {
     }
 }
 
-fn check_lookups(log: &Log, end: i64, why: &str) {
-    for offset in 0..end {
-        assert_eq!(first(log, offset, 1, AT_LEAST_ONE), Some(offset), "{why}");
-        let found = log.find_by_timestamp(NOW + offset, ReadUpTo::LogEnd, &Limits::default());
-        assert_eq!(found.expect("a search").map(|found| found.offset.0), Some(offset), "{why}");
-    }
-}
-
 #[test]
 fn wrong_offset_index_entries_do_not_affect_lookups() {
     type Damage = fn(&mut Vec<u8>);
@@ -194,21 +178,17 @@ fn wrong_offset_index_entries_do_not_affect_lookups() {
     for (what, damage) in damages {
         for is_clean in [true, false] {
             for dir in places() {
-                let log = dir.open(&segments_of(8));
-                fill(&log, 12);
-                log.close().expect("closed");
-                drop(log);
+                fill_and_shut_down(&dir, &segments_of(8), 12);
 
                 let right = dir.file(index_name(0));
                 dir.edit(index_name(0), damage);
                 let (log, report) = dir.open_as(&segments_of(8), &state(is_clean));
                 let why = format!("{what}, clean {is_clean}");
-                check_lookups(&log, 12, &why);
+                assert_finds(&log, 0..12, &why);
                 assert_eq!(bounds(&log), singles(0..12), "{why}");
                 assert!(!report.lost_records(), "{why}");
 
-                log.close().expect("closed");
-                drop(log);
+                shut_down(log);
                 // After a clean shutdown the index is rebuilt in memory only, so that `verify` can report the file.
                 if !is_clean {
                     assert_eq!(dir.file(index_name(0)), right, "{why}");
@@ -223,14 +203,12 @@ fn a_missing_index_file_is_rebuilt_byte_for_byte() {
     for (base, has_records) in [(0, true), (8, true), (8, false)] {
         for kinds in [&["index"][..], &["timeindex"], &["index", "timeindex"]] {
             for is_clean in [true, false] {
-                for dir in places() {
-                    let log = dir.open(&segments_of(8));
+                for (dir, log) in new_logs(&segments_of(8)) {
                     let end = if has_records { 12 } else { 8 };
                     fill(&log, end);
                     log.roll(NOW).expect("rolled");
                     log.truncate_to(Offset(end), NOW).expect("nothing to do");
-                    log.close().expect("closed");
-                    drop(log);
+                    shut_down(log);
 
                     let before: Vec<_> =
                         kinds.iter().map(|kind| dir.file(format!("{base:020}.{kind}"))).collect();
@@ -241,10 +219,9 @@ fn a_missing_index_file_is_rebuilt_byte_for_byte() {
                     let (log, report) = dir.open_as(&segments_of(8), &state(is_clean));
                     let why = format!("{base} {kinds:?}, clean {is_clean}: {report:?}");
                     assert_eq!(log.log_end_offset(), Offset(end), "{why}");
-                    check_lookups(&log, end, &why);
+                    assert_finds(&log, 0..end, &why);
 
-                    log.close().expect("closed");
-                    drop(log);
+                    shut_down(log);
                     for (kind, before) in kinds.iter().zip(before) {
                         let path = format!("{base:020}.{kind}");
                         assert_eq!(dir.file(path), before, "{kind} of {why}");
@@ -290,11 +267,7 @@ fn recovery_rebuilds_a_missing_or_corrupt_transaction_index() {
             assert!(report.segments.iter().any(|segment| segment.base_offset == Offset(0)), "{damage:?}");
             assert_eq!(dir.file(&name), right, "{damage:?}");
 
-            let view = log.view();
-            let aborted: Vec<_> = view.segments()[0].aborted_transactions().expect("entries").collect();
-            let found: Vec<_> =
-                aborted.iter().map(|e| (e.producer_id, e.first_offset, e.last_offset)).collect();
-            assert_eq!(found, [(ProducerId(1), Offset(0), Offset(1))], "{damage:?}");
+            assert_eq!(aborts(&log), [Abort { producer: 1, first: 0, marker: 1, stable: 2 }], "{damage:?}");
         }
     }
 }
@@ -337,8 +310,7 @@ fn a_missing_index_recovers_only_its_segment_and_keeps_snapshots_unless_data_is_
     });
     assert_eq!(touched.count(), 0, "snapshots stay as they are");
 
-    log.close().expect("closed");
-    drop(log);
+    shut_down(log);
     assert_eq!(dir.file(index_name(50)), right);
 
     // If recovery truncates the segment, later snapshots may describe lost batches.
@@ -353,11 +325,6 @@ fn a_missing_index_recovers_only_its_segment_and_keeps_snapshots_unless_data_is_
     assert!(report.producers.snapshot.is_none_or(|offset| offset <= Offset(50)));
     assert!(report.producers.replayed_batches > 800, "{report:?}");
     assert_eq!(log.log_end_offset(), Offset(1000));
-}
-
-fn offset_at_time(log: &Log, timestamp: i64) -> Option<i64> {
-    let found = log.find_by_timestamp(timestamp, ReadUpTo::LogEnd, &Limits::default()).expect("a lookup");
-    found.map(|found| found.offset.0)
 }
 
 #[test]
@@ -412,10 +379,7 @@ fn index_files(dir: &Fixture) -> BTreeMap<String, Vec<u8>> {
 fn recovery_rebuilds_indexes_that_are_missing_or_contain_garbage() {
     let cases = ["missing", "garbage"].map(|damage| places().map(|dir| (dir, damage)));
     for (dir, damage) in cases.into_iter().flatten() {
-        let log = dir.open(&segments_of(7));
-        fill(&log, 20);
-        log.close().expect("closed");
-        drop(log);
+        fill_and_shut_down(&dir, &segments_of(7), 20);
 
         let before = index_files(&dir);
         assert_eq!(before.len(), 6);
@@ -427,25 +391,8 @@ fn recovery_rebuilds_indexes_that_are_missing_or_contain_garbage() {
         }
 
         let (log, _) = dir.open_unclean(&segments_of(7));
-        check_lookups(&log, 20, damage);
-        log.close().expect("closed");
-        drop(log);
+        assert_finds(&log, 0..20, damage);
+        shut_down(log);
         assert_eq!(index_files(&dir), before);
-    }
-}
-
-#[test]
-fn index_files_without_a_segment_are_removed_at_startup() {
-    for dir in places() {
-        write_closed_log(&dir, &[0], 3);
-        for suffix in ["index", "timeindex", "txnindex"] {
-            dir.put(format!("{:020}.{suffix}", 70), &[0; 24]);
-        }
-
-        let (log, report) = dir.open_as(&every_batch(), &state(CLEAN_SHUTDOWN));
-        assert_eq!(report.tidied.len(), 3);
-        assert!(dir.names().iter().all(|name| !name.contains("70.")));
-        assert_eq!(log.log_end_offset(), Offset(3));
-        assert_eq!(bases(&log), [0]);
     }
 }

@@ -1,11 +1,9 @@
 //! Startup after a crash during the segment swap of a compaction pass. The original segments 0 and 4 contain offsets 0
 //! to 7. Their compacted replacement contains 1, 3, 5 and 7.
 
-use redrive::batch::Limits;
-use redrive::log::ReadUpTo;
-use redrive_tests::harness::log::{Fixture, NOW, bounds, every_batch, first, places, singles, state, timed};
+use redrive_tests::harness::log::{Fixture, NOW, bounds, every_batch, places, singles, state, timed};
 
-use crate::support::{AT_LEAST_ONE, write_closed_log};
+use crate::support::{assert_finds, write_closed_log};
 
 fn cleaned_batches() -> Vec<u8> {
     [1, 3, 5, 7].into_iter().flat_map(|offset| timed(offset, &[NOW + offset]).encode()).collect()
@@ -58,13 +56,7 @@ fn assert_opens_with(dir: &Fixture, expected: &[(i64, i64)]) {
         assert_eq!(bounds(&log), expected, "{report:?}");
         assert!(!report.lost_records(), "{report:?}");
 
-        for (base, last) in expected {
-            for offset in [*base, *last] {
-                assert_eq!(first(&log, offset, 1, AT_LEAST_ONE), Some(*base));
-                let time = log.find_by_timestamp(NOW + offset, ReadUpTo::LogEnd, &Limits::default());
-                assert_eq!(time.expect("a search").map(|found| found.offset.0), Some(offset));
-            }
-        }
+        assert_finds(&log, expected.iter().map(|(offset, _)| *offset), "a remaining record");
 
         for suffix in [".cleaned", ".swap", ".deleted"] {
             assert!(dir.with_suffix(suffix).is_empty(), "{suffix}");

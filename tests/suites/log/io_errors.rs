@@ -10,7 +10,7 @@ use redrive::log::{AppendError, LeaderRequest, Log, LogConfig};
 use redrive::testing::{Fault, MemoryStorage, Operation};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
-    Fixture, NOW, batches_from, bounds, follow, follow_at, index_name, lead, lead_at, log_name, memory,
+    Fixture, NOW, batches_from, bounds, fill, follow, follow_at, index_name, lead, lead_at, log_name, memory,
     producers, range, request, state, transactional,
 };
 use redrive_tests::logs::BatchSpec;
@@ -19,6 +19,12 @@ use crate::support::{
     ABORT, CRASH, HARMLESS_FAULT, append_timestamps, bytes_at, clean_shutdown, copy_files, empty_storage,
     from_producer, killed_at_every_change, open_log, small_segments, stop_refusing,
 };
+
+fn log_in_memory() -> (Fixture, MemoryStorage, Log) {
+    let (dir, storage) = memory();
+    let log = dir.open(&small_segments());
+    (dir, storage, log)
+}
 
 /// Asserts that the log refuses every change.
 fn check_poisoned(log: &Log) {
@@ -49,20 +55,20 @@ fn a_failed_write_poisons_the_log_and_is_absent_after_a_restart() {
         let (dir, storage) = memory();
         storage.inject(dir.path(log_name(0)), Fault::WriteAt(at));
         let log = dir.open(&small_segments());
-        for _ in 0..2 {
-            lead(&log, &range(0, 0));
-        }
+        fill(&log, 2);
 
         let failed = lead_at(&log, &range(0, 0), 0, NOW).expect_err("a write error");
         assert!(matches!(failed, AppendError::Log(Error::Io { .. })), "{failed}");
         assert_eq!(failed.error_name(), Some("KAFKA_STORAGE_ERROR"));
         check_poisoned(&log);
         assert_eq!(log.log_end_offset(), Offset(2));
+        assert_eq!(log.size(), 2 * size);
         assert_eq!(bounds(&log), [(0, 0), (1, 1)]);
 
         drop(log);
         storage.inject(dir.path(log_name(0)), HARMLESS_FAULT);
-        let (log, _) = dir.open_unclean(&small_segments());
+        let (log, report) = dir.open_unclean(&small_segments());
+        assert_eq!(report.segments[0].cut, None, "no partial batch is left at byte {at}");
         assert_eq!(bounds(&log), [(0, 0), (1, 1)], "failed at byte {at}");
         assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(2));
     }
@@ -74,9 +80,7 @@ fn a_failed_sync_of_a_segment_or_its_index_poisons_the_log_and_keeps_it_readable
         let (dir, storage) = memory();
         storage.inject(dir.path(&name), Fault::Sync);
         let log = dir.open(&small_segments());
-        for _ in 0..3 {
-            lead(&log, &range(0, 0));
-        }
+        fill(&log, 3);
 
         let failed = log.flush(Offset(2));
         assert!(matches!(failed, Err(Error::Io { .. })), "{name}: {failed:?}");
@@ -153,14 +157,8 @@ fn scenario(log: &Log) -> Option<Stopped> {
 /// Fails every storage operation in turn.
 #[test]
 fn a_failure_at_any_operation_keeps_all_acknowledged_batches() {
-    let prepare = || -> (Fixture, MemoryStorage, Log) {
-        let (dir, storage) = memory();
-        let log = dir.open(&small_segments());
-        (dir, storage, log)
-    };
-
     // A run without failures lists the storage operations.
-    let (dir, storage, log) = prepare();
+    let (dir, storage, log) = log_in_memory();
     let from = storage.operations().len();
     assert!(scenario(&log).is_none());
     let expected: Vec<Vec<u8>> =
@@ -174,7 +172,7 @@ fn a_failure_at_any_operation_keeps_all_acknowledged_batches() {
     let mut writes = 0;
     let mut partly = 0;
     for (number, operation) in operations.iter().enumerate() {
-        let (dir, storage, log) = prepare();
+        let (dir, storage, log) = log_in_memory();
         storage.refuse_from(from + number, ErrorKind::StorageFull);
         let why = format!("{operation:?} fails");
         let stopped = scenario(&log).unwrap_or_else(|| panic!("{why}, but no call failed"));

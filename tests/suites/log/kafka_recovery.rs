@@ -1,35 +1,31 @@
 //! Recovery of damaged directories, compared with the results of Kafka's classes and brokers on the same files.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::batch::BatchFrame;
 use redrive::internals::{LogManager, open_like_kafka};
 use redrive::io::FileSystem;
 use redrive::log::{Log, LogConfig};
 use redrive::producer_state::ProducerSnapshot;
 use redrive::types::Offset;
-use redrive_tests::harness::log::{Fixture, NOW, batches_from, every_batch, memory, producers, state};
+use redrive_tests::files::paths_in;
+use redrive_tests::harness::answers;
+use redrive_tests::harness::log::{Fixture, NOW, batches_from, every_batch, memory, state};
+use redrive_tests::models::compaction::parse;
+use redrive_tests::rows::number;
 use redrive_tests::scale::scratch_dir;
 use redrive_tests::vectors::hex;
 use redrive_tests::{corpus, vectors};
 use serde_json::Value;
 
-use crate::support::{BROKER_EPOCH, CRASH, open_options};
+use crate::support::{BROKER_EPOCH, CRASH, open_options, shut_down};
 
 const EPOCHS: &str = "leader-epoch-checkpoint";
 
 fn config() -> LogConfig {
     LogConfig { segment_index_bytes: 1000, ..every_batch() }
-}
-
-fn put_files(dir: &Fixture, files: &Value) {
-    for (name, bytes) in files.as_object().expect("files") {
-        dir.put(name, &hex(bytes.as_str().expect("hex")));
-    }
 }
 
 /// Drops an empty leader epoch checkpoint, which Kafka writes and redrive omits.
@@ -103,8 +99,7 @@ fn a_recovered_segment_has_the_same_files_as_in_kafka() {
         assert_eq!(is_truncated, kept < bytes.len(), "{name}: {report:?}");
         assert_eq!(report.lost_records(), is_truncated, "{name}");
 
-        log.close().expect("closed");
-        drop(log);
+        shut_down(log);
         assert_eq!(without_empty_epochs(kafkas_files(&dir)), without_empty_epochs(files), "{name}");
 
         // A second recovery changes nothing.
@@ -112,8 +107,7 @@ fn a_recovered_segment_has_the_same_files_as_in_kafka() {
         let (log, report) = dir.open_as(&config(), &state(CRASH));
         assert!(!report.lost_records(), "{name}: {report:?}");
         assert_eq!(log.log_end_offset(), Offset(end), "{name}");
-        log.close().expect("closed");
-        drop(log);
+        shut_down(log);
         assert_eq!(without_empty_epochs(kafkas_files(&dir)), without_empty_epochs(before), "{name}, again");
     }
     assert_eq!(refused.len(), 6, "{refused:?}");
@@ -126,7 +120,7 @@ fn startup_cleanup_leaves_the_same_files_as_in_kafka() {
     for case in cases {
         let name = case["name"].as_str().expect("a name");
         let (dir, _) = memory();
-        put_files(&dir, &case["files_before"]);
+        files_of(&case["files_before"]).iter().for_each(|(name, bytes)| dir.put(name, bytes));
         let clean = case["clean_shutdown"].as_bool().expect("a boolean");
         let before = kafkas_files(&dir);
 
@@ -191,75 +185,30 @@ fn kafkas_files(dir: &Fixture) -> BTreeMap<String, Vec<u8>> {
 /// The size of each file, by name.
 type FileSizes = BTreeMap<String, u64>;
 
-fn sizes(directory: &Path) -> FileSizes {
-    fs::read_dir(directory)
-        .expect("a directory")
-        .map(|entry| {
-            let entry = entry.expect("an entry");
-            let name = entry.file_name().into_string().expect("ASCII");
-            (name, entry.metadata().expect("a file").len())
-        })
-        .filter(|(name, _)| is_kafkas(name))
-        .collect()
-}
-
-/// The offset and leader epoch of each data record.
-fn records_of(batches: &[Vec<u8>]) -> Vec<(i64, i64)> {
-    let mut found = Vec::new();
-    for bytes in batches {
-        let frame = BatchFrame::new(bytes).expect("a batch");
-        if frame.is_control() {
-            continue;
-        }
-        let epoch = i64::from(frame.partition_leader_epoch());
-        let batch = frame.verify().expect("a good checksum");
-        let mut decompressor = redrive::batch::Decompressor::default();
-        let records = batch.records(&mut decompressor, &redrive::batch::Limits::default()).expect("records");
-        for record in records {
-            found.push((record.expect("a record").offset.0, epoch));
-        }
-    }
-    found
+/// The sizes of the files that Kafka also writes, by partition.
+fn partitions(log_dir: &Path) -> BTreeMap<String, FileSizes> {
+    let name = |path: &Path| path.file_name().expect("a name").to_string_lossy().into_owned();
+    let sizes = |directory: &Path| -> FileSizes {
+        let files = paths_in(directory).into_iter().filter(|file| is_kafkas(&name(file)));
+        files.map(|file| (name(&file), file.metadata().expect("a file").len())).collect()
+    };
+    paths_in(log_dir).iter().filter(|path| path.is_dir()).map(|path| (name(path), sizes(path))).collect()
 }
 
 /// Compares the log's records with those that a consumer read from the restarted broker, and returns their number.
 fn compare_records(case: &corpus::Case, log: &Log) -> usize {
     let partition = log.topic_partition();
-    let lines =
-        case.oracle_text(&format!("consumed/{partition}.read_uncommitted.jsonl")).expect("consumed records");
-    let offset_and_epoch = |line: &str| {
-        let record: Value = serde_json::from_str(line).expect("JSON");
-        let number = |member: &str| record[member].as_i64().expect("a number");
-        (number("offset"), number("leaderEpoch"))
-    };
-    let consumed: Vec<_> = lines.lines().map(offset_and_epoch).collect();
+    let lines = answers::lines(case, &format!("consumed/{partition}.read_uncommitted.jsonl"));
+    let offset_and_epoch = |record: &Value| (number(&record["offset"]), number(&record["leaderEpoch"]));
+    let consumed = Vec::from_iter(lines.expect("consumed records").iter().map(offset_and_epoch));
 
-    assert_eq!(records_of(&batches_from(log, 0)), consumed, "{} {partition}", case.name);
-    consumed.len()
-}
-
-/// Compares the log's producers with the broker's answer to DescribeProducers.
-fn compare_producers(log: &Log, described: &[Value], why: &str) {
-    const ABSENT: i64 = -1;
-    let entries = producers(log);
-    assert_eq!(entries.len(), described.len(), "{why}");
-
-    for (entry, producer) in entries.iter().zip(described) {
-        let fields = [
-            ("producerId", entry.producer_id.0),
-            ("producerEpoch", i64::from(entry.producer_epoch)),
-            ("coordinatorEpoch", i64::from(entry.coordinator_epoch)),
-            ("lastSequence", entry.last_batch.map_or(ABSENT, |batch| i64::from(batch.last_sequence))),
-            ("lastTimestamp", entry.last_timestamp),
-            (
-                "currentTransactionStartOffset",
-                entry.current_txn_first_offset.map_or(ABSENT, |offset| offset.0),
-            ),
-        ];
-        for (member, ours) in fields {
-            assert_eq!(ours, producer[member].as_i64().unwrap_or(ABSENT), "{why}: {member} of {producer}");
-        }
+    let mut found = Vec::new();
+    for batch in parse(&batches_from(log, 0).concat()).iter().filter(|batch| !batch.header.is_control()) {
+        let epoch = i64::from(batch.header.partition_leader_epoch);
+        found.extend(batch.records.iter().map(|record| (record.offset, epoch)));
     }
+    assert_eq!(found, consumed, "{} {partition}", case.name);
+    consumed.len()
 }
 
 /// Compares a partition's file sizes with the broker's. `changes` has the old and new size of each file that the
@@ -327,14 +276,15 @@ fn logs_of_killed_brokers_recover_to_the_same_state_as_in_kafka() {
                 compared += compare_records(&case, &log);
             }
             if let Some(list) = described[&partition].as_array() {
-                compare_producers(&log, list, &format!("{name} {partition}"));
+                assert_eq!(&answers::producers(&log), list, "{name} {partition}");
             }
         }
 
         manager.close(BROKER_EPOCH).expect("closed");
         let text = case.oracle_json("file-sizes-before-and-after-recovery.json").expect("sizes");
+        let mut all_after = partitions(log_dir);
         for (partition, before) in before {
-            let after = sizes(&log_dir.join(&partition));
+            let after = all_after.remove(&partition).expect("a partition");
             let changes = &text["partitions"][&partition];
             files_compared +=
                 usize::from(compare_sizes(&before, after, changes, &format!("{name} {partition}")));
@@ -344,15 +294,6 @@ fn logs_of_killed_brokers_recover_to_the_same_state_as_in_kafka() {
     assert_eq!(truncated, 2);
     assert!(files_compared >= 6, "{files_compared} partitions as the broker left them");
     assert!(compared > 5000, "{compared} records");
-}
-
-fn partitions(log_dir: &Path) -> BTreeMap<String, FileSizes> {
-    fs::read_dir(log_dir)
-        .expect("a log directory")
-        .map(|entry| entry.expect("an entry"))
-        .filter(|entry| entry.path().is_dir())
-        .map(|entry| (entry.file_name().into_string().expect("ASCII"), sizes(&entry.path())))
-        .collect()
 }
 
 /// After a clean shutdown the files are trusted.

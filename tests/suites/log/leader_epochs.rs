@@ -10,14 +10,13 @@ use redrive_tests::harness::log::{
 };
 use redrive_tests::vectors;
 
-use crate::support::CRASH;
+use crate::support::{CRASH, new_logs, shut_down};
 
 #[test]
 fn appending_a_legacy_message_clears_the_leader_epochs() {
     let legacy = vectors::named("recovery_cases", "legacy");
     let bytes = vectors::bytes(legacy, "hex").expect("messages");
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (dir, log) in new_logs(&every_batch()) {
         follow(&log, &[range(0, 2)]);
         assert_eq!(epochs(&log), [[0, 0]]);
 
@@ -44,29 +43,24 @@ fn with_epochs(dir: &Fixture, config: &LogConfig, given: &[[i64; 2]], end: i64) 
     log
 }
 
-/// Deletes the segment with offsets 0 to 4, and checks the epochs before and after a restart.
-fn assert_epochs_after_deletion(before: &[[i64; 2]], after: &[[i64; 2]]) {
-    for dir in places() {
-        let log = with_epochs(&dir, &segments_of(5), before, 15);
-        log.update_high_watermark(Offset(15)).expect("an offset");
-        assert!(log.increment_log_start_offset(Offset(5)).expect("moved"));
-        assert_eq!(log.delete_old_segments(NOW).expect("deleted").count(), 1);
-        assert_eq!(epochs(&log), after);
+#[test]
+fn deleting_a_segment_removes_the_epochs_of_its_records() {
+    // The deleted segment has the offsets 0 to 4.
+    for (case, before, after) in [
+        ("an epoch that ends in it is removed", &[[0, 0], [1, 5], [2, 10]], &[[1, 5], [2, 10]][..]),
+        ("an epoch that continues starts later", &[[0, 0], [1, 7], [2, 10]], &[[0, 5], [1, 7], [2, 10]]),
+    ] {
+        for dir in places() {
+            let log = with_epochs(&dir, &segments_of(5), before, 15);
+            log.update_high_watermark(Offset(15)).expect("an offset");
+            assert!(log.increment_log_start_offset(Offset(5)).expect("moved"));
+            assert_eq!(log.delete_old_segments(NOW).expect("deleted").count(), 1);
+            assert_eq!(epochs(&log), after, "{case}");
 
-        log.close().expect("closed");
-        drop(log);
-        assert_eq!(epochs(&dir.open(&segments_of(5))), after);
+            shut_down(log);
+            assert_eq!(epochs(&dir.open(&segments_of(5))), after, "{case}, after a restart");
+        }
     }
-}
-
-#[test]
-fn deleting_a_segment_removes_an_epoch_that_ends_in_it() {
-    assert_epochs_after_deletion(&[[0, 0], [1, 5], [2, 10]], &[[1, 5], [2, 10]]);
-}
-
-#[test]
-fn deleting_a_segment_raises_the_start_of_an_epoch_that_continues_after_it() {
-    assert_epochs_after_deletion(&[[0, 0], [1, 7], [2, 10]], &[[0, 5], [1, 7], [2, 10]]);
 }
 
 #[test]
@@ -101,8 +95,7 @@ fn deleting_all_segments_keeps_the_latest_epoch_at_the_log_end() {
 fn recovery_restores_epochs_that_the_checkpoint_lost() {
     for dir in places() {
         let log = with_epochs(&dir, &segments_of(4), &[[0, 0], [3, 4], [7, 9]], 12);
-        log.close().expect("closed");
-        drop(log);
+        shut_down(log);
 
         dir.put("leader-epoch-checkpoint", b"0\n1\n0 0\n");
         let (log, report) = dir.open_unclean(&segments_of(4));
@@ -121,8 +114,7 @@ fn an_empty_epoch_checkpoint_is_rebuilt_and_a_malformed_one_fails_the_open() {
     for (content, loads) in
         [("", true), ("0\n0\n", true), ("0\n3\n0 0\n", false), ("0\n1\n0", false), ("0\n1\nx 0\n", false)]
     {
-        for dir in places() {
-            let log = dir.open(&segments_of(4));
+        for (dir, log) in new_logs(&segments_of(4)) {
             for at in 0..10 {
                 lead_at(&log, &range(0, 0), at / 5, NOW).expect("an append");
             }

@@ -11,7 +11,7 @@ use redrive_tests::harness::log::{
 };
 use redrive_tests::logs::{BatchSpec, Rng};
 
-use crate::support::{ABORT, from_producer};
+use crate::support::{ABORT, aborts, from_producer};
 
 fn config() -> LogConfig {
     LogConfig { segment_bytes: 4000, index_interval_bytes: 300, segment_index_bytes: 240, ..every_batch() }
@@ -96,25 +96,14 @@ fn appending_markers_together_matches_appending_them_one_by_one() {
 
         assert_eq!(batches_from(&fast, 0), batches_from(&slow, 0), "seed {seed}");
         assert_eq!(producers(&fast), producers(&slow));
-        let index = |log: &Log| -> Vec<_> {
-            let view = log.view();
-            view.segments()
-                .iter()
-                .flat_map(|segment| segment.aborted_transactions().expect("entries"))
-                .collect()
-        };
-        assert_eq!(index(&fast), index(&slow));
-        aborted += index(&fast).len();
+        assert_eq!(aborts(&fast), aborts(&slow));
+        aborted += aborts(&fast).len();
     }
     assert!(accepted > 2000 && refused > 2000 && aborted > 150, "{accepted}, {refused}, {aborted}");
 }
 
 fn end(producer: i64, committed: bool) -> MarkerRequest {
-    let end = EndTransactionMarker { committed, coordinator_epoch: 0 };
-    MarkerRequest {
-        marker: TransactionMarker { producer_id: ProducerId(producer), producer_epoch: 0, end },
-        transaction_version: 0,
-    }
+    MarkerRequest::new(ProducerId(producer), 0, committed)
 }
 
 #[test]
@@ -172,13 +161,9 @@ fn aborts_that_cannot_be_indexed_stay_undecided() {
 fn a_rejected_marker_does_not_affect_the_others_in_its_call() {
     let log = memory().0.open(&config());
     lead(&log, &transactional(from_producer(7).epoch(5).batch()));
-    let marker = |producer_id, producer_epoch| MarkerRequest {
-        marker: TransactionMarker {
-            producer_id: ProducerId(producer_id),
-            producer_epoch,
-            end: EndTransactionMarker { committed: false, coordinator_epoch: 0 },
-        },
+    let marker = |id, epoch| MarkerRequest {
         transaction_version: 2,
+        ..MarkerRequest::new(ProducerId(id), epoch, ABORT)
     };
 
     // Transaction version 2 needs a bumped epoch, which the first marker lacks. The last marker is a retry.

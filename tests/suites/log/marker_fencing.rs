@@ -1,10 +1,8 @@
 //! Which markers a partition leader accepts: producer and coordinator fencing, retries, and markers without data.
 
-use std::sync::Arc;
-
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::log::{Log, LogConfig, MarkerRequest};
-use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
+use redrive::log_dir::{LedLog, MarkerError, end_transactions};
 use redrive::transaction_log::TransactionState;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::harness::log::{
@@ -15,7 +13,7 @@ use redrive_tests::harness::replay::Root;
 use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key};
 use redrive_tests::vectors::to_hex;
 
-use crate::support::Abort;
+use crate::support::{Abort, aborts};
 
 /// A producer's batch.
 #[derive(Clone, Copy)]
@@ -41,6 +39,8 @@ const DATA: Data = Data { producer_id: 7, epoch: 0, sequence: 0, records: 1, is_
 const IDEMPOTENT: Data = Data { is_transactional: false, ..DATA };
 const ABORT: Marker = Marker { producer_id: 7, epoch: 0, coordinator_epoch: 0, committed: false, version: 0 };
 const COMMIT: Marker = Marker { committed: true, ..ABORT };
+/// The index entry of a log that starts with [`DATA`] and [`ABORT`].
+const FIRST_ABORT: Abort = Abort { producer: 7, first: 0, marker: 1, stable: 2 };
 
 impl Marker {
     fn request(self) -> MarkerRequest {
@@ -125,16 +125,12 @@ impl Leader {
     fn replicate_to(&self, high_watermark: i64) -> State {
         let log = &self.log;
         log.update_high_watermark(Offset(high_watermark)).expect("an offset");
-        let view = log.view();
-        let aborted =
-            view.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("entries"));
-        let aborted = aborted.map(Abort::from);
         let producers = harness::producers(log).into_iter();
         State {
             stable: log.last_stable_offset().0,
             end: log.log_end_offset().0,
             open: log.ongoing_transactions().iter().map(|one| one.first_offset.0).collect(),
-            aborted: aborted.collect(),
+            aborted: aborts(log),
             producers: producers
                 .map(|one| Producer {
                     id: one.producer_id.0,
@@ -143,6 +139,25 @@ impl Leader {
                 })
                 .collect(),
         }
+    }
+
+    /// Replicates the log, and asserts that it ends at `end`, with no open transaction and this transaction index.
+    #[track_caller]
+    fn assert_settled(&self, end: i64, aborted: &[Abort]) -> State {
+        let state = self.replicate();
+        assert_eq!((state.stable, state.end), (end, end), "{state:?}");
+        assert!(state.open.is_empty(), "{state:?}");
+        assert_eq!(state.aborted, aborted);
+        state
+    }
+
+    /// Replicates the log, and asserts that its last offset, `first`, begins the only open transaction.
+    #[track_caller]
+    fn assert_ends_with_open(&self, first: i64) -> State {
+        let state = self.replicate();
+        assert_eq!((state.stable, state.end), (first, first + 1), "{state:?}");
+        assert_eq!(state.open, [first]);
+        state
     }
 
     /// The bytes of all transaction index files, in hex.
@@ -200,26 +215,17 @@ fn a_marker_needs_at_least_the_producers_epoch_and_from_version_2_a_newer_one() 
         (2, 6, Ok(())),
     ] {
         for marker in [ABORT, COMMIT] {
-            let context = format!("version {version}, epoch {epoch}, committed {}", marker.committed);
+            println!("version {version}, epoch {epoch}, committed {}", marker.committed);
             with_leader(|leader| {
                 assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
-                assert_eq!(leader.end(Marker { epoch, version, ..marker }), expected, "{context}");
+                assert_eq!(leader.end(Marker { epoch, version, ..marker }), expected);
 
-                let state = leader.replicate();
                 if expected.is_ok() {
-                    assert_eq!(state.stable, 2, "{context}");
-                    assert_eq!(state.end, 2, "{context}");
-                    assert!(state.open.is_empty(), "{context}");
-                    assert_eq!(
-                        state.producers,
-                        [Producer { id: 7, epoch, coordinator_epoch: 0 }],
-                        "{context}"
-                    );
-                    assert_eq!(state.aborted.is_empty(), marker.committed, "{context}");
+                    let aborted = (!marker.committed).then_some(FIRST_ABORT);
+                    let state = leader.assert_settled(2, aborted.as_slice());
+                    assert_eq!(state.producers, [Producer { id: 7, epoch, coordinator_epoch: 0 }]);
                 } else {
-                    assert_eq!(state.stable, 0, "{context}");
-                    assert_eq!(state.end, 1, "{context}");
-                    assert_eq!(state.open, [0], "{context}");
+                    leader.assert_ends_with_open(0);
                 }
             });
         }
@@ -237,9 +243,7 @@ fn a_retried_version_2_marker_leaves_the_producer_as_it_is() {
 
         assert_eq!(leader.end(marker), Ok(()));
         assert_eq!(harness::producers(&leader.log), before);
-        let state = leader.replicate();
-        assert_eq!(state.stable, 3);
-        assert!(state.open.is_empty());
+        let state = leader.assert_settled(3, &[]);
         assert_eq!(state.producers, [Producer { id: 7, epoch: 6, coordinator_epoch: 0 }]);
     });
 }
@@ -256,26 +260,6 @@ fn a_marker_without_data_sets_the_producer_epoch() {
 }
 
 #[test]
-fn a_retried_version_2_marker_adds_no_index_entry() {
-    with_leader(|leader| {
-        assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
-        assert_eq!(leader.end(Marker { epoch: 6, version: 2, ..ABORT }), Ok(()));
-        let state = leader.replicate_to(2);
-        assert_eq!(state.stable, 2);
-        assert_eq!(state.aborted, [Abort { producer: 7, first: 0, marker: 1, stable: 2 }]);
-
-        assert_eq!(leader.end(Marker { epoch: 6, version: 2, ..ABORT }), Ok(()));
-        let state = leader.replicate_to(2);
-        assert_eq!(state.stable, 2);
-        assert_eq!(state.aborted, [Abort { producer: 7, first: 0, marker: 1, stable: 2 }]);
-
-        let state = leader.replicate();
-        assert_eq!(state.stable, 3);
-        assert_eq!(state.end, 3);
-    });
-}
-
-#[test]
 fn a_late_version_2_marker_does_not_end_the_next_transaction() {
     with_leader(|leader| {
         assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
@@ -283,59 +267,42 @@ fn a_late_version_2_marker_does_not_end_the_next_transaction() {
         assert_eq!(leader.produce(Data { epoch: 6, sequence: 0, ..DATA }), Ok(()));
 
         assert_eq!(leader.end(Marker { epoch: 6, version: 2, ..ABORT }), Err("INVALID_PRODUCER_EPOCH"));
-        let state = leader.replicate();
-        assert_eq!(state.stable, 2);
-        assert_eq!(state.end, 3);
-        assert_eq!(state.open, [2]);
+        leader.assert_ends_with_open(2);
     });
 }
 
 #[test]
-fn an_older_coordinator_is_fenced() {
-    with_leader(|leader| {
-        assert_eq!(leader.end(Marker { coordinator_epoch: 1, ..COMMIT }), Ok(()));
-        assert_eq!(leader.end(Marker { coordinator_epoch: 1, ..COMMIT }), Ok(()));
-        assert_eq!(leader.end(Marker { coordinator_epoch: 2, ..COMMIT }), Ok(()));
+fn an_older_coordinator_is_fenced_with_or_without_a_restart() {
+    for restarts in [false, true] {
+        with_leader(|leader| {
+            for coordinator_epoch in [1, 1, 2] {
+                assert_eq!(leader.end(Marker { coordinator_epoch, ..COMMIT }), Ok(()));
+            }
+            if restarts {
+                leader.restart();
+            }
 
-        let marker = Marker { coordinator_epoch: 1, ..COMMIT };
-        assert_eq!(leader.end(marker), Err("TRANSACTION_COORDINATOR_FENCED"));
-        let state = leader.replicate();
-        assert_eq!(state.end, 3);
-        assert_eq!(state.producers, [Producer { id: 7, epoch: 0, coordinator_epoch: 2 }]);
-    });
-}
-
-#[test]
-fn an_older_coordinator_is_fenced_after_a_restart() {
-    with_leader(|leader| {
-        assert_eq!(leader.end(Marker { coordinator_epoch: 1, ..COMMIT }), Ok(()));
-        assert_eq!(leader.end(Marker { coordinator_epoch: 2, ..COMMIT }), Ok(()));
-
-        leader.restart();
-        let marker = Marker { coordinator_epoch: 1, ..COMMIT };
-        assert_eq!(leader.end(marker), Err("TRANSACTION_COORDINATOR_FENCED"));
-        assert_eq!(leader.end(Marker { coordinator_epoch: 2, ..COMMIT }), Ok(()));
-    });
+            let marker = Marker { coordinator_epoch: 1, ..COMMIT };
+            assert_eq!(leader.end(marker), Err("TRANSACTION_COORDINATOR_FENCED"));
+            let state = leader.assert_settled(3, &[]);
+            assert_eq!(state.producers, [Producer { id: 7, epoch: 0, coordinator_epoch: 2 }]);
+            assert_eq!(leader.end(Marker { coordinator_epoch: 2, ..COMMIT }), Ok(()));
+        });
+    }
 }
 
 #[test]
 fn a_marker_for_an_unknown_producer_creates_its_state() {
-    with_leader(|leader| {
-        assert_eq!(leader.end(Marker { producer_id: 9, epoch: 4, coordinator_epoch: 3, ..ABORT }), Ok(()));
-        let state = leader.replicate();
-        assert_eq!(state.stable, 1);
-        assert!(state.aborted.is_empty());
-        assert_eq!(state.producers, [Producer { id: 9, epoch: 4, coordinator_epoch: 3 }]);
-    });
-
-    with_leader(|leader| {
-        let marker = Marker { producer_id: 9, epoch: 4, coordinator_epoch: 3, version: 2, ..COMMIT };
-        assert_eq!(leader.end(marker), Ok(()));
-        let state = leader.replicate();
-        assert_eq!(state.stable, 1);
-        assert!(state.aborted.is_empty());
-        assert_eq!(state.producers, [Producer { id: 9, epoch: 4, coordinator_epoch: 3 }]);
-    });
+    for marker in [ABORT, Marker { version: 2, ..COMMIT }] {
+        with_leader(|leader| {
+            assert_eq!(
+                leader.end(Marker { producer_id: 9, epoch: 4, coordinator_epoch: 3, ..marker }),
+                Ok(())
+            );
+            let state = leader.assert_settled(1, &[]);
+            assert_eq!(state.producers, [Producer { id: 9, epoch: 4, coordinator_epoch: 3 }]);
+        });
+    }
 }
 
 #[test]
@@ -349,10 +316,7 @@ fn after_an_epoch_bump_data_needs_the_new_epoch_and_sequence_zero() {
         assert_eq!(leader.produce(batch), Err("OUT_OF_ORDER_SEQUENCE_NUMBER"));
         assert_eq!(leader.produce(Data { epoch: 6, sequence: 0, ..DATA }), Ok(()));
 
-        let state = leader.replicate();
-        assert_eq!(state.stable, 2);
-        assert_eq!(state.end, 3);
-        assert_eq!(state.open, [2]);
+        leader.assert_ends_with_open(2);
     });
 }
 
@@ -362,8 +326,7 @@ fn an_abort_that_bumps_the_epoch_before_version_2_resets_the_sequence_too() {
         assert_eq!(leader.produce(DATA), Ok(()));
         assert_eq!(leader.end(Marker { epoch: 1, ..ABORT }), Ok(()));
         assert_eq!(harness::producers(&leader.log)[0].last_batch, None);
-        let state = leader.replicate();
-        assert_eq!(state.aborted, [Abort { producer: 7, first: 0, marker: 1, stable: 2 }]);
+        let state = leader.assert_settled(2, &[FIRST_ABORT]);
         assert_eq!(state.producers, [Producer { id: 7, epoch: 1, coordinator_epoch: 0 }]);
 
         assert_eq!(
@@ -384,11 +347,7 @@ fn a_version_2_marker_may_repeat_the_max_epoch() {
     with_leader(|leader| {
         assert_eq!(leader.produce(Data { epoch: i16::MAX, ..DATA }), Ok(()));
         assert_eq!(leader.end(Marker { epoch: i16::MAX, version: 2, ..ABORT }), Ok(()));
-        let state = leader.replicate();
-        assert_eq!(state.stable, 2);
-        assert_eq!(state.end, 2);
-        assert!(state.open.is_empty());
-        assert_eq!(state.aborted, [Abort { producer: 7, first: 0, marker: 1, stable: 2 }]);
+        leader.assert_settled(2, &[FIRST_ABORT]);
     });
 }
 
@@ -407,41 +366,18 @@ fn the_producer_epoch_is_checked_before_the_coordinator_epoch() {
 
 #[test]
 fn a_pending_abort_at_the_max_epoch_ends_the_transaction_and_can_be_retried() {
-    with_leader(|leader| {
-        assert_eq!(leader.produce(Data { producer_id: 42, epoch: i16::MAX - 1, ..DATA }), Ok(()));
-        assert_eq!(leader.end(pending_abort(42, i16::MAX, vec![])), Ok(()));
-        let state = leader.replicate();
-        assert_eq!(state.stable, 2);
-        assert_eq!(state.end, 2);
-        assert!(state.open.is_empty());
-        assert_eq!(state.aborted, [Abort { producer: 42, first: 0, marker: 1, stable: 2 }]);
+    // The next producer id, and the client's transaction version.
+    let version_2_tags = vec![(1, 77i64.to_be_bytes().to_vec()), (2, 2i16.to_be_bytes().to_vec())];
+    for (version, tags) in [(0, vec![]), (2, version_2_tags)] {
+        with_leader(|leader| {
+            assert_eq!(leader.produce(Data { epoch: i16::MAX - 1, ..DATA }), Ok(()));
+            assert_eq!(leader.end(pending_abort(DATA.producer_id, i16::MAX, tags.clone())), Ok(()));
+            leader.assert_settled(2, &[FIRST_ABORT]);
 
-        assert_eq!(leader.end(Marker { producer_id: 42, epoch: i16::MAX, ..ABORT }), Ok(()));
-        let state = leader.replicate();
-        assert_eq!(state.stable, 3);
-        assert_eq!(state.end, 3);
-        assert!(state.open.is_empty());
-        assert_eq!(state.aborted, [Abort { producer: 42, first: 0, marker: 1, stable: 2 }]);
-    });
-
-    with_leader(|leader| {
-        assert_eq!(leader.produce(Data { producer_id: 42, epoch: i16::MAX - 1, ..DATA }), Ok(()));
-        // The next producer id, and the client's transaction version.
-        let tags = vec![(1, 77i64.to_be_bytes().to_vec()), (2, 2i16.to_be_bytes().to_vec())];
-        assert_eq!(leader.end(pending_abort(42, i16::MAX, tags)), Ok(()));
-        let state = leader.replicate();
-        assert_eq!(state.stable, 2);
-        assert_eq!(state.end, 2);
-        assert!(state.open.is_empty());
-        assert_eq!(state.aborted, [Abort { producer: 42, first: 0, marker: 1, stable: 2 }]);
-
-        assert_eq!(leader.end(Marker { producer_id: 42, epoch: i16::MAX, version: 2, ..ABORT }), Ok(()));
-        let state = leader.replicate();
-        assert_eq!(state.stable, 3);
-        assert_eq!(state.end, 3);
-        assert!(state.open.is_empty());
-        assert_eq!(state.aborted, [Abort { producer: 42, first: 0, marker: 1, stable: 2 }]);
-    });
+            assert_eq!(leader.end(Marker { epoch: i16::MAX, version, ..ABORT }), Ok(()));
+            leader.assert_settled(3, &[FIRST_ABORT]);
+        });
+    }
 }
 
 #[test]
@@ -450,65 +386,37 @@ fn a_delayed_abort_of_an_earlier_epoch_leaves_the_next_transaction_open() {
         assert_eq!(leader.produce(Data { epoch: 3, records: 4, ..DATA }), Ok(()));
         assert_eq!(leader.end(Marker { epoch: 4, version: 2, ..COMMIT }), Ok(()));
         assert_eq!(leader.produce(Data { epoch: 4, sequence: 0, ..DATA }), Ok(()));
-        let state = leader.replicate();
-        assert_eq!(state.stable, 5);
-        assert_eq!(state.end, 6);
-        assert_eq!(state.open, [5]);
-        assert!(state.aborted.is_empty());
+        assert!(leader.assert_ends_with_open(5).aborted.is_empty());
 
         assert_eq!(leader.end(Marker { epoch: 3, version: 2, ..ABORT }), Err("INVALID_PRODUCER_EPOCH"));
-        let state = leader.replicate();
-        assert_eq!(state.stable, 5);
-        assert_eq!(state.end, 6);
-        assert_eq!(state.open, [5]);
-        assert!(state.aborted.is_empty());
+        assert!(leader.assert_ends_with_open(5).aborted.is_empty());
 
         assert_eq!(leader.end(Marker { epoch: 5, version: 2, ..COMMIT }), Ok(()));
-        let state = leader.replicate();
-        assert_eq!(state.stable, 7);
-        assert_eq!(state.end, 7);
-        assert!(state.open.is_empty());
-        assert!(state.aborted.is_empty());
+        leader.assert_settled(7, &[]);
     });
 }
 
 #[test]
 fn a_marker_retried_across_a_restart_keeps_the_outcome() {
-    with_leader(|leader| {
-        assert_eq!(leader.produce(Data { epoch: 4, ..DATA }), Ok(()));
-        assert_eq!(leader.end(Marker { epoch: 5, version: 2, ..COMMIT }), Ok(()));
-        let state = leader.replicate_to(2);
-        assert_eq!(state.stable, 2);
-        assert!(state.aborted.is_empty());
+    for (outcome, aborted) in [(COMMIT, &[][..]), (ABORT, &[FIRST_ABORT])] {
+        with_leader(|leader| {
+            let marker = Marker { epoch: 5, version: 2, ..outcome };
+            assert_eq!(leader.produce(Data { epoch: 4, ..DATA }), Ok(()));
+            assert_eq!(leader.end(marker), Ok(()));
+            leader.assert_settled(2, aborted);
 
-        assert_eq!(leader.end(Marker { epoch: 5, version: 2, ..COMMIT }), Ok(()));
-        let state = leader.replicate_to(2);
-        assert_eq!(state.stable, 2);
-        assert_eq!(state.end, 3);
-        assert!(state.aborted.is_empty());
+            // The retry adds no index entry, before or after it is replicated.
+            assert_eq!(leader.end(marker), Ok(()));
+            let state = leader.replicate_to(2);
+            assert_eq!((state.stable, state.end), (2, 3));
+            assert_eq!(state.aborted, aborted);
+            leader.assert_settled(3, aborted);
 
-        leader.restart();
-        assert_eq!(leader.end(Marker { epoch: 5, coordinator_epoch: 1, version: 2, ..COMMIT }), Ok(()));
-        let state = leader.replicate();
-        assert_eq!(state.stable, 4);
-        assert_eq!(state.end, 4);
-        assert!(state.open.is_empty());
-        assert!(state.aborted.is_empty());
-    });
-
-    with_leader(|leader| {
-        assert_eq!(leader.produce(Data { epoch: 4, ..DATA }), Ok(()));
-        assert_eq!(leader.end(Marker { epoch: 5, version: 2, ..ABORT }), Ok(()));
-        assert_eq!(leader.end(Marker { epoch: 5, version: 2, ..ABORT }), Ok(()));
-
-        leader.restart();
-        assert_eq!(leader.end(Marker { epoch: 5, coordinator_epoch: 1, version: 2, ..ABORT }), Ok(()));
-        let state = leader.replicate();
-        assert_eq!(state.stable, 4);
-        assert_eq!(state.end, 4);
-        assert!(state.open.is_empty());
-        assert_eq!(state.aborted, [Abort { producer: 7, first: 0, marker: 1, stable: 2 }]);
-    });
+            leader.restart();
+            assert_eq!(leader.end(Marker { coordinator_epoch: 1, ..marker }), Ok(()));
+            leader.assert_settled(4, aborted);
+        });
+    }
 }
 
 #[test]
@@ -516,18 +424,11 @@ fn markers_without_a_transaction_add_no_index_entries() {
     with_leader(|leader| {
         assert_eq!(leader.end(Marker { producer_id: 1, ..ABORT }), Ok(()));
         assert_eq!(leader.end(Marker { producer_id: 2, ..COMMIT }), Ok(()));
-        let state = leader.replicate();
-        assert_eq!(state.stable, 2);
-        assert_eq!(state.end, 2);
-        assert!(state.aborted.is_empty());
+        leader.assert_settled(2, &[]);
 
         assert_eq!(leader.produce(Data { producer_id: 3, ..DATA }), Ok(()));
         assert_eq!(leader.end(Marker { producer_id: 3, ..ABORT }), Ok(()));
-        let state = leader.replicate();
-        assert_eq!(state.stable, 4);
-        assert_eq!(state.end, 4);
-        assert!(state.open.is_empty());
-        assert_eq!(state.aborted, [Abort { producer: 3, first: 2, marker: 3, stable: 4 }]);
+        leader.assert_settled(4, &[Abort { producer: 3, first: 2, marker: 3, stable: 4 }]);
         assert_eq!(
             leader.index_hex(),
             "00000000000000000003000000000000000200000000000000030000000000000004"
@@ -537,47 +438,9 @@ fn markers_without_a_transaction_add_no_index_entries() {
     with_leader(|leader| {
         let markers: Vec<_> = (0..100_000).map(|n| Marker { producer_id: 7 + n, ..ABORT }).collect();
         assert_eq!(leader.end_all(&markers), Ok(()));
-        let state = leader.replicate();
-        assert_eq!(state.stable, 100_000);
-        assert_eq!(state.end, 100_000);
-        assert!(state.aborted.is_empty());
+        leader.assert_settled(100_000, &[]);
         assert_eq!(leader.index_hex(), "");
     });
-}
-
-/// Sends a marker to each partition, and returns the result for each.
-fn end_on(
-    partitions: &[(&str, i32)],
-    lead: impl Fn(&TopicPartition) -> Result<LedLog, MarkerError>,
-) -> Vec<Result<(), &'static str>> {
-    let partitions = partitions.iter().map(|&(topic, number)| TopicPartition::new(topic, number)).collect();
-    let MarkerRequest { marker, transaction_version } = ABORT.request();
-    let transaction = EndedTransaction { marker, transaction_version, partitions };
-    let results = end_transactions(&[transaction], NOW, lead, |_, _| {});
-    let [result] = &results[..] else { panic!("{} results", results.len()) };
-    result.partitions.iter().map(|one| one.as_ref().map(drop).map_err(MarkerError::error_name)).collect()
-}
-
-fn led() -> LedLog {
-    LedLog { log: Arc::new(memory().0.open(&config())), leader_epoch: 0 }
-}
-
-#[test]
-fn an_unknown_partition_does_not_affect_the_others() {
-    let results = end_on(&[("t", 0), ("unknown", 0), ("t", 1)], |partition| match &partition.topic[..] {
-        "t" => Ok(led()),
-        _ => Err(MarkerError::UnknownTopicOrPartition),
-    });
-    assert_eq!(results, [Ok(()), Err("UNKNOWN_TOPIC_OR_PARTITION"), Ok(())]);
-}
-
-#[test]
-fn a_group_coordinator_that_is_not_ready_is_reported_as_not_leader() {
-    let results = end_on(&[("t", 0), ("__consumer_offsets", 3)], |partition| match &partition.topic[..] {
-        "__consumer_offsets" => Err(MarkerError::GroupCoordinatorNotReady),
-        _ => Ok(led()),
-    });
-    assert_eq!(results, [Ok(()), Err("NOT_LEADER_OR_FOLLOWER")]);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use redrive_tests::harness::log::{
 };
 use redrive_tests::logs::BatchSpec;
 
-use crate::support::{AT_LEAST_ONE, CLEAN_SHUTDOWN, bytes_at, empty_storage, open_log, record_at};
+use crate::support::{AT_LEAST_ONE, CLEAN_SHUTDOWN, bytes_at, empty_storage, open_log, record_at, shut_down};
 
 #[test]
 fn a_batch_that_ends_too_far_from_the_base_offset_starts_a_segment() {
@@ -27,9 +27,16 @@ fn a_batch_that_ends_too_far_from_the_base_offset_starts_a_segment() {
         assert_eq!(bounds(&log), bounds_of_all);
 
         drop(log);
-        let (log, report) = dir.open_unclean(&every_batch());
-        assert!(!report.lost_records());
-        assert_eq!(bounds(&log), bounds_of_all);
+        for is_clean in [false, true] {
+            let (log, report) = dir.open_as(&every_batch(), &state(is_clean));
+            assert!(!report.lost_records());
+            assert_eq!(bounds(&log), bounds_of_all);
+            assert_eq!(bases(&log), bounds_of_all.map(|(base, _)| base));
+            for base in bases(&log) {
+                assert_eq!(first(&log, base, 1, AT_LEAST_ONE), Some(base));
+            }
+            shut_down(log);
+        }
     }
 }
 
@@ -68,8 +75,7 @@ fn check_split(dir: &Fixture, why: &str) {
     assert_eq!(bases(&log), [0, FAR + 1, 2 * FAR + 7], "{why}");
     assert!(!report.lost_records(), "{why}: {report:?}");
 
-    log.close().expect("closed");
-    drop(log);
+    shut_down(log);
     assert!(dir.names().iter().all(|name| !name.ends_with(".deleted") && !name.ends_with(".swap")));
 
     let (log, report) = dir.open_as(&every_batch(), &state(CLEAN_SHUTDOWN));
@@ -123,27 +129,6 @@ fn a_split_interrupted_in_any_phase_is_completed_at_startup() {
             }
 
             check_split(&dir, phase);
-        }
-    }
-}
-
-#[test]
-fn segments_rolled_for_offset_overflow_reopen() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
-        for at in [0, 2_147_483_649] {
-            follow(&log, &[range(at, at)]);
-        }
-        drop(log);
-
-        for is_clean in [false, true] {
-            let (log, report) = dir.open_as(&every_batch(), &state(is_clean));
-            assert_eq!(bases(&log), [0, 2_147_483_649]);
-            assert!(!report.lost_records());
-            for offset in [0, 2_147_483_649] {
-                assert_eq!(first(&log, offset, 1, AT_LEAST_ONE), Some(offset));
-            }
-            log.close().expect("closed");
         }
     }
 }

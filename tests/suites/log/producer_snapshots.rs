@@ -2,14 +2,17 @@
 
 use redrive::internals::LogState;
 use redrive::log::{Log, LogConfig};
-use redrive::types::{Offset, ProducerId};
+use redrive::types::Offset;
 use redrive_tests::harness::log::{
     Fixture, NOW, every_batch, fill, follow, lead, lead_at, lead_marker, memory, places, producers,
     segments_of, snapshots, state, transactional,
 };
 use redrive_tests::logs::{BatchSpec, RecordSpec};
 
-use crate::support::{ABORT, CLEAN_SHUTDOWN, COMMIT, CRASH, from_producer, write_closed_log};
+use crate::support::{
+    CLEAN_SHUTDOWN, COMMIT, CRASH, fill_and_shut_down, from_producer, new_logs, producer_ids,
+    recovered_bases, remove_all, shut_down, snapshot_name, write_closed_log,
+};
 
 // A snapshot starts with a version of two bytes, a CRC of all later bytes, and the number of entries.
 const VERSION_LOW_BYTE: usize = 1;
@@ -50,8 +53,7 @@ fn producer_state_is_rebuilt_whatever_the_snapshot_corruption() {
 
     for (what, damage) in damages {
         for is_clean in [true, false] {
-            for dir in places() {
-                let log = dir.open(&segments_of(3));
+            for (dir, log) in new_logs(&segments_of(3)) {
                 for at in 0..9 {
                     lead(&log, &from_producer(at % 4).sequence((at / 4) as i32).batch());
                 }
@@ -76,41 +78,9 @@ fn producer_state_is_rebuilt_whatever_the_snapshot_corruption() {
 }
 
 #[test]
-fn an_open_transaction_survives_a_restart_and_can_be_aborted() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
-        follow(&log, &[transactional(from_producer(1).batch())]);
-        fill(&log, 9);
-        log.close().expect("closed");
-        drop(log);
-        assert_eq!(snapshots(&dir), [10]);
-
-        let log = dir.open(&every_batch());
-        assert_eq!(log.producer_state().unwrap().first_undecided_offset(), Some(Offset(0)));
-        let stable = |log: &Log| {
-            log.update_high_watermark(log.log_end_offset()).expect("an offset");
-            log.producer_state().unwrap().last_stable_offset(log.high_watermark(), log.log_start_offset()).0
-        };
-        assert_eq!(stable(&log), 0);
-
-        assert_eq!(lead_marker(&log, 1, 0, ABORT).first_offset, Offset(10));
-        assert_eq!(stable(&log), 11);
-
-        let view = log.view();
-        let entries: Vec<_> = view.segments()[0].aborted_transactions().expect("entries").collect();
-        let [entry] = entries[..] else { panic!("{entries:?}") };
-        assert_eq!(entry.producer_id, ProducerId(1));
-        assert_eq!(entry.first_offset, Offset(0));
-        assert_eq!(entry.last_offset, Offset(10));
-        assert_eq!(entry.last_stable_offset, Offset(11));
-    }
-}
-
-#[test]
 fn a_sequence_that_wrapped_survives_a_restart() {
     for is_clean in [true, false] {
-        for dir in places() {
-            let log = dir.open(&every_batch());
+        for (dir, log) in new_logs(&every_batch()) {
             follow(&log, &[from_producer(1).sequence(i32::MAX - 1).records(4).batch()]);
             let last_sequence = |log: &Log| producers(log)[0].last_batch.map(|batch| batch.last_sequence);
             assert_eq!(last_sequence(&log), Some(1));
@@ -161,14 +131,8 @@ fn expired_producers_are_dropped_at_startup_unless_their_transaction_is_open() {
 /// A snapshot without producers.
 const EMPTY_SNAPSHOT: [u8; 10] = [0, 1, 0x48, 0x67, 0x4b, 0xc7, 0, 0, 0, 0];
 
-fn snapshot_name(offset: i64) -> String {
-    format!("{offset:020}.snapshot")
-}
-
 fn put_snapshots(dir: &Fixture, offsets: &[i64]) {
-    for name in dir.with_suffix(".snapshot") {
-        dir.remove(name);
-    }
+    remove_all(dir, ".snapshot");
     for offset in offsets {
         dir.put(snapshot_name(*offset), &EMPTY_SNAPSHOT);
     }
@@ -178,10 +142,7 @@ fn put_snapshots(dir: &Fixture, offsets: &[i64]) {
 fn no_snapshot_is_written_without_new_records() {
     let expected = [3];
     for dir in places() {
-        let log = dir.open(&every_batch());
-        fill(&log, 3);
-        log.close().expect("closed");
-        drop(log);
+        fill_and_shut_down(&dir, &every_batch(), 3);
         assert_eq!(snapshots(&dir), expected);
 
         let before = dir.files();
@@ -189,8 +150,7 @@ fn no_snapshot_is_written_without_new_records() {
         for rolls in [true, false] {
             let log = dir.open(&every_batch());
             assert_eq!(log.roll(NOW).expect("no error"), rolls);
-            log.close().expect("closed");
-            drop(log);
+            shut_down(log);
             assert_eq!(snapshots(&dir), expected);
         }
         assert_eq!(dir.file(snapshot_name(3)), before[&snapshot_name(3)]);
@@ -199,8 +159,7 @@ fn no_snapshot_is_written_without_new_records() {
 
 #[test]
 fn truncation_deletes_snapshots_outside_the_log() {
-    for dir in places() {
-        let log = dir.open(&segments_of(1));
+    for (dir, log) in new_logs(&segments_of(1)) {
         fill(&log, 5);
         log.roll(NOW).expect("rolled");
         assert_eq!(snapshots(&dir), [1, 2, 3, 4, 5]);
@@ -281,8 +240,7 @@ fn a_snapshot_in_an_empty_log_is_deleted_at_startup() {
 
 #[test]
 fn segment_deletion_tolerates_a_missing_snapshot() {
-    for dir in places() {
-        let log = dir.open(&segments_of(2));
+    for (dir, log) in new_logs(&segments_of(2)) {
         fill(&log, 6);
         dir.remove(snapshot_name(2));
 
@@ -296,8 +254,7 @@ fn segment_deletion_tolerates_a_missing_snapshot() {
 
 #[test]
 fn truncation_leaves_a_snapshot_at_the_new_log_end() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (dir, log) in new_logs(&every_batch()) {
         for (records, id) in [(2, 1), (1, 2)] {
             for sequence in 0..records {
                 lead(&log, &from_producer(id).sequence(sequence).batch());
@@ -321,21 +278,21 @@ fn a_full_truncation_removes_all_producers_and_snapshots() {
     for dir in places() {
         let log = dir.open(&every_batch());
         for id in 1..4 {
-            lead(&log, &from_producer(id).batch());
+            lead(&log, &transactional(from_producer(id).batch()));
             log.roll(NOW).expect("rolled");
         }
 
         log.truncate_fully_and_start_at(Offset(start), None, NOW).expect("restarted");
         assert!(snapshots(&dir).is_empty());
         assert!(producers(&log).is_empty());
+        assert_eq!(log.producer_state().unwrap().first_unstable_offset(), None);
         assert_eq!(log.producer_state().unwrap().map_end_offset(), Offset(start));
     }
 }
 
 #[test]
 fn truncating_a_marker_reopens_its_transaction() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (dir, log) in new_logs(&every_batch()) {
         log.truncate_fully_and_start_at(Offset(99), None, NOW).expect("restarted");
         follow(&log, &[transactional(from_producer(1).at(99).batch())]);
         log.roll(NOW).expect("rolled");
@@ -344,8 +301,7 @@ fn truncating_a_marker_reopens_its_transaction() {
         let marker = lead_marker(&log, 1, 0, COMMIT);
         assert_eq!(marker.first_offset, Offset(105));
         log.roll(NOW).expect("rolled");
-        log.close().expect("closed");
-        drop(log);
+        shut_down(log);
 
         let log = dir.open(&every_batch());
         for (target, expected) in [(106, None), (100, Some(99))] {
@@ -358,16 +314,14 @@ fn truncating_a_marker_reopens_its_transaction() {
 
 #[test]
 fn recovery_rewrites_missing_snapshots() {
-    for dir in places() {
-        let log = dir.open(&segments_of(2));
+    for (dir, log) in new_logs(&segments_of(2)) {
         for id in 0..10 {
             lead(&log, &from_producer(id).batch());
         }
         // Producer fields do not change the size of a batch.
         assert_eq!(log.segments_count(), 5);
         let expected = producers(&log);
-        log.close().expect("closed");
-        drop(log);
+        shut_down(log);
 
         let given = [8, 10];
         for offset in snapshots(&dir).into_iter().filter(|offset| !given.contains(offset)) {
@@ -376,8 +330,7 @@ fn recovery_rewrites_missing_snapshots() {
 
         let from = LogState { recovery_point: Offset(2), ..state(CRASH) };
         let (log, report) = dir.open_as(&segments_of(2), &from);
-        let recovered: Vec<i64> = report.segments.iter().map(|segment| segment.base_offset.0).collect();
-        assert_eq!(recovered, [2, 4, 6, 8]);
+        assert_eq!(recovered_bases(&report), [2, 4, 6, 8]);
         assert!(report.segments.iter().all(|segment| segment.batches == 2));
         assert_eq!(producers(&log), expected);
         assert_eq!(snapshots(&dir), [2, 4, 6, 8, 10]);
@@ -405,8 +358,7 @@ fn a_clean_startup_without_snapshots_rebuilds_producer_state_and_writes_snapshot
                 }
             }
             let known = producers(&log);
-            log.close().expect("closed");
-            drop(log);
+            shut_down(log);
 
             put_snapshots(&dir, &[]);
             let (log, report) = dir.open_as(&every_batch(), &state(CLEAN_SHUTDOWN));
@@ -422,40 +374,31 @@ fn a_clean_startup_without_snapshots_rebuilds_producer_state_and_writes_snapshot
     }
 }
 
-/// Writes one segment each for producers 1 and 2, raises the log start, crashes, and checks the recovered producers.
-fn assert_recovered_producers(log_start: i64, deletes: bool, expected: &[i64]) {
-    for dir in places() {
-        let log = dir.open(&every_batch());
-        lead(&log, &from_producer(1).records(3).batch());
-        log.roll(NOW).expect("rolled");
-        lead(&log, &from_producer(2).batch());
-        lead(&log, &from_producer(2).sequence(1).batch());
+#[test]
+fn only_the_producers_with_records_above_the_log_start_are_recovered() {
+    // Producers 1 and 2 have one segment each.
+    for (case, log_start, deletes, expected) in [
+        ("the batch of producer 1 contains the log start", 1, false, &[1, 2][..]),
+        ("the segment of producer 1 was deleted", 3, true, &[2]),
+    ] {
+        for dir in places() {
+            let log = dir.open(&every_batch());
+            lead(&log, &from_producer(1).records(3).batch());
+            log.roll(NOW).expect("rolled");
+            lead(&log, &from_producer(2).batch());
+            lead(&log, &from_producer(2).sequence(1).batch());
 
-        log.update_high_watermark(log.log_end_offset()).expect("an offset");
-        log.increment_log_start_offset(Offset(log_start)).expect("moved");
-        if deletes {
-            assert_eq!(log.delete_old_segments(NOW).expect("deleted").count(), 1);
+            log.update_high_watermark(log.log_end_offset()).expect("an offset");
+            log.increment_log_start_offset(Offset(log_start)).expect("moved");
+            if deletes {
+                assert_eq!(log.delete_old_segments(NOW).expect("deleted").count(), 1);
+            }
+
+            drop(log);
+            let from = LogState { log_start_offset: Some(Offset(log_start)), ..state(CRASH) };
+            let log = dir.open_as(&every_batch(), &from).0;
+            assert_eq!(log.log_start_offset(), Offset(log_start));
+            assert_eq!(producer_ids(&log), expected, "{case}");
         }
-
-        drop(log);
-        let from = LogState { log_start_offset: Some(Offset(log_start)), ..state(CRASH) };
-        let log = dir.open_as(&every_batch(), &from).0;
-        assert_eq!(log.log_start_offset(), Offset(log_start));
-        let ids: Vec<i64> = producers(&log).iter().map(|entry| entry.producer_id.0).collect();
-        assert_eq!(ids, expected);
     }
-}
-
-#[test]
-fn a_producer_whose_batch_contains_the_log_start_is_recovered() {
-    let log_start = 1;
-    let deletes_segment = false;
-    assert_recovered_producers(log_start, deletes_segment, &[1, 2]);
-}
-
-#[test]
-fn a_producer_whose_segment_was_deleted_is_not_recovered() {
-    let log_start = 3;
-    let deletes_segment = true;
-    assert_recovered_producers(log_start, deletes_segment, &[2]);
 }

@@ -9,7 +9,7 @@ use redrive_tests::harness::log::{
 };
 use redrive_tests::logs::{BatchSpec, Codec};
 
-use crate::support::{AT_LEAST_ONE, STRICT_LIMIT};
+use crate::support::{AT_LEAST_ONE, STRICT_LIMIT, new_logs};
 
 fn is_out_of_range(log: &Log, offset: i64) -> bool {
     let read = log.read(Offset(offset), 1000, ReadUpTo::LogEnd, AT_LEAST_ONE);
@@ -18,8 +18,7 @@ fn is_out_of_range(log: &Log, offset: i64) -> bool {
 
 #[test]
 fn a_read_at_the_log_end_is_empty_and_outside_the_log_is_out_of_range() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         fill(&log, 5);
         assert_eq!(first(&log, 5, 1000, AT_LEAST_ONE), None);
 
@@ -63,14 +62,15 @@ fn a_read_in_a_gap_returns_the_next_batch_whatever_the_limit() {
         for limit in [1, 100, 100_000] {
             let found = first(&log, 51, limit, AT_LEAST_ONE);
             assert_eq!(found, Some(57), "{limit}");
+            let read = log.read(Offset(51), limit, ReadUpTo::LogEnd, AT_LEAST_ONE).expect("a read");
+            assert!(!read.is_first_batch_incomplete && read.bytes.starts_with(&range(57, 57).encode()));
         }
     }
 }
 
 #[test]
 fn a_limit_below_the_batch_size_returns_an_incomplete_batch() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         for at in [50, 57] {
             follow(&log, &[range(at, at)]);
         }
@@ -102,8 +102,7 @@ fn a_read_in_a_gap_at_the_end_of_a_segment_continues_in_the_next() {
 
 #[test]
 fn a_read_above_the_high_watermark_is_empty_unless_it_may_reach_the_log_end() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         fill(&log, 5);
         log.update_high_watermark(Offset(1)).expect("an offset");
 
@@ -115,8 +114,7 @@ fn a_read_above_the_high_watermark_is_empty_unless_it_may_reach_the_log_end() {
 
 #[test]
 fn a_read_inside_a_compressed_batch_returns_the_whole_batch() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         for codec in [Codec::Gzip, Codec::Lz4, Codec::Zstd] {
             lead(&log, &BatchSpec { codec, ..range(0, 1) });
         }
@@ -129,8 +127,7 @@ fn a_read_inside_a_compressed_batch_returns_the_whole_batch() {
 
 #[test]
 fn timestamp_lookups_in_an_empty_log_find_nothing() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         assert_eq!(log.find_by_timestamp(0, ReadUpTo::LogEnd, &Limits::default()).expect("a search"), None);
         assert_eq!(log.find_max_timestamp(&Limits::default()).expect("a search"), None);
     }
@@ -138,8 +135,7 @@ fn timestamp_lookups_in_an_empty_log_find_nothing() {
 
 #[test]
 fn timestamp_lookups_report_the_leader_epoch_of_the_record() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         for epoch in 0..2 {
             lead_at(&log, &timed(0, &[NOW + i64::from(epoch)]), epoch, NOW).expect("an append");
         }
@@ -166,8 +162,7 @@ fn timestamp_lookups_report_the_leader_epoch_of_the_record() {
 
 #[test]
 fn the_max_timestamp_is_found_across_segments() {
-    for dir in places() {
-        let log = dir.open(&segments_of(1));
+    for (_dir, log) in new_logs(&segments_of(1)) {
         for time in [0, 1, 0] {
             lead(&log, &timed(0, &[NOW + time]));
         }
@@ -192,8 +187,7 @@ fn timestamp_lookups_skip_the_records_below_the_log_start_offset() {
     ];
 
     for config in [segments_of(2), every_batch()] {
-        for dir in places() {
-            let log = dir.open(&config);
+        for (_dir, log) in new_logs(&config) {
             for times in batches {
                 lead(&log, &timed(0, &Vec::from_iter(times.iter().map(|time| NOW + time))));
             }

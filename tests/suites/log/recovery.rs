@@ -13,17 +13,14 @@ use redrive_tests::logs::reseal;
 
 use crate::support::{
     AT_LEAST_ONE, BASE_OFFSET_FIELD, CLEAN_SHUTDOWN, CRASH, IN_FIRST_RECORD, LAST_OFFSET_DELTA_FIELD,
-    LEADER_EPOCH_FIELD, LENGTH_FIELD, MAGIC_AT, RECORD_COUNT_FIELD, from_producer, stop_refusing,
-    write_closed_log,
+    LEADER_EPOCH_FIELD, LENGTH_FIELD, MAGIC_AT, RECORD_COUNT_FIELD, fill_and_crash, fill_and_shut_down,
+    from_producer, new_logs, recovered_bases, stop_refusing, write_closed_log,
 };
 
 #[test]
 fn a_cleanly_closed_log_is_not_scanned() {
     for dir in places() {
-        let log = dir.open(&segments_of(4));
-        fill(&log, 10);
-        log.close().expect("closed");
-        drop(log);
+        fill_and_shut_down(&dir, &segments_of(4), 10);
 
         // A corrupt batch in the first segment is not scanned, so it stays.
         dir.edit(log_name(0), |bytes| bytes[75] ^= 1);
@@ -37,9 +34,7 @@ fn a_cleanly_closed_log_is_not_scanned() {
 #[test]
 fn the_recovery_point_advances_only_at_the_first_flush_after_a_crash() {
     for dir in places() {
-        let log = dir.open(&segments_of(30));
-        fill(&log, 100);
-        drop(log);
+        fill_and_crash(&dir, &segments_of(30), 100);
 
         let point = Offset(10);
         let (log, report) =
@@ -58,9 +53,7 @@ fn corruption_at_any_byte_truncates_there_and_drops_later_segments() {
     let size = range(0, 0).encode().len();
     for at in (0..6 * size).step_by(5) {
         let (dir, _) = memory();
-        let log = dir.open(&segments_of(2));
-        fill(&log, 10);
-        drop(log);
+        fill_and_crash(&dir, &segments_of(2), 10);
 
         let segment = at / (2 * size);
         let base = 2 * segment as i64;
@@ -86,9 +79,7 @@ fn corruption_at_any_byte_truncates_there_and_drops_later_segments() {
 #[test]
 fn a_log_that_ends_below_its_start_opens_only_with_permission_to_reset() {
     for dir in places() {
-        let log = dir.open(&segments_of(1));
-        fill(&log, 9);
-        drop(log);
+        fill_and_crash(&dir, &segments_of(1), 9);
         dir.edit(log_name(1), |bytes| bytes.fill(0xff));
 
         let start = Offset(4);
@@ -117,8 +108,7 @@ fn a_log_that_ends_below_its_start_opens_only_with_permission_to_reset() {
 
 #[test]
 fn an_empty_last_segment_is_kept_and_gets_an_index() {
-    for dir in places() {
-        let log = dir.open(&segments_of(5));
+    for (dir, log) in new_logs(&segments_of(5)) {
         fill(&log, 5);
         log.roll(NOW).expect("rolled");
         log.flush(Offset(i64::MAX)).expect("flushed");
@@ -136,17 +126,22 @@ fn an_empty_last_segment_is_kept_and_gets_an_index() {
 }
 
 #[test]
-fn files_marked_as_deleted_are_removed_at_startup() {
-    for dir in places() {
-        write_closed_log(&dir, &[0, 4], 6);
-        for name in ["log", "index", "timeindex", "txnindex", "snapshot"] {
-            dir.put(format!("{:020}.{name}.deleted", 2), &[1, 2, 3]);
-        }
+fn deleted_files_and_indexes_without_a_segment_are_removed_at_startup() {
+    let deleted =
+        ["log", "index", "timeindex", "txnindex", "snapshot"].map(|kind| format!("{:020}.{kind}.deleted", 2));
+    let orphans = ["index", "timeindex", "txnindex"].map(|kind| format!("{:020}.{kind}", 70));
+    for leftovers in [&deleted[..], &orphans] {
+        for dir in places() {
+            write_closed_log(&dir, &[0, 4], 6);
+            leftovers.iter().for_each(|name| dir.put(name, &[0; 24]));
 
-        let (log, report) = dir.open_as(&every_batch(), &state(CLEAN_SHUTDOWN));
-        assert_eq!(report.tidied.len(), 5);
-        assert!(dir.with_suffix(".deleted").is_empty());
-        assert_eq!(bounds(&log), singles(0..6));
+            let (log, report) = dir.open_as(&every_batch(), &state(CLEAN_SHUTDOWN));
+            assert_eq!(report.tidied.len(), leftovers.len());
+            assert!(dir.names().iter().all(|name| !name.ends_with(".deleted") && !name.contains("70.")));
+            assert_eq!(log.log_end_offset(), Offset(6));
+            assert_eq!(bases(&log), [0, 4]);
+            assert_eq!(bounds(&log), singles(0..6));
+        }
     }
 }
 
@@ -173,9 +168,7 @@ fn recovery_truncates_at_a_batch_with_an_invalid_header_or_crc() {
     let size = range(0, 0).encode().len();
     for (what, damage) in damages {
         for dir in places() {
-            let log = dir.open(&every_batch());
-            fill(&log, 5);
-            drop(log);
+            fill_and_crash(&dir, &every_batch(), 5);
             dir.edit(log_name(0), |bytes| damage(&mut bytes[2 * size..3 * size]));
 
             let (log, report) = dir.open_unclean(&every_batch());
@@ -191,9 +184,7 @@ fn recovery_truncates_at_a_batch_with_an_invalid_header_or_crc() {
 #[test]
 fn corruption_below_the_recovery_point_is_neither_scanned_nor_truncated() {
     for dir in places() {
-        let log = dir.open(&segments_of(2));
-        fill(&log, 20);
-        drop(log);
+        fill_and_crash(&dir, &segments_of(2), 20);
         dir.edit(log_name(2), |bytes| bytes[IN_FIRST_RECORD] ^= 1);
         let damaged = dir.file(log_name(2));
 
@@ -217,9 +208,7 @@ fn corruption_below_the_recovery_point_is_neither_scanned_nor_truncated() {
 #[test]
 fn recovery_caps_the_recovery_point_at_the_log_end_and_never_raises_it() {
     for dir in places() {
-        let log = dir.open(&segments_of(4));
-        fill(&log, 10);
-        drop(log);
+        fill_and_crash(&dir, &segments_of(4), 10);
 
         let above = LogState { recovery_point: Offset(99), ..state(CRASH) };
         let (log, report) = dir.open_as(&segments_of(4), &above);
@@ -232,8 +221,7 @@ fn recovery_caps_the_recovery_point_at_the_log_end_and_never_raises_it() {
         for _ in 0..2 {
             let from = LogState { recovery_point: Offset(5), ..state(CRASH) };
             let (log, report) = dir.open_as(&segments_of(4), &from);
-            let recovered: Vec<i64> = report.segments.iter().map(|segment| segment.base_offset.0).collect();
-            assert_eq!(recovered, [4, 8]);
+            assert_eq!(recovered_bases(&report), [4, 8]);
             assert_eq!(log.recovery_point(), Offset(5));
         }
     }
@@ -291,8 +279,7 @@ fn recovery_truncates_at_a_batch_whose_offset_decreases() {
 #[test]
 fn recovery_indexes_only_increasing_timestamps() {
     let config = LogConfig { index_interval_bytes: 1, ..every_batch() };
-    for dir in places() {
-        let log = dir.open(&config);
+    for (dir, log) in new_logs(&config) {
         for (offset, time) in (0..).zip([5000, 100, 4999, 9000, -1]) {
             follow_at(&log, &[timed(offset, &[time])], 0).expect("an append");
         }

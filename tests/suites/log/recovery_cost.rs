@@ -1,16 +1,15 @@
 //! How the work of recovery grows with the number of segments.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
 use redrive::internals::Overlay;
-use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{
     Fixture, every_batch, follow, memory, range, snapshots, state, transactional,
 };
 use redrive_tests::logs::BatchSpec;
 
-use crate::support::{ABORT, CLEAN_SHUTDOWN, from_producer};
+use crate::support::{ABORT, CLEAN_SHUTDOWN, aborts, counting, from_producer};
 
 /// Recovers a log with one record in each segment, `step` offsets apart, and returns the number of directory listings.
 fn listings_to_recover(segments: i64, step: i64, is_clean: bool) -> usize {
@@ -23,15 +22,8 @@ fn listings_to_recover(segments: i64, step: i64, is_clean: bool) -> usize {
         dir.put(format!("{base:020}.log"), &range(base, base).encode());
     }
 
-    let listings = Arc::new(AtomicUsize::new(0));
-    let counter = Arc::clone(&listings);
-    let counting = hooked(Arc::new(files), move |call, _| {
-        if call == "list" {
-            counter.fetch_add(1, Ordering::Relaxed);
-        }
-        Ok(())
-    });
-    let overlay = Fixture::on(Arc::new(Overlay::new(counting)), &dir.directory);
+    let (storage, listings) = counting(Arc::new(files), |call| call == "list");
+    let overlay = Fixture::on(Arc::new(Overlay::new(storage)), &dir.directory);
     let (_log, report) = overlay.open_as(&every_batch(), &state(is_clean));
     let listings = listings.load(Ordering::Relaxed);
 
@@ -67,20 +59,10 @@ fn calls_to_rebuild_indexes(segments: i64) -> usize {
         files.write(dir.path(format!("{base:020}.log")), batch.encode());
     }
 
-    let calls = Arc::new(AtomicUsize::new(0));
-    let counter = Arc::clone(&calls);
-    let counting = hooked(Arc::new(files), move |_, _| {
-        counter.fetch_add(1, Ordering::Relaxed);
-        Ok(())
-    });
-    let (log, _) = Fixture::on(counting, &dir.directory).open_as(&every_batch(), &state(CLEAN_SHUTDOWN));
+    let (storage, calls) = counting(Arc::new(files), |_| true);
+    let (log, _) = Fixture::on(storage, &dir.directory).open_as(&every_batch(), &state(CLEAN_SHUTDOWN));
 
-    let view = log.view();
-    let aborted = view.segments().last().expect("a segment").aborted_transactions().expect("an index");
-    assert_eq!(
-        Vec::from_iter(aborted.map(|one| (one.first_offset.0, one.last_offset.0))),
-        [(0, segments - 1)]
-    );
+    assert_eq!(Vec::from_iter(aborts(&log).iter().map(|one| (one.first, one.marker))), [(0, segments - 1)]);
     calls.load(Ordering::Relaxed)
 }
 

@@ -8,6 +8,7 @@ use redrive::io::Storage;
 use redrive::log::{CleanupPolicy, DeletedSegments, Log, LogConfig, ReadUpTo, SegmentsSize};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::Offset;
+use redrive_tests::harness::faults::disk_with;
 use redrive_tests::harness::log::{
     self as harness, Fixture, NOW, bases, bounds, every_batch, fill, first, lead, on_disk, places, producers,
     range, segments_of, singles, snapshots, state, timed,
@@ -15,7 +16,7 @@ use redrive_tests::harness::log::{
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
 
-use crate::support::{AT_LEAST_ONE, CRASH, NO_TIMESTAMP, batch_bytes, from_producer};
+use crate::support::{AT_LEAST_ONE, CRASH, NO_TIMESTAMP, batch_bytes, from_producer, new_logs, shut_down};
 
 const RETENTION_MS: i64 = 10_000;
 /// The age of a record that has just expired.
@@ -115,40 +116,21 @@ fn retention_deletes_the_segments_beyond_a_limit_if_the_policy_allows_it() {
 }
 
 #[test]
-fn segments_below_the_log_start_are_deleted_except_the_active_one() {
-    for dir in places() {
-        let log = filled(&dir, &unlimited(CleanupPolicy::DELETE), FRESH);
-        for (log_start, count, first_base) in [(1, 0, 0), (6, 1, 5), (15, 1, 10)] {
-            raise_log_start(&log, log_start);
-            let deleted = run(&log);
-            assert_eq!(deleted.log_start.count, count, "log start {log_start}");
-            assert_eq!(deleted.count(), deleted.log_start.count);
-            assert_eq!(bases(&log)[0], first_base);
-            assert_eq!(log.log_start_offset().0, log_start);
-        }
-    }
-}
-
-#[test]
-fn the_compact_policy_deletes_segments_entirely_below_the_log_start() {
-    for (log_start, left) in [(5, &[5, 10][..]), (12, &[10])] {
+fn under_any_policy_segments_below_the_log_start_are_deleted_except_the_active_one() {
+    for policy in [CleanupPolicy::DELETE, CleanupPolicy::COMPACT] {
         for dir in places() {
-            let log = filled(&dir, &unlimited(CleanupPolicy::COMPACT), FRESH);
-            raise_log_start(&log, log_start);
-            let count = log.segments_count() - left.len();
-            assert_eq!(run(&log).log_start.count, count);
-            assert_eq!(bases(&log), left);
+            let log = filled(&dir, &unlimited(policy), FRESH);
+            for (log_start, count, left) in
+                [(1, 0, &[0, 5, 10][..]), (5, 1, &[5, 10]), (6, 0, &[5, 10]), (12, 1, &[10]), (15, 0, &[10])]
+            {
+                raise_log_start(&log, log_start);
+                let deleted = run(&log);
+                assert_eq!(deleted.log_start.count, count, "{policy:?}, log start {log_start}");
+                assert_eq!(deleted.count(), count);
+                assert_eq!(bases(&log), left);
+                assert_eq!(log.log_start_offset().0, log_start);
+            }
         }
-    }
-}
-
-#[test]
-fn unreplicated_segments_are_not_deleted() {
-    for dir in places() {
-        let log = dir.open(&expiring(CleanupPolicy::DELETE));
-        append(&log, 15, EXPIRED);
-        assert_eq!(run(&log).count(), 0);
-        assert_eq!(bases(&log), [0, 5, 10]);
     }
 }
 
@@ -158,6 +140,7 @@ fn expired_segments_are_deleted_as_the_high_watermark_passes_them() {
     for dir in places() {
         let log = dir.open(&expiring(CleanupPolicy::DELETE));
         append(&log, records, EXPIRED);
+        assert_eq!(run(&log).count(), 0, "nothing is replicated yet");
 
         for high_watermark in 0..=records {
             log.update_high_watermark(Offset(high_watermark)).expect("an offset");
@@ -195,8 +178,7 @@ fn an_expired_segment_is_kept_until_the_unexpired_one_before_it_is_deleted() {
 #[test]
 fn deleting_all_segments_keeps_the_log_end() {
     for records in [0, 1, 25] {
-        for dir in places() {
-            let log = dir.open(&expiring(CleanupPolicy::DELETE));
+        for (dir, log) in new_logs(&expiring(CleanupPolicy::DELETE)) {
             append(&log, records, EXPIRED);
             log.update_high_watermark(Offset(records)).expect("an offset");
 
@@ -205,8 +187,7 @@ fn deleting_all_segments_keeps_the_log_end() {
             assert_eq!(log.segments_count(), 1);
 
             assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(records));
-            log.close().expect("closed");
-            drop(log);
+            shut_down(log);
             assert_eq!(bounds(&dir.open(&every_batch())), [(records, records)]);
         }
     }
@@ -240,8 +221,7 @@ fn deleted_files_are_renamed_at_once_and_removed_after_the_delay() {
 
 #[test]
 fn deleted_files_are_removed_despite_a_clock_set_back_or_a_failed_removal() {
-    let storage = CrashStorage::new(0);
-    storage.create_dir(Path::new("/log")).expect("a directory");
+    let storage = disk_with("/log", 0);
     let dir = Fixture::on(Arc::new(storage.clone()), "/log/t-0");
     let log = dir.open(&LogConfig { file_delete_delay_ms: 1000, ..segments_of(1) });
     fill(&log, 4);
@@ -263,8 +243,7 @@ fn deleted_files_are_removed_despite_a_clock_set_back_or_a_failed_removal() {
 
 #[test]
 fn retention_deletes_snapshots_but_keeps_producer_state() {
-    for dir in places() {
-        let log = dir.open(&unlimited(CleanupPolicy::DELETE));
+    for (dir, log) in new_logs(&unlimited(CleanupPolicy::DELETE)) {
         for producer_id in 0..15 {
             lead(&log, &from_producer(producer_id).batch());
         }

@@ -6,11 +6,11 @@ use redrive::testing::Fault;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
     self as harness, NOW, bases, bounds, every_batch, fill, follow, lead, lead_at, log_name, memory, on_disk,
-    places, range, segments_of, snapshots, timed,
+    places, range, snapshots, timed,
 };
 use redrive_tests::logs::BatchSpec;
 
-use crate::support::NO_TIMESTAMP;
+use crate::support::{NO_TIMESTAMP, new_logs};
 
 const HOUR: i64 = 3_600_000;
 
@@ -30,6 +30,12 @@ fn the_first_batch_decides_whether_a_segment_ages_by_timestamps_or_by_the_clock(
     for (case, appends, segments) in [
         ("an empty segment does not roll", &[(NO_TIMESTAMP, late)][..], 1),
         (
+            "a clock segment.ms after the start does not roll",
+            &[(NO_TIMESTAMP, NOW), (NO_TIMESTAMP, NOW + HOUR)],
+            1,
+        ),
+        ("a later clock rolls", &[(NO_TIMESTAMP, NOW), (NO_TIMESTAMP, NOW + HOUR), (NO_TIMESTAMP, late)], 2),
+        (
             "a timestamp does not roll a segment whose first batch has none",
             &[(NO_TIMESTAMP, late), (NO_TIMESTAMP, late), (NOW + 3 * HOUR, late)],
             2,
@@ -38,8 +44,7 @@ fn the_first_batch_decides_whether_a_segment_ages_by_timestamps_or_by_the_clock(
         ("a timestamp segment.ms after the first does not roll", &[(NOW, NOW), (NOW + HOUR, NOW)], 1),
         ("a later timestamp rolls", &[(NOW, NOW), (NOW + HOUR, NOW), (late, NOW)], 2),
     ] {
-        for dir in places() {
-            let log = dir.open(&hourly());
+        for (_dir, log) in new_logs(&hourly()) {
             for &(timestamp, now) in appends {
                 lead_at(&log, &timed(0, &[timestamp]), 0, now).expect("an append");
             }
@@ -49,20 +54,8 @@ fn the_first_batch_decides_whether_a_segment_ages_by_timestamps_or_by_the_clock(
 }
 
 #[test]
-fn a_segment_without_timestamps_rolls_by_the_clock() {
-    for dir in places() {
-        let log = dir.open(&hourly());
-        for now in [NOW, NOW + HOUR, NOW + HOUR + 1] {
-            lead_at(&log, &timeless(), 0, now).expect("an append");
-        }
-        assert_eq!(bases(&log), [0, 2]);
-    }
-}
-
-#[test]
 fn an_empty_append_does_not_roll() {
-    for dir in places() {
-        let log = dir.open(&hourly());
+    for (_dir, log) in new_logs(&hourly()) {
         lead(&log, &timeless());
 
         let request = harness::request(0, NOW + 3 * HOUR);
@@ -79,8 +72,7 @@ fn an_empty_append_does_not_roll() {
 fn jitter_rolls_some_segments_early() {
     let mut rolled = 0;
     for _ in 0..64 {
-        let (dir, _) = memory();
-        let log = dir.open(&LogConfig { segment_jitter_ms: HOUR / 2, ..hourly() });
+        let log = memory().0.open(&LogConfig { segment_jitter_ms: HOUR / 2, ..hourly() });
         lead_at(&log, &timeless(), 0, NOW).expect("an append");
         lead_at(&log, &timeless(), 0, NOW + HOUR / 2).expect("an append");
         assert_eq!(log.segments_count(), 1, "no jitter is that large");
@@ -98,21 +90,8 @@ fn jitter_rolls_some_segments_early() {
 }
 
 #[test]
-fn a_full_segment_rolls_at_the_next_append() {
-    let batches = 4;
-    for dir in places() {
-        let log = dir.open(&segments_of(batches));
-        fill(&log, batches);
-        assert_eq!(log.segments_count(), 1);
-        fill(&log, 1);
-        assert_eq!(bases(&log), [0, 4]);
-    }
-}
-
-#[test]
 fn an_offset_too_far_from_the_base_offset_rolls() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         for at in [0, 2_147_483_647, 2_147_483_648] {
             follow(&log, &[range(at, at)]);
         }
@@ -123,8 +102,7 @@ fn an_offset_too_far_from_the_base_offset_rolls() {
 #[test]
 fn each_roll_writes_a_producer_snapshot() {
     let expected = [1, 2, 3];
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (dir, log) in new_logs(&every_batch()) {
         for _ in 0..3 {
             fill(&log, 1);
             log.roll(NOW).expect("rolled");

@@ -11,16 +11,15 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
 
-use redrive::compaction::Cleaner;
 use redrive::io::{FileCache, FileSystem, Region, Storage};
 use redrive::log::{CleanupPolicy, Log, LogConfig, ReadUpTo};
 use redrive::types::Offset;
-use redrive_tests::harness::log::{Fixture, NOW, cleanable_from, lead, log_name, memory, with_map_for};
+use redrive_tests::harness::log::{Fixture, NOW, lead, log_name, memory};
 use redrive_tests::logs::{BatchSpec, RecordSpec};
 use redrive_tests::seccomp::as_system_service;
 use tempfile::TempDir;
 
-use crate::support::AT_LEAST_ONE;
+use crate::support::{AT_LEAST_ONE, compact};
 
 /// The batches of a new log. Together they fit in a socket's buffer, and their boundaries are inside pages.
 const BATCHES: i64 = 20;
@@ -91,9 +90,7 @@ impl Partition {
     }
 
     fn compact(self) -> Self {
-        let mut cleaner = Cleaner::new(&with_map_for(10)).expect("a cleaner");
-        let unthrottled = |_| std::ops::ControlFlow::Continue(());
-        cleaner.clean(&self.log, cleanable_from(&self.log, 0), NOW, &unthrottled).expect("a pass");
+        compact(&self.log).expect("a pass");
         self.remove_deleted()
     }
 

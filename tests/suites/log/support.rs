@@ -9,17 +9,21 @@ use std::num::NonZero;
 use std::ops;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use redrive::Error;
-use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::batch::{BatchBuilder, Limits, NewRecord};
+use redrive::compaction::{Cleaner, CleaningReport};
 use redrive::internals::index::AbortedTransaction;
-use redrive::internals::{LogManager, LogState, OpenOptions, open_like_kafka, recover_partition};
+use redrive::internals::{LogState, OpenOptions};
 use redrive::io::Storage;
-use redrive::log::{Log, LogConfig, ReadUpTo};
+use redrive::log::{Log, LogConfig, LogRecovery, ReadUpTo};
 use redrive::testing::{Fault, MemoryStorage};
 use redrive::types::{Offset, TopicPartition};
+use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{
-    self as harness, Fixture, NOW, every_batch, fill, produced, range, request,
+    self as harness, Fixture, NOW, cleanable_from, every_batch, fill, first, places, produced, range,
+    request, with_map_for,
 };
 use redrive_tests::logs::BatchSpec;
 
@@ -55,6 +59,8 @@ pub(crate) const ABORT_ENTRY_BYTES: usize = 34;
 pub(crate) const ABORT_MARKER_FIELD: ops::Range<usize> = 18..26;
 
 pub(crate) const NO_TIMESTAMP: i64 = -1;
+/// The default of `producer.id.expiration.ms`.
+pub(crate) const DAY_MS: i64 = 86_400_000;
 /// The epoch that a clean shutdown records.
 pub(crate) const BROKER_EPOCH: i64 = 1;
 /// The file that [`Log::checkpoint_recovery`] writes.
@@ -68,6 +74,35 @@ pub(crate) const HARMLESS_FAULT: Fault = Fault::ShortReads(1 << 20);
 pub(crate) fn stop_refusing(storage: &MemoryStorage) {
     let never = usize::MAX;
     storage.refuse_from(never, ErrorKind::Other);
+}
+
+/// Counts the calls of a storage whose names pass the filter.
+pub(crate) fn counting(
+    storage: Arc<dyn Storage>,
+    is_counted: fn(&str) -> bool,
+) -> (Arc<dyn Storage>, Arc<AtomicUsize>) {
+    let count = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&count);
+    let storage = hooked(storage, move |call, _| {
+        counter.fetch_add(usize::from(is_counted(call)), Ordering::Relaxed);
+        Ok(())
+    });
+    (storage, count)
+}
+
+/// While the returned flag is set, fails the calls whose name and path pass the filter.
+pub(crate) fn failing(
+    storage: Arc<dyn Storage>,
+    error: ErrorKind,
+    is_affected: fn(&str, &str) -> bool,
+) -> (Arc<dyn Storage>, Arc<AtomicBool>) {
+    let is_failing = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&is_failing);
+    let storage = hooked(storage, move |call, path| {
+        let fails = flag.load(Ordering::Acquire) && is_affected(call, &path.to_string_lossy());
+        if fails { Err(error.into()) } else { Ok(()) }
+    });
+    (storage, is_failing)
 }
 
 /// Names the five numbers that [`produced`] takes.
@@ -129,6 +164,23 @@ impl From<AbortedTransaction> for Abort {
     }
 }
 
+/// Every transaction index entry. Asserts that each is stored in its marker's segment.
+pub(crate) fn aborts(log: &Log) -> Vec<Abort> {
+    let view = log.view();
+    let segments = view.segments();
+    let mut found = Vec::new();
+    for (number, segment) in segments.iter().enumerate() {
+        let next = segments.get(number + 1).map_or(i64::MAX, |next| next.base_offset().0);
+        for entry in segment.aborted_transactions().expect("entries") {
+            let marker = entry.last_offset.0;
+            let base = segment.base_offset().0;
+            assert!((base..next).contains(&marker), "the marker at {marker} is not in the segment {base}");
+            found.push(Abort::from(entry));
+        }
+    }
+    found
+}
+
 /// Damage to a transaction index that has one entry.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum IndexDamage {
@@ -169,10 +221,6 @@ pub(crate) fn tiny_segments() -> LogConfig {
     LogConfig { segment_bytes: 300, index_interval_bytes: 0, ..LogConfig::default() }
 }
 
-pub(crate) fn config_for(_: &TopicPartition) -> LogConfig {
-    tiny_segments()
-}
-
 pub(crate) fn test_partition() -> TopicPartition {
     TopicPartition::new("t", 0)
 }
@@ -185,20 +233,11 @@ pub(crate) fn empty_storage() -> MemoryStorage {
 }
 
 pub(crate) fn open_log(storage: &MemoryStorage, config: LogConfig, state: &LogState) -> Result<Log, Error> {
-    let storage = Arc::new(storage.clone());
-    Ok(recover_partition(storage, Path::new("/r/t-0"), test_partition(), config, state)?.0)
+    Ok(Fixture::on(Arc::new(storage.clone()), "/r/t-0").try_open(&config, state)?.0)
 }
 
 pub(crate) fn clean_shutdown() -> LogState {
     LogState { clean_shutdown: true, ..LogState::default() }
-}
-
-pub(crate) fn open_manager(storage: Arc<dyn Storage>, path: &Path) -> LogManager {
-    open_like_kafka(storage, path, &open_options(1, 1, &config_for)).expect("a log directory").0
-}
-
-pub(crate) fn create_log(manager: &LogManager) -> Arc<Log> {
-    manager.create(&test_partition(), None, tiny_segments(), 1).expect("a log")
 }
 
 /// A batch of one record, in leader epoch 2.
@@ -273,4 +312,70 @@ pub(crate) fn write_closed_log(dir: &Fixture, bases: &[i64], end: i64) {
 /// The size of a batch of [`range`] with one record.
 pub(crate) fn batch_bytes() -> i64 {
     range(0, 0).encode().len() as i64
+}
+
+/// An empty log in each of the [`places`].
+pub(crate) fn new_logs(config: &LogConfig) -> [(Fixture, Log); 2] {
+    places().map(|dir| {
+        let log = dir.open(config);
+        (dir, log)
+    })
+}
+
+/// Shuts a log down cleanly, and releases its files.
+pub(crate) fn shut_down(log: Log) {
+    log.close().expect("closed");
+}
+
+/// Writes a log with [`fill`], and drops it as a crash would.
+pub(crate) fn fill_and_crash(dir: &Fixture, config: &LogConfig, records: i64) {
+    fill(&dir.open(config), records);
+}
+
+pub(crate) fn fill_and_shut_down(dir: &Fixture, config: &LogConfig, records: i64) {
+    let log = dir.open(config);
+    fill(&log, records);
+    shut_down(log);
+}
+
+/// Removes the files whose names end with `suffix`.
+pub(crate) fn remove_all(dir: &Fixture, suffix: &str) {
+    for name in dir.with_suffix(suffix) {
+        dir.remove(name);
+    }
+}
+
+pub(crate) fn snapshot_name(offset: i64) -> String {
+    format!("{offset:020}.snapshot")
+}
+
+/// The offset of the first record at or after a time.
+pub(crate) fn offset_at_time(log: &Log, timestamp: i64) -> Option<i64> {
+    let found = log.find_by_timestamp(timestamp, ReadUpTo::LogEnd, &Limits::default()).expect("a lookup");
+    found.map(|found| found.offset.0)
+}
+
+/// Asserts that these records of [`fill`] are found by offset and by timestamp.
+#[track_caller]
+pub(crate) fn assert_finds(log: &Log, offsets: impl IntoIterator<Item = i64>, why: &str) {
+    for offset in offsets {
+        assert_eq!(first(log, offset, 1, AT_LEAST_ONE), Some(offset), "{why}");
+        assert_eq!(offset_at_time(log, NOW + offset), Some(offset), "{why}");
+    }
+}
+
+/// The base offsets of the segments that an open has recovered.
+pub(crate) fn recovered_bases(report: &LogRecovery) -> Vec<i64> {
+    report.segments.iter().map(|segment| segment.base_offset.0).collect()
+}
+
+/// The ids of a log's producers, sorted.
+pub(crate) fn producer_ids(log: &Log) -> Vec<i64> {
+    harness::producers(log).iter().map(|entry| entry.producer_id.0).collect()
+}
+
+/// Runs a pass over the stable segments of a log that has at most 100 keys.
+pub(crate) fn compact(log: &Log) -> Result<CleaningReport, Error> {
+    let unthrottled = |_| ops::ControlFlow::Continue(());
+    Cleaner::new(&with_map_for(100))?.clean(log, cleanable_from(log, 0), NOW, &unthrottled)
 }

@@ -8,7 +8,7 @@ use redrive_tests::harness::log::{
 };
 use redrive_tests::scale::scaled;
 
-use crate::support::{CLEAN_SHUTDOWN, HEADER_BYTES, LENGTH_FIELD, from_producer};
+use crate::support::{CLEAN_SHUTDOWN, HEADER_BYTES, LENGTH_FIELD, from_producer, new_logs};
 
 /// Writes three batches of a producer and crashes. Returns the segment's bytes and the size of the first two batches.
 fn three_batches(dir: &Fixture) -> (Vec<u8>, usize) {
@@ -22,8 +22,11 @@ fn three_batches(dir: &Fixture) -> (Vec<u8>, usize) {
     (dir.file(log_name(0)), kept)
 }
 
-/// Asserts that recovery keeps the first two of the [`three_batches`], and that nothing refers to the third.
-fn check_two_left(dir: &Fixture, kept: usize, why: &str) {
+/// Asserts that the recovery of only this segment keeps the first two of the [`three_batches`], and that nothing refers to
+/// the third.
+fn check_two_left(dir: &Fixture, segment: &[u8], kept: usize, why: &str) {
+    dir.names().into_iter().for_each(|name| dir.remove(name));
+    dir.put(log_name(0), segment);
     let (log, report) = dir.open_unclean(&every_batch());
     assert_eq!(log.log_end_offset(), Offset(6), "{why}: {report:?}");
     assert_eq!(bounds(&log), [(0, 2), (3, 5)], "{why}: {report:?}");
@@ -46,11 +49,7 @@ fn a_last_batch_torn_at_any_byte_is_truncated() {
     for dir in places() {
         let (bytes, kept) = three_batches(&dir);
         for length in kept..bytes.len() {
-            for name in dir.names() {
-                dir.remove(name);
-            }
-            dir.put(log_name(0), &bytes[..length]);
-            check_two_left(&dir, kept, &format!("{length} of {} bytes", bytes.len()));
+            check_two_left(&dir, &bytes[..length], kept, &format!("{length} of {} bytes", bytes.len()));
         }
     }
 }
@@ -62,11 +61,12 @@ fn a_tail_of_zeros_is_truncated() {
 
         // The lengths end around the magic byte, at the end of a header, and far after it.
         for zeros in [1, 16, 17, 18, 61, 4096] {
-            for name in dir.names() {
-                dir.remove(name);
-            }
-            dir.put(log_name(0), &[&bytes[..kept], &vec![0; zeros]].concat());
-            check_two_left(&dir, kept, &format!("{zeros} zeros"));
+            check_two_left(
+                &dir,
+                &[&bytes[..kept], &vec![0; zeros]].concat(),
+                kept,
+                &format!("{zeros} zeros"),
+            );
         }
     }
 }
@@ -119,8 +119,7 @@ fn a_torn_tail_near_2_gib_is_truncated_and_segments_stay_within_their_limit() {
 #[test]
 fn garbage_after_the_last_batch_is_truncated() {
     for length in [1, 60, 61, 4096] {
-        for dir in places() {
-            let log = dir.open(&every_batch());
+        for (dir, log) in new_logs(&every_batch()) {
             fill(&log, 20);
             let size = log.size();
             drop(log);

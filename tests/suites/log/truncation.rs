@@ -14,7 +14,8 @@ use redrive_tests::harness::log::{
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng};
 
 use crate::support::{
-    AT_LEAST_ONE, CRASH, MAGIC_AT, OFFSET_ENTRY_BYTES, TIME_ENTRY_BYTES, from_producer, small_segments,
+    AT_LEAST_ONE, CRASH, MAGIC_AT, OFFSET_ENTRY_BYTES, TIME_ENTRY_BYTES, fill_and_shut_down, from_producer,
+    new_logs, small_segments,
 };
 
 enum BatchKind {
@@ -55,10 +56,18 @@ pub(crate) fn derived_state(log: &Log) -> String {
     format!("{:?}", (log.offsets(), unstable, producers(log), segments.collect::<Vec<_>>()))
 }
 
+/// Asserts that the log has one segment, whose indexes can each take this many bytes.
+#[track_caller]
+fn assert_index_capacity(log: &Log, bytes: usize) {
+    let view = log.view();
+    let [segment] = view.segments() else { panic!("one segment") };
+    assert_eq!(segment.offset_index().expect("an index").capacity(), bytes / OFFSET_ENTRY_BYTES);
+    assert_eq!(segment.time_index().expect("an index").capacity(), bytes / TIME_ENTRY_BYTES);
+}
+
 #[test]
 fn the_file_is_replaced_only_while_a_view_uses_it() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (dir, log) in new_logs(&every_batch()) {
         let id = || dir.storage.open(&dir.path(log_name(0))).expect("a segment").id();
         fill(&log, 10);
         let first = id();
@@ -131,8 +140,7 @@ fn producer_state_is_rebuilt_without_reading_the_start_of_the_segment() {
 
 #[test]
 fn truncation_keeps_exactly_the_batches_below_the_target() {
-    for dir in places() {
-        let log = dir.open(&segments_of(10));
+    for (_dir, log) in new_logs(&segments_of(10)) {
         fill(&log, 30);
         let size = log.size();
 
@@ -149,8 +157,7 @@ fn truncation_keeps_exactly_the_batches_below_the_target() {
 
 #[test]
 fn truncation_below_the_log_start_empties_the_log_and_lowers_its_start() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         log.truncate_fully_and_start_at(Offset(1), None, NOW).expect("restarted");
         fill(&log, 10);
 
@@ -176,11 +183,7 @@ fn truncation_restores_the_capacity_of_the_indexes() {
         assert!(log.segments_count() > 2);
 
         log.truncate_to(Offset(0), NOW).expect("truncated");
-        let view = log.view();
-        let [segment] = view.segments() else { panic!("one segment") };
-        assert_eq!(segment.offset_index().expect("an index").capacity(), 72 / OFFSET_ENTRY_BYTES);
-        assert_eq!(segment.time_index().expect("an index").capacity(), 72 / TIME_ENTRY_BYTES);
-        drop(view);
+        assert_index_capacity(&log, 72);
 
         fill();
         assert_eq!(log.segment_base_offsets()[1].0, rolled_at, "the segment holds as many batches as before");
@@ -189,8 +192,7 @@ fn truncation_restores_the_capacity_of_the_indexes() {
 
 #[test]
 fn truncation_to_a_negative_offset_fails() {
-    let (dir, _) = memory();
-    let log = dir.open(&every_batch());
+    let log = memory().0.open(&every_batch());
     fill(&log, 3);
 
     let refused = log.truncate_to(Offset(-1), NOW);
@@ -203,8 +205,7 @@ fn truncation_to_a_negative_offset_fails() {
 
 #[test]
 fn truncation_lowers_the_recovery_point_even_if_its_checkpoint_is_stale() {
-    for dir in places() {
-        let log = dir.open(&segments_of(10));
+    for (dir, log) in new_logs(&segments_of(10)) {
         fill(&log, 30);
         log.flush(Offset(i64::MAX)).expect("flushed");
         assert_eq!(log.recovery_point(), Offset(30));
@@ -228,25 +229,22 @@ fn truncation_lowers_the_recovery_point_even_if_its_checkpoint_is_stale() {
 }
 
 #[test]
-fn a_reopened_segment_truncated_to_empty_accepts_appends_with_full_size_indexes() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
-        fill(&log, 100);
-        log.close().expect("closed");
-        drop(log);
+fn a_truncation_after_a_restart_leaves_one_segment_that_accepts_appends_with_full_size_indexes() {
+    for (case, config, target) in [
+        ("the only segment is emptied", every_batch(), 0),
+        ("later segments are deleted", segments_of(10), 3),
+    ] {
+        for dir in places() {
+            fill_and_shut_down(&dir, &config, 100);
 
-        let log = dir.open(&every_batch());
-        assert!(log.truncate_to(Offset(0), NOW).expect("truncated"));
-        assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(0));
-        assert_eq!(bases(&log), [0]);
-        assert_eq!(bounds(&log), [(0, 0)]);
-
-        let view = log.view();
-        assert_eq!(
-            view.segments()[0].offset_index().expect("an index").capacity(),
-            4096 / OFFSET_ENTRY_BYTES
-        );
-        assert_eq!(view.segments()[0].time_index().expect("an index").capacity(), 4096 / TIME_ENTRY_BYTES);
+            let log = dir.open(&config);
+            assert!(log.truncate_to(Offset(target), NOW).expect("truncated"));
+            assert_eq!(log.log_end_offset(), Offset(target), "{case}");
+            assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(target), "{case}");
+            assert_eq!(bases(&log), [0], "{case}");
+            assert_eq!(bounds(&log), singles(0..target + 1), "{case}");
+            assert_index_capacity(&log, 4096);
+        }
     }
 }
 
@@ -290,26 +288,8 @@ fn a_log_truncated_inside_the_batch_that_contains_its_start_is_readable_from_its
 }
 
 #[test]
-fn truncation_after_a_restart_deletes_later_segments() {
-    for dir in places() {
-        let log = dir.open(&segments_of(10));
-        fill(&log, 100);
-        log.close().expect("closed");
-        drop(log);
-
-        let log = dir.open(&segments_of(10));
-        let target = 3;
-        assert!(log.truncate_to(Offset(target), NOW).expect("truncated"));
-        assert_eq!(log.segments_count(), 1);
-        assert_eq!(log.log_end_offset(), Offset(target));
-        assert_eq!(bounds(&log), singles(0..target));
-    }
-}
-
-#[test]
 fn a_full_truncation_with_the_log_start_above_the_end_is_refused_and_keeps_the_log() {
-    let (dir, _) = memory();
-    let log = dir.open(&every_batch());
+    let log = memory().0.open(&every_batch());
     follow(&log, &[range(0, 2)]);
 
     let refused = log.truncate_fully_and_start_at(Offset(10), Some(Offset(11)), NOW);

@@ -20,12 +20,10 @@ use redrive_tests::logs::{BatchSpec, Rng};
 use redrive_tests::scale::scaled;
 
 use crate::support::{
-    ANY_GROWTH, BROKER_EPOCH, CLEAN_SHUTDOWN, COMMIT, CRASH, RECOVERY_CHECKPOINT, from_producer,
-    test_partition,
+    ANY_GROWTH, BROKER_EPOCH, CLEAN_SHUTDOWN, COMMIT, CRASH, DAY_MS, RECOVERY_CHECKPOINT, from_producer,
+    producer_ids, remove_all, test_partition,
 };
 
-/// The default of `producer.id.expiration.ms`.
-const DAY_MS: i64 = 86_400_000;
 /// Enough producers that an open does not read their blocks.
 const PRODUCERS: i64 = 6000;
 /// The offset of the batch that most tests retry, and its producer. See [`checkpointed`].
@@ -241,8 +239,7 @@ fn a_restart_drops_the_expired_producers_without_reading_their_blocks() {
     let dir = checkpointed(PRODUCERS, CLEAN_SHUTDOWN);
     let Opened { log, reads, manager: _manager } = open_at(&dir, NOW + DAY_MS + 2999);
     assert!(reads.checkpoint_bytes.load(SeqCst) < HEADER_READ_LIMIT);
-    let ids = Vec::from_iter(producers(&log).iter().map(|entry| entry.producer_id.0));
-    assert_eq!(ids, Vec::from_iter((3000..PRODUCERS).map(|n| 2 * n)));
+    assert_eq!(producer_ids(&log), Vec::from_iter((3000..PRODUCERS).map(|n| 2 * n)));
 }
 
 /// New producers have the odd ids, so their pages grow between the unread blocks.
@@ -285,12 +282,6 @@ fn delete_segments_below(log: &Log, offset: i64) {
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     log.increment_log_start_offset(Offset(offset)).expect("an offset");
     assert_eq!(log.delete_old_segments(NOW).expect("retention").count(), 1);
-}
-
-fn remove_snapshots(dir: &Fixture) {
-    for name in dir.with_suffix(".snapshot") {
-        dir.remove(name);
-    }
 }
 
 #[derive(PartialEq)]
@@ -356,7 +347,7 @@ fn retention_reads_all_blocks_only_before_it_deletes_a_segment() {
 
     delete_segments_below(&log, PRODUCERS);
     dir.remove(RECOVERY_CHECKPOINT);
-    remove_snapshots(&dir);
+    remove_all(&dir, ".snapshot");
     assert_knows_all(&log);
 }
 
@@ -381,7 +372,7 @@ fn a_rebuild_without_a_snapshot_for_the_deleted_segments_fails() {
     assert!(reads.checkpoint_bytes.load(SeqCst) < HEADER_READ_LIMIT);
 
     damage_blocks(&dir);
-    remove_snapshots(&dir);
+    remove_all(&dir, ".snapshot");
     assert_rebuild_fails(&dir, &log, "no intact producer snapshot covers the deleted segments");
 }
 
@@ -467,8 +458,7 @@ fn expired_producers_in_every_block_are_dropped_without_a_read_at_the_open_or_at
     log.remove_expired_producers(NOW);
 
     assert!(reads.checkpoint_bytes.load(SeqCst) < HEADER_READ_LIMIT);
-    let ids = Vec::from_iter(producers(&log).iter().map(|entry| entry.producer_id.0));
-    assert_eq!(ids, Vec::from_iter((2..PRODUCERS).step_by(3).map(|n| 2 * n)));
+    assert_eq!(producer_ids(&log), Vec::from_iter((2..PRODUCERS).step_by(3).map(|n| 2 * n)));
 }
 
 #[test]
@@ -482,8 +472,7 @@ fn a_full_truncation_during_a_copy_of_the_state_gives_the_new_state_and_poisons_
         follow(&truncated, &[from_producer(NEW_ID).batch()]);
     }));
 
-    let ids = Vec::from_iter(producers(&log).iter().map(|entry| entry.producer_id.0));
-    assert_eq!(ids, [NEW_ID]);
+    assert_eq!(producer_ids(&log), [NEW_ID]);
     assert!(!log.is_poisoned());
 }
 

@@ -9,6 +9,7 @@ use redrive::internals::{Crash, LogManager, RecoverOptions, crashed_copy, discar
 use redrive::io::{FileSystem, Storage};
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::log_dir::{LogDir, MissingRecords};
+use redrive::testing::CrashStorage;
 use redrive::{Durability, Error, Offset, Store};
 use redrive_tests::harness::faults::{IO_ERROR, KILL, POWER_LOSS, Sweep, disk_with};
 use redrive_tests::harness::handle::recovered;
@@ -16,10 +17,9 @@ use redrive_tests::harness::log::{NOW, bounds, lead_at, log_name, range, timed};
 use redrive_tests::scale::scaled;
 use tempfile::TempDir;
 
-use super::support::{CLEAN, LOG_DIR, config, create, open, partition};
+use super::support::{CLEAN, LOG_DIR, NO_BROKER_EPOCH, config, create, open, partition};
 use crate::support::TIME_ENTRY_BYTES;
 
-const NO_BROKER_EPOCH: i64 = -1;
 const RECORDS_PER_BATCH: i64 = 10;
 
 fn file_system() -> Arc<dyn Storage> {
@@ -27,7 +27,7 @@ fn file_system() -> Arc<dyn Storage> {
 }
 
 /// Writes a closed log of 80 records, in segments at 0, 20, 40 and 60. Batch number `n` has leader epoch `n`.
-pub(super) fn write_log(storage: &Arc<dyn Storage>, path: &Path) {
+fn write_log(storage: &Arc<dyn Storage>, path: &Path) {
     let (manager, _) = open(storage, path).unwrap();
     let log = create(&manager, 0);
     for epoch in 0..8 {
@@ -38,6 +38,14 @@ pub(super) fn write_log(storage: &Arc<dyn Storage>, path: &Path) {
     }
     log.update_high_watermark(Offset(80)).unwrap();
     manager.close(NO_BROKER_EPOCH).unwrap();
+}
+
+/// A disk with the log of [`write_log`].
+pub(super) fn written(seed: u64) -> (CrashStorage, Arc<dyn Storage>) {
+    let disk = disk_with(LOG_DIR, seed);
+    let storage: Arc<dyn Storage> = Arc::new(disk.clone());
+    write_log(&storage, Path::new(LOG_DIR));
+    (disk, storage)
 }
 
 pub(super) fn remove_segment(storage: &dyn Storage, path: &Path, base_offset: i64) {
@@ -240,15 +248,11 @@ fn a_salvage_without_a_journal_reports_a_lost_middle_segment() {
 fn sweep_truncation(kept_below: i64, truncate: impl Fn(&Log) -> Result<(), Error>) {
     let path = Path::new(LOG_DIR);
     let seeds = scaled(1, 8);
-    let written = Vec::from_iter((0..seeds).map(|seed| {
-        let disk = disk_with(LOG_DIR, seed);
-        write_log(&(Arc::new(disk.clone()) as Arc<dyn Storage>), path);
-        disk
-    }));
+    let disks = Vec::from_iter((0..seeds).map(|seed| written(seed).0));
 
     let mut faults = 0;
     Sweep::of(&[KILL, POWER_LOSS, IO_ERROR]).seeds(seeds).until_unreached(|case| {
-        let disk = crashed_copy(&written[case.seed as usize], Crash::Kill);
+        let disk = crashed_copy(&disks[case.seed as usize], Crash::Kill);
         let storage: Arc<dyn Storage> = Arc::new(disk.clone());
         let manager = open_checked(&storage, path);
 
@@ -317,9 +321,8 @@ fn a_log_passes_the_check_after_a_failure_at_any_operation_of_a_truncation_near_
 
 #[test]
 fn a_log_that_is_closed_after_a_truncation_inside_a_batch_passes_the_check() {
-    let storage: Arc<dyn Storage> = Arc::new(disk_with(LOG_DIR, 0));
+    let (_, storage) = written(0);
     let path = Path::new(LOG_DIR);
-    write_log(&storage, path);
 
     let manager = open_checked(&storage, path);
     manager.log(&partition(0)).unwrap().truncate_to(Offset(35), NOW).unwrap();
@@ -332,9 +335,8 @@ fn a_log_that_is_closed_after_a_truncation_inside_a_batch_passes_the_check() {
 
 #[test]
 fn a_segment_that_is_lost_after_a_truncation_and_a_crash_is_still_refused() {
-    let storage: Arc<dyn Storage> = Arc::new(disk_with(LOG_DIR, 0));
+    let (_, storage) = written(0);
     let path = Path::new(LOG_DIR);
-    write_log(&storage, path);
 
     let manager = open_checked(&storage, path);
     manager.log(&partition(0)).unwrap().truncate_to(Offset(50), NOW).unwrap();

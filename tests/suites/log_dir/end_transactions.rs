@@ -5,9 +5,8 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, mpsc};
 use std::time::Duration;
 
-use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::durability::{Durability, GroupCommit};
-use redrive::log::{Log, LogConfig};
+use redrive::log::{Log, LogConfig, MarkerRequest};
 use redrive::log_dir::{EndedResult, EndedTransaction, LedLog, MarkerError, end_transactions};
 use redrive::producer_state::Isolation;
 use redrive::testing::CrashStorage;
@@ -18,6 +17,7 @@ use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{Fixture, NOW, every_batch, request, transactional};
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
+use redrive_tests::workload::consumed;
 
 use super::support::partition;
 use crate::support::{ABORT, COMMIT, from_producer};
@@ -34,16 +34,12 @@ struct Broker {
 
 impl Broker {
     fn open(storage: &CrashStorage, durability: Durability) -> Self {
-        Self::try_open(storage, durability).expect("a log directory")
-    }
-
-    fn try_open(storage: &CrashStorage, durability: Durability) -> Result<Self, redrive::Error> {
-        let logs =
-            ManualLogs::open("/d", options(Arc::new(storage.clone()), config()).durability(durability))?;
+        let options = options(Arc::new(storage.clone()), config()).durability(durability);
+        let logs = ManualLogs::open("/d", options).expect("a log directory");
         for name in (0..PARTITIONS).map(partition) {
-            logs.log(&name.topic, name.partition)?;
+            logs.log(&name.topic, name.partition).expect("a log");
         }
-        Ok(Self { logs })
+        Self { logs }
     }
 
     /// Unlike `Logs::log`, this neither creates a log nor reopens one.
@@ -77,13 +73,11 @@ impl Broker {
 }
 
 fn ended(producer_id: i64, committed: bool, partitions: impl IntoIterator<Item = i32>) -> EndedTransaction {
+    let MarkerRequest { marker, transaction_version } =
+        MarkerRequest::new(ProducerId(producer_id), 0, committed);
     EndedTransaction {
-        marker: TransactionMarker {
-            producer_id: ProducerId(producer_id),
-            producer_epoch: 0,
-            end: EndTransactionMarker { committed, coordinator_epoch: 0 },
-        },
-        transaction_version: 0,
+        marker,
+        transaction_version,
         partitions: partitions.into_iter().map(partition).collect(),
     }
 }
@@ -94,7 +88,8 @@ fn each_partition_gets_its_own_result() {
     assert!(broker.write(7, 0, &[0, 1]));
     assert!(broker.write(8, 0, &[1]));
     let mut first = ended(7, ABORT, [0, 1]);
-    first.partitions.extend([TopicPartition::new("gone", 0), TopicPartition::new("__consumer_offsets", 3)]);
+    first.partitions.insert(1, TopicPartition::new("gone", 0));
+    first.partitions.push(TopicPartition::new("__consumer_offsets", 3));
 
     let mut written_markers = Vec::new();
     let lead = |partition: &TopicPartition| broker.lead(partition);
@@ -111,7 +106,7 @@ fn each_partition_gets_its_own_result() {
         })
         .collect();
     let refused = [Err("UNKNOWN_TOPIC_OR_PARTITION"), Err("NOT_LEADER_OR_FOLLOWER")];
-    assert_eq!(names, [vec![Ok(1), Ok(2), refused[0], refused[1]], vec![Ok(3)], vec![]]);
+    assert_eq!(names, [vec![Ok(1), refused[0], Ok(2), refused[1]], vec![Ok(3)], vec![]]);
 
     // The callback saw the partition, producer id and offset of each marker.
     written_markers.sort_unstable();
@@ -122,12 +117,7 @@ fn each_partition_gets_its_own_result() {
     for (number, expected) in [(0, 0), (1, 1)] {
         let log = broker.log(number);
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
-        let mut records = log.records(Offset(0), Isolation::ReadCommitted);
-        let mut found = 0;
-        while records.next().expect("a record").is_some() {
-            found += 1;
-        }
-        assert_eq!(found, expected);
+        assert_eq!(consumed(&mut log.records(Offset(0), Isolation::ReadCommitted)).len(), expected);
         assert_eq!(log.last_stable_offset(), log.log_end_offset());
     }
 }

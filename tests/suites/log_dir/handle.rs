@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -21,13 +21,14 @@ use redrive::{
 };
 use redrive_tests::harness::faults::{Ending, Sweep, disk_with};
 use redrive_tests::harness::hooked::hooked;
-use redrive_tests::harness::log::{bases, log_name};
+use redrive_tests::harness::log::{NOW, bases, log_name};
 use redrive_tests::scale::scaled;
+
+use crate::support::{DAY_MS, failing};
 
 pub(super) type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
 const PRODUCER: ProducerId = ProducerId(7);
-const DAY_MS: i64 = 86_400_000;
 
 fn compacted() -> LogConfig {
     LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() }
@@ -269,7 +270,6 @@ fn records_are_kept_for_ever_by_default() -> Outcome {
 
 #[test]
 fn a_record_without_a_timestamp_gets_the_time_of_its_append() -> Outcome {
-    const NOW: i64 = 1_700_000_000_000;
     let cases: [(&[i64], &[i64]); 5] = [
         (&[0, 0], &[NOW, NOW]),
         (&[0, 5], &[NOW, 5]),
@@ -380,12 +380,7 @@ fn a_partition_whose_deletion_has_failed_at_a_checkpoint_is_still_compacted() ->
     put(&*logs.log("stock", 0)?, "apples", b"12")?;
     logs.close()?;
 
-    let is_full = Arc::new(AtomicBool::new(false));
-    let fails = Arc::clone(&is_full);
-    let storage = hooked(Arc::new(disk), move |call, _| match call {
-        "rename" if fails.load(Ordering::Relaxed) => Err(ErrorKind::StorageFull.into()),
-        _ => Ok(()),
-    });
+    let (storage, is_full) = failing(Arc::new(disk), ErrorKind::StorageFull, |call, _| call == "rename");
     let logs = Logs::open("/logs", LogsOptions::new(compacted()).storage(storage))?;
     let log = logs.log("stock", 0)?;
 
@@ -430,16 +425,8 @@ fn the_directory_of_a_store_is_refused_once_that_has_stored_a_topic() -> Outcome
 #[test]
 fn a_job_that_fails_is_reported_by_check_and_close() -> Outcome {
     let dir = tempfile::tempdir()?;
-    let is_failing = Arc::new(AtomicBool::new(false));
-    let fails = Arc::clone(&is_failing);
-    let storage = hooked(Arc::new(FileSystem), move |call, path| {
-        let is_removal = call.starts_with("remove") && path.to_string_lossy().ends_with(".log.deleted");
-        if is_removal && fails.load(Ordering::Acquire) {
-            Err(ErrorKind::PermissionDenied.into())
-        } else {
-            Ok(())
-        }
-    });
+    let is_removal = |call: &str, path: &str| call.starts_with("remove") && path.ends_with(".log.deleted");
+    let (storage, is_failing) = failing(Arc::new(FileSystem), ErrorKind::PermissionDenied, is_removal);
     let logs = Logs::open(&dir, LogsOptions::new(compacted()).storage(storage))?;
     let log = logs.log("stock", 0)?;
     put(&log, "apples", b"12")?;

@@ -15,7 +15,7 @@ use redrive_tests::harness::faults::disk_with;
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{NOW, bases};
 
-type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
+use super::handle::Outcome;
 
 const DIRECTORY: &str = "/logs";
 const HOUR_MS: i64 = 3_600_000;

@@ -20,9 +20,9 @@ use redrive::replay::{IoChoice, Loaded, Replay};
 use redrive::testing::{CrashStorage, MemoryStorage};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::hooked::{hooked, with_open_hook};
+use redrive_tests::harness::log::NOW;
 use redrive_tests::logs::{TransactionValue, encode_key};
 
-const NOW: i64 = 1_700_000_000_000;
 /// The size of the batch with the middle segment's live id.
 const LIVE_BATCH_BYTES: usize = 114;
 /// A delete horizon adds 3 bytes to a tombstone. With this many, the compacted middle segment has a batch boundary at

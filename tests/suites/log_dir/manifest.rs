@@ -1,33 +1,24 @@
 //! The manifest: every open finds a lost segment by it, and it never refuses a healthy log.
 
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::batch::{BatchBuilder, NewRecord};
-use redrive::compaction::Cleaner;
 use redrive::internals::{LogState, recover_partition};
 use redrive::io::Storage;
 use redrive::log::Log;
 use redrive::testing::CrashStorage;
 use redrive::{Durability, Error, Offset};
 use redrive_tests::harness::faults::{IO_ERROR, KILL, POWER_LOSS, Sweep, disk_with};
-use redrive_tests::harness::log::{NOW, bounds, cleanable_from, log_name, with_map_for};
+use redrive_tests::harness::log::{NOW, bounds, log_name};
 use redrive_tests::scale::scaled;
 
-use super::checked_open::{append_batch, assert_refused, open_checked, remove_segment, write_log};
+use super::checked_open::{append_batch, assert_refused, open_checked, remove_segment, written};
 use super::support::{LOG_DIR, config, create, opened, partition};
+use crate::support::compact;
 
 const MANIFEST: &str = "redrive-manifest";
 pub(super) const MANIFEST_WITNESS: &str = "09223372036854775805.index.deleted";
-
-/// A disk with a closed log of 80 records, in segments at 0, 20, 40 and 60.
-fn written(seed: u64) -> (CrashStorage, Arc<dyn Storage>) {
-    let disk = disk_with(LOG_DIR, seed);
-    let storage: Arc<dyn Storage> = Arc::new(disk.clone());
-    write_log(&storage, Path::new(LOG_DIR));
-    (disk, storage)
-}
 
 fn path(name: &str) -> PathBuf {
     Path::new(LOG_DIR).join("t-0").join(name)
@@ -89,8 +80,7 @@ fn a_segment_that_a_pass_has_lengthened_is_refused_once_it_has_its_old_size() {
 
         // The pass adds a delete horizon. If it is killed, the next open may complete its swap.
         let fault = case.inject(&disk);
-        let mut cleaner = Cleaner::new(&with_map_for(10)).unwrap();
-        let _ = cleaner.clean(&log, cleanable_from(&log, 0), NOW, &|_| ControlFlow::Continue(()));
+        let _ = compact(&log);
         let is_reached = fault.is_reached();
         drop((log, manager));
         case.end(&disk);

@@ -8,22 +8,20 @@ use std::sync::Arc;
 
 use redrive::Error;
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
-use redrive::internals::{
-    LogDirRecovery, LogManager, Sabotage, open_like_kafka, read_small, remove_if_there,
-};
-use redrive::io::{EntryKind, Storage};
+use redrive::internals::{LogDirRecovery, LogManager, Sabotage, open_like_kafka, remove_if_there};
+use redrive::io::Storage;
 use redrive::log::{AppendError, Log, LogConfig, LogOffsets, MarkerRequest};
 use redrive::log_dir::{AddedMarkers, LogDir};
-use redrive::producer_state::{AbortedTransaction, ProducerEntry};
+use redrive::producer_state::ProducerEntry;
 use redrive::testing::{CrashFault, CrashStorage};
-use redrive::types::{Offset, ProducerId, TopicPartition};
+use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::faults::{Case, Ending, Sweep};
 use redrive_tests::harness::log::{
-    self as harness, NOW, batches_from, lead, producers, timed, transactional,
+    self as harness, Fixture, NOW, batches_from, lead, producers, timed, transactional,
 };
 use redrive_tests::scale::scaled;
 
-use crate::support::{LEADER_EPOCH_FIELD, from_producer, open_options};
+use crate::support::{Abort, LEADER_EPOCH_FIELD, aborts, from_producer, open_options, test_partition};
 
 const LOG_DIR: &str = "/d";
 const PARTITION_DIR: &str = "/d/t-0";
@@ -39,10 +37,6 @@ enum LastSegment {
     Filled,
     /// The log has just rolled, so the markers' segment has the same name as this one.
     Empty,
-}
-
-fn partition() -> TopicPartition {
-    TopicPartition::new("t", 0)
 }
 
 /// Every simulated crash copies the preallocated indexes, so a short run uses small ones.
@@ -62,7 +56,7 @@ fn stopped(seed: u64, last_segment: LastSegment) -> CrashStorage {
     storage.create_dir(Path::new(LOG_DIR)).expect("a directory");
     storage.sync_directory(Path::new("/")).expect("synced");
     let (manager, _) = open_manager(&storage).expect("a log directory");
-    let log = manager.create(&partition(), None, config(), NOW).expect("a log");
+    let log = manager.create(&test_partition(), None, config(), NOW).expect("a log");
 
     lead(&log, &timed(0, &[NOW, NOW]));
     lead(&log, &transactional(from_producer(7).epoch(3).records(2).batch()));
@@ -90,15 +84,9 @@ fn append_offline(storage: &CrashStorage, markers: &[MarkerRequest]) -> Result<A
 
 /// The partition's files, except redrive's own.
 fn files(storage: &CrashStorage) -> BTreeMap<String, Vec<u8>> {
-    let entries = storage.list(Path::new(PARTITION_DIR)).expect("a directory").into_iter();
-    let files = entries.filter(|entry| matches!(entry.kind, EntryKind::File { .. }));
-    let names = files.map(|entry| entry.name.into_string().expect("ASCII"));
-    let names = names.filter(|name| !name.starts_with("redrive-"));
-    let read = |name: String| {
-        let bytes = read_small(storage, &Path::new(PARTITION_DIR).join(&name), 1 << 30).expect("a file");
-        (name, bytes)
-    };
-    names.map(read).collect()
+    let mut files = Fixture::on(Arc::new(storage.clone()), PARTITION_DIR).files();
+    files.retain(|name, _| !name.starts_with("redrive-"));
+    files
 }
 
 /// The state that readers and producers can observe.
@@ -106,18 +94,16 @@ fn files(storage: &CrashStorage) -> BTreeMap<String, Vec<u8>> {
 struct Observed {
     offsets: LogOffsets,
     batches: Vec<Vec<u8>>,
-    aborted: Vec<AbortedTransaction>,
+    aborted: Vec<Abort>,
     producers: Vec<ProducerEntry>,
 }
 
 fn observe(log: &Log) -> Observed {
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    let view = log.view();
-    let aborted = view.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("entries"));
     Observed {
         offsets: log.offsets(),
         batches: batches_from(log, log.log_start_offset().0),
-        aborted: aborted.collect(),
+        aborted: aborts(log),
         producers: producers(log),
     }
 }
@@ -125,8 +111,8 @@ fn observe(log: &Log) -> Observed {
 /// Opens the directory and returns its state. Fails if the shutdown was unclean or records were lost.
 fn observe_next_startup(storage: &CrashStorage) -> Result<Observed, String> {
     let (manager, recovery) = open_manager(storage).map_err(|error| error.to_string())?;
-    let Some(log) = manager.log(&partition()) else { return Err(format!("{:?}", manager.failed())) };
-    let report = &recovery.partitions[&partition()];
+    let Some(log) = manager.log(&test_partition()) else { return Err(format!("{:?}", manager.failed())) };
+    let report = &recovery.partitions[&test_partition()];
     if recovery.was_clean && !report.lost_records() { Ok(observe(&log)) } else { Err(format!("{report:?}")) }
 }
 
@@ -143,7 +129,7 @@ fn offline_markers_match_those_that_a_running_log_appends() {
         let added = append_offline(&storage, &markers).expect("markers");
 
         let (manager, _) = open_manager(&running).expect("a log directory");
-        let log = manager.log(&partition()).expect("a log");
+        let log = manager.log(&test_partition()).expect("a log");
         log.append_markers(&markers, 0, MARKER_TIME).expect("markers");
         assert_eq!(added.marker_offsets, [Offset(6), Offset(7)]);
         assert_eq!(added.leader_epoch, 0);
@@ -170,9 +156,9 @@ fn offline_markers_match_those_that_a_running_log_appends() {
         // The markers are durable.
         storage.power_loss(3);
         let (manager, recovery) = open_manager(&storage).expect("a log directory");
-        let report = &recovery.partitions[&partition()];
+        let report = &recovery.partitions[&test_partition()];
         assert!(report.segments.is_empty() && report.tidied.is_empty(), "nothing needs repair: {report:?}");
-        assert_eq!(observe(&manager.log(&partition()).expect("a log")), expected);
+        assert_eq!(observe(&manager.log(&test_partition()).expect("a log")), expected);
     }
 }
 
@@ -230,7 +216,7 @@ fn a_marker_has_the_leader_epoch_of_the_last_batch() {
     for has_file in [true, false] {
         let storage = stopped(0, LastSegment::Filled);
         let (manager, _) = open_manager(&storage).expect("a log directory");
-        let log = manager.log(&partition()).expect("a log");
+        let log = manager.log(&test_partition()).expect("a log");
         harness::lead_at(&log, &timed(0, &[NOW]), LEADER_EPOCH, NOW).expect("an append");
         drop(log);
         manager.close(BROKER_EPOCH).expect("a close");
@@ -328,7 +314,7 @@ fn a_transaction_whose_data_was_deleted_can_be_aborted() {
     // Delete the first segment, which has the data of both transactions.
     let start = Offset(6);
     let manager = open_manager();
-    let log = manager.log(&partition()).expect("a log");
+    let log = manager.log(&test_partition()).expect("a log");
     lead(&log, &timed(0, &[NOW]));
     log.update_high_watermark(Offset(7)).expect("an offset");
     assert!(log.increment_log_start_offset(start).expect("an offset"));
@@ -341,7 +327,7 @@ fn a_transaction_whose_data_was_deleted_can_be_aborted() {
         let added = append_offline(&storage, &[marker]).expect("a marker");
         assert_eq!(added.offsets.last_stable_offset, stable);
         let manager = open_manager();
-        assert_eq!(manager.log(&partition()).expect("a log").ongoing_transactions().len(), still_open);
+        assert_eq!(manager.log(&test_partition()).expect("a log").ongoing_transactions().len(), still_open);
         manager.close(BROKER_EPOCH).expect("a close");
     }
 }

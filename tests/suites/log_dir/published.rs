@@ -10,7 +10,7 @@ use redrive::internals::{Crash, crashed_copy};
 use redrive::io::Storage;
 use redrive::log::Log;
 use redrive::testing::{CrashFault, CrashStorage};
-use redrive::{Error, Offset, Store};
+use redrive::{Error, Logs, Offset, Store};
 use redrive_tests::harness::faults::disk_with;
 
 use super::handle::{Outcome, open_on, put, values};
@@ -27,24 +27,26 @@ fn visible_in(disk: &CrashStorage) -> Outcome<Vec<Vec<u8>>> {
     values(&*open_on(disk)?.log("stock", 0)?)
 }
 
-/// The disk of a killed process that has published one record, and appended another.
-fn killed_after_publishing() -> Outcome<CrashStorage> {
+/// A log on a new disk, with one published record.
+fn published() -> Outcome<(CrashStorage, Logs, Arc<Log>)> {
     let disk = disk_with("/logs", 0);
     let logs = open_on(&disk)?;
     let log = logs.log("stock", 0)?;
     put(&log, "apples", b"12")?;
     log.sync_and_publish()?;
+    Ok((disk, logs, log))
+}
+
+/// The disk of a killed process that has published one record, and appended another.
+fn killed_after_publishing() -> Outcome<CrashStorage> {
+    let (disk, _logs, log) = published()?;
     put(&log, "pears", b"3")?;
     Ok(crashed_copy(&disk, Crash::Kill))
 }
 
 #[test]
 fn published_records_are_visible_after_any_crash() -> Outcome {
-    let disk = disk_with("/logs", 0);
-    let logs = open_on(&disk)?;
-    let log = logs.log("stock", 0)?;
-    put(&log, "apples", b"12")?;
-    log.sync_and_publish()?;
+    let (disk, _logs, _log) = published()?;
 
     for crash in CRASHES {
         assert_eq!(visible_in(&crashed_copy(&disk, crash))?, [b"12"], "{crash:?}");
@@ -54,11 +56,7 @@ fn published_records_are_visible_after_any_crash() -> Outcome {
 
 #[test]
 fn a_closed_log_refuses_to_publish_what_the_next_open_would_hide() -> Outcome {
-    let disk = disk_with("/logs", 0);
-    let logs = open_on(&disk)?;
-    let log = logs.log("stock", 0)?;
-    put(&log, "apples", b"12")?;
-    log.sync_and_publish()?;
+    let (disk, logs, log) = published()?;
     put(&log, "pears", b"3")?;
     logs.close()?;
 
@@ -92,11 +90,7 @@ fn a_log_that_gets_replicas_publishes_nothing_by_itself_after_a_crash() -> Outco
         }),
     ];
     for (case, call) in calls {
-        let disk = disk_with("/logs", 0);
-        let logs = open_on(&disk)?;
-        let log = logs.log("stock", 0)?;
-        put(&log, "apples", b"12")?;
-        log.sync_and_publish()?;
+        let (disk, _logs, log) = published()?;
         assert!(has_no_replicas(&disk));
 
         call(&log)?;

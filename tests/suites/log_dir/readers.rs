@@ -11,10 +11,8 @@ use redrive::log_dir::LogDir;
 use redrive::{Error, FetchLimits, Isolation, Offset, ProducerId};
 use redrive_tests::harness::log::{fill, lead, lead_marker, log_name, on_disk, range, transactional};
 
-use super::support::{LOG_DIR, create, memory_storage, opened};
+use super::support::{LOG_DIR, NO_BROKER_EPOCH, create, memory_storage, opened};
 use crate::support::{ABORT, from_producer};
-
-const NO_BROKER_EPOCH: i64 = -1;
 
 /// A closed log with an aborted record of producer 1, its marker, and an open transaction of producer 2. Only the
 /// first two offsets are replicated.

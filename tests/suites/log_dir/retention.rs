@@ -6,7 +6,7 @@ use redrive::io::Storage;
 use redrive::log::{CleanupPolicy, LogConfig};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, TopicPartition};
-use redrive_tests::harness::log::{NOW, lead, range};
+use redrive_tests::harness::log::{NOW, fill, lead, range};
 
 use super::support::{LOG_DIR, config, filled, filled_logs, memory_storage, opened, partition};
 
@@ -27,9 +27,7 @@ fn retention_follows_each_logs_policy_and_continues_after_a_failed_one() {
         let retention_bytes = i64::from(segment_bytes);
         let config = LogConfig { cleanup_policy, segment_bytes, retention_bytes, ..config(&partition(0)) };
         log.set_config(config).expect("settings");
-        for _ in 0..4 {
-            lead(log, &range(0, 0));
-        }
+        fill(log, 4);
         log.update_high_watermark(Offset(4)).expect("an offset");
         log.increment_log_start_offset(Offset(1)).expect("raised");
     }
@@ -71,9 +69,7 @@ fn a_checkpoint_after_a_failed_retention_keeps_the_log_start_offset() {
         let log = Arc::clone(&manager.logs()[0]);
         let segment_bytes = range(0, 0).encode().len() as u32;
         log.set_config(LogConfig { segment_bytes, ..config(&partition(0)) }).expect("settings");
-        for _ in 0..2 {
-            lead(&log, &range(0, 0));
-        }
+        fill(&log, 2);
         log.update_high_watermark(Offset(2)).expect("an offset");
         log.increment_log_start_offset(Offset(1)).expect("raised");
         manager.checkpoint().expect("a checkpoint");

@@ -8,20 +8,35 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::sync::Arc;
 
-use redrive::internals::open_like_kafka;
+use redrive::internals::LogManager;
 use redrive::io::FileSystem;
-use redrive::log::LogConfig;
+use redrive::log::{Log, LogConfig};
 use redrive::log_dir::files::Uuid;
-use redrive::testing::Fault;
+use redrive::testing::{Fault, MemoryStorage};
 use redrive::types::{Offset, TopicPartition};
 use redrive::{Error, Logs, LogsOptions};
-use redrive_tests::harness::log::{NOW, lead, range};
+use redrive_tests::harness::log::{NOW, fill, lead, range};
 
 use super::support::{CLEAN, LOG_DIR, config, create, ends, filled, memory_storage, open, opened, partition};
-use crate::support::{
-    BROKER_EPOCH, HARMLESS_FAULT, append_timestamps, config_for, create_log, empty_storage, open_manager,
-    open_options, stop_refusing, test_partition,
-};
+use crate::support::{BROKER_EPOCH, HARMLESS_FAULT, stop_refusing};
+
+const RECOVERY_POINTS: &str = "/logs/recovery-point-offset-checkpoint";
+
+fn recovery_points(memory: &MemoryStorage) -> String {
+    String::from_utf8(memory.content(RECOVERY_POINTS).expect("a file")).expect("text")
+}
+
+fn open_on_disk(path: &Path) -> Result<LogManager, Error> {
+    Ok(open(&(Arc::new(FileSystem) as _), path)?.0)
+}
+
+/// Creates partition 0 with these records, in segments of a few each.
+fn create_segmented(manager: &LogManager, records: i64) -> Arc<Log> {
+    let config = LogConfig { segment_bytes: 300, ..config(&partition(0)) };
+    let log = manager.create(&partition(0), None, config, NOW).expect("a log");
+    fill(&log, records);
+    log
+}
 
 #[test]
 fn a_crash_during_startup_counts_as_clean_only_while_the_marker_remains() {
@@ -105,17 +120,15 @@ fn checkpointed_recovery_points_follow_flushes_and_truncations_but_not_recovery(
     let log = manager.log(&partition(0)).expect("a log");
     log.flush(Offset(i64::MAX)).expect("flushed");
     manager.checkpoint().expect("written");
-    let file = format!("{LOG_DIR}/recovery-point-offset-checkpoint");
-    let text = || String::from_utf8(memory.content(&file).expect("a file")).expect("text");
-    assert_eq!(text(), "0\n1\nt 0 9\n");
+    assert_eq!(recovery_points(&memory), "0\n1\nt 0 9\n");
 
     log.truncate_to(Offset(4), NOW).expect("truncated");
     manager.checkpoint().expect("written");
-    assert_eq!(text(), "0\n1\nt 0 4\n");
+    assert_eq!(recovery_points(&memory), "0\n1\nt 0 4\n");
     drop((log, manager));
 
     // A checkpoint above the log end is capped.
-    memory.write(&file, "0\n1\nt 0 99\n");
+    memory.write(RECOVERY_POINTS, "0\n1\nt 0 99\n");
     let (manager, _) = opened(&storage);
     let log = manager.log(&partition(0)).expect("a log");
     assert_eq!(log.recovery_point(), Offset(4));
@@ -123,9 +136,9 @@ fn checkpointed_recovery_points_follow_flushes_and_truncations_but_not_recovery(
     drop((log, manager));
 
     // Recovered data is not assumed to be durable.
-    memory.write(&file, "0\n1\nt 0 2\n");
+    memory.write(RECOVERY_POINTS, "0\n1\nt 0 2\n");
     drop(opened(&storage));
-    assert_eq!(text(), "0\n1\nt 0 2\n");
+    assert_eq!(recovery_points(&memory), "0\n1\nt 0 2\n");
 }
 
 #[test]
@@ -192,24 +205,20 @@ fn creating_a_partition_with_a_different_topic_id_fails() {
 
 #[test]
 fn a_new_partition_ignores_stale_checkpoint_entries_of_its_name() {
-    let storage = empty_storage();
-    storage.write("/r/log-start-offset-checkpoint", "0\n1\nt 0 5000\n");
-    storage.write("/r/recovery-point-offset-checkpoint", "0\n1\nt 0 9000\n");
-    let open = || open_manager(Arc::new(storage.clone()), Path::new("/r"));
+    let (memory, storage) = memory_storage();
+    memory.write("/logs/log-start-offset-checkpoint", "0\n1\nt 0 5000\n");
+    memory.write(RECOVERY_POINTS, "0\n1\nt 0 9000\n");
 
-    let first = open();
-    let log = create_log(&first);
+    let first = filled(&storage, &[0]);
     // The stale entry is removed before the partition directory is created.
-    let point = storage.content("/r/recovery-point-offset-checkpoint").expect("a file");
-    assert_eq!(String::from_utf8(point).expect("text"), "0\n0\n");
+    assert_eq!(recovery_points(&memory), "0\n0\n");
 
-    append_timestamps(&log, 0..10);
-    drop(log);
+    fill(&first.logs()[0], 10);
     first.close(BROKER_EPOCH).expect("closed");
 
-    let second = open();
+    let (second, _) = opened(&storage);
     assert!(second.failed().is_empty(), "{:?}", second.failed());
-    assert_eq!(second.logs()[0].log_end_offset(), Offset(10));
+    assert_eq!(ends(&second), [10]);
 }
 
 #[test]
@@ -234,60 +243,55 @@ fn symlinks_out_of_the_log_directory_are_neither_opened_nor_deleted() {
 #[test]
 fn a_symlinked_segment_fails_its_partition() {
     let dir = tempfile::tempdir().expect("a directory");
-    let open = || open_manager(Arc::new(FileSystem), &dir.path().join("logs"));
+    let open = || open_on_disk(&dir.path().join("logs")).expect("a log directory");
     let first = open();
-    append_timestamps(&create_log(&first), 0..10);
-    let last = first.logs()[0].segment_base_offsets().last().expect("a segment").0;
+    let last = create_segmented(&first, 10).segment_base_offsets().last().expect("a segment").0;
     first.close(BROKER_EPOCH).expect("closed");
 
     let from = dir.path().join(format!("logs/t-0/{last:020}.log"));
     let to = dir.path().join("moved");
     fs::rename(&from, &to).expect("moved");
     symlink(&to, &from).expect("a link");
-    assert!(matches!(open().failed()[&test_partition()], Error::NotRead { .. }));
+    assert!(matches!(open().failed()[&partition(0)], Error::NotRead { .. }));
 }
 
 #[test]
 fn the_directory_stays_locked_while_any_log_is_open() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("logs");
-    let first = open_manager(Arc::new(FileSystem), &path);
-    let log = create_log(&first);
+    let first = open_on_disk(&path).expect("a log directory");
+    let log = create(&first, 0);
     drop(first);
 
-    let options = open_options(1, 1, &config_for);
-    let error = open_like_kafka(Arc::new(FileSystem), &path, &options).expect_err("locked");
+    let error = open_on_disk(&path).expect_err("locked");
     assert!(matches!(error, Error::HeldByBroker { .. }), "{error}");
 
-    append_timestamps(&log, 0..1);
+    fill(&log, 1);
     drop(log);
-    open_manager(Arc::new(FileSystem), &path);
+    open_on_disk(&path).expect("an unlocked directory");
 }
 
 /// Otherwise recovery would skip unsynced records that were appended after the truncation.
 #[test]
 fn a_truncation_lowers_the_checkpointed_recovery_point() {
-    let storage = empty_storage();
-    let open = || open_manager(Arc::new(storage.clone()), Path::new("/r"));
-    let first = open();
-    let log = create_log(&first);
-    append_timestamps(&log, 0..30);
+    let (memory, storage) = memory_storage();
+    let (first, _) = opened(&storage);
+    let log = create_segmented(&first, 30);
     log.flush(Offset(30)).expect("flushed");
     first.checkpoint().expect("written");
 
-    log.truncate_to(Offset(5), 1).expect("truncated");
-    let point = storage.content("/r/recovery-point-offset-checkpoint").expect("a file");
-    assert_eq!(String::from_utf8(point).expect("text"), "0\n1\nt 0 5\n");
+    log.truncate_to(Offset(5), NOW).expect("truncated");
+    assert_eq!(recovery_points(&memory), "0\n1\nt 0 5\n");
 
     // A crash loses the bytes of an unsynced segment below the old recovery point.
-    append_timestamps(&log, 5..40);
+    fill(&log, 35);
     let base = log.segment_base_offsets()[3].0;
     drop((log, first));
-    let path = format!("/r/t-0/{base:020}.log");
-    let len = storage.content(&path).expect("a segment").len();
-    storage.write(path, vec![0; len]);
+    let path = format!("{LOG_DIR}/t-0/{base:020}.log");
+    let len = memory.content(&path).expect("a segment").len();
+    memory.write(path, vec![0; len]);
 
-    let second = open();
+    let (second, _) = opened(&storage);
     assert!(second.failed().is_empty(), "{:?}", second.failed());
-    assert_eq!(second.logs()[0].log_end_offset(), Offset(base));
+    assert_eq!(ends(&second), [base]);
 }

@@ -10,7 +10,7 @@ use redrive::log::{Log, LogConfig};
 use redrive::testing::MemoryStorage;
 use redrive::types::TopicPartition;
 use redrive_tests::harness::handle::{ManualLogs, options};
-use redrive_tests::harness::log::{NOW, lead, range};
+use redrive_tests::harness::log::{NOW, fill};
 
 use crate::support::open_options;
 
@@ -46,9 +46,7 @@ pub(crate) fn filled(storage: &Arc<dyn Storage>, records: &[i64]) -> LogManager 
     let (manager, _) = opened(storage);
     for (number, records) in (0..).zip(records) {
         let log = create(&manager, number);
-        for _ in 0..*records {
-            lead(&log, &range(0, 0));
-        }
+        fill(&log, *records);
     }
     manager
 }
@@ -59,9 +57,7 @@ pub(crate) fn filled_logs(storage: &Arc<dyn Storage>, records: &[i64]) -> Manual
     let logs = ManualLogs::open(LOG_DIR, options).expect("a log directory");
     for (number, records) in (0..).zip(records) {
         let log = logs.log("t", number).expect("a log");
-        for _ in 0..*records {
-            lead(&log, &range(0, 0));
-        }
+        fill(&log, *records);
     }
     logs
 }
@@ -74,3 +70,6 @@ pub(crate) fn create(manager: &LogManager, number: i32) -> Arc<Log> {
 pub(crate) fn ends(manager: &LogManager) -> Vec<i64> {
     manager.logs().iter().map(|log| log.log_end_offset().0).collect()
 }
+
+/// The epoch of a shutdown by a program that is no broker.
+pub(crate) const NO_BROKER_EPOCH: i64 = -1;

@@ -9,8 +9,8 @@ use redrive_tests::harness::log::{
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
 
 use super::support::{
-    By, COMMITTED, Case, Listed, Open, READ, Read, Restart, UNCOMMITTED, all_batches, append, check,
-    consumed, delivered, fetch, offsets, replicate, replicated, restart,
+    By, COMMITTED, Case, Listed, Open, P1_FROM_0, READ, Read, Restart, UNCOMMITTED, all_batches, append,
+    check, consumed, delivered, fetch, offsets, replicate, replicated, restart, write_closed,
 };
 use crate::support::{ABORT, Abort};
 
@@ -59,6 +59,8 @@ fn a_read_from_inside_a_batch_skips_its_earlier_records() {
 
 #[test]
 fn consecutive_transactions_of_one_producer_are_filtered_separately() {
+    const BOTH: &[Listed] = &[Listed { producer: 7, first: 0 }, Listed { producer: 7, first: 7 }];
+    const SECOND: &[Listed] = &[Listed { producer: 7, first: 7 }];
     check(Case {
         log: "p7 0-2, A(p7)@3, p7 4-5, C(p7)@6, p7 7, A(p7)@8, p7 9",
         index: &[
@@ -71,23 +73,11 @@ fn consecutive_transactions_of_one_producer_are_filtered_separately() {
                 committed: "4-5",
                 next: 9,
                 uncommitted: Some("0-2, 4-5, 7, 9"),
-                aborted: Some(&[Listed { producer: 7, first: 0 }, Listed { producer: 7, first: 7 }]),
+                aborted: Some(BOTH),
                 ..READ
             },
-            Read {
-                from: 4,
-                committed: "4-5",
-                next: 9,
-                aborted: Some(&[Listed { producer: 7, first: 7 }]),
-                ..READ
-            },
-            Read {
-                from: 1,
-                committed: "4-5",
-                next: 9,
-                aborted: Some(&[Listed { producer: 7, first: 0 }, Listed { producer: 7, first: 7 }]),
-                ..READ
-            },
+            Read { from: 4, committed: "4-5", next: 9, aborted: Some(SECOND), ..READ },
+            Read { from: 1, committed: "4-5", next: 9, aborted: Some(BOTH), ..READ },
         ],
         ..Case::default()
     });
@@ -109,19 +99,14 @@ fn a_repeated_abort_marker_adds_no_index_entry() {
     check(Case {
         log: "p1 0-1, A(p1)@2, A(p1)@3, p1 4-5, C(p1)@6",
         index: &[Abort { producer: 1, first: 0, marker: 2, stable: 3 }],
-        reads: &[Read {
-            from: 0,
-            committed: "4-5",
-            next: 7,
-            aborted: Some(&[Listed { producer: 1, first: 0 }]),
-            ..READ
-        }],
+        reads: &[Read { from: 0, committed: "4-5", next: 7, aborted: Some(P1_FROM_0), ..READ }],
         ..Case::default()
     });
 }
 
 #[test]
 fn an_aborted_transaction_is_filtered_when_its_marker_is_in_a_later_segment() {
+    const LISTED: &[Listed] = &[Listed { producer: 5, first: 10 }];
     check(Case {
         log: "p5 10, n 11-49 | n 50-59, n 60-99, p5 100, n 101-109, n 110-112, n 113-119 | n 120-149, A(p5)@150",
         index: &[Abort { producer: 5, first: 10, marker: 150, stable: 151 }],
@@ -131,16 +116,10 @@ fn an_aborted_transaction_is_filtered_when_its_marker_is_in_a_later_segment() {
                 batches: Some(3),
                 committed: "60-99, 101-109",
                 next: 110,
-                aborted: Some(&[Listed { producer: 5, first: 10 }]),
+                aborted: Some(LISTED),
                 ..READ
             },
-            Read {
-                from: 60,
-                committed: "60-99, 101-149",
-                next: 151,
-                aborted: Some(&[Listed { producer: 5, first: 10 }]),
-                ..READ
-            },
+            Read { from: 60, committed: "60-99, 101-149", next: 151, aborted: Some(LISTED), ..READ },
         ],
         ..Case::default()
     });
@@ -152,21 +131,8 @@ fn a_fetch_that_ends_before_the_abort_marker_lists_the_transaction() {
         log: "p1 0-2, A(p1)@3",
         index: &[Abort { producer: 1, first: 0, marker: 3, stable: 4 }],
         reads: &[
-            Read {
-                batches: Some(1),
-                committed: "",
-                next: 3,
-                aborted: Some(&[Listed { producer: 1, first: 0 }]),
-                ..READ
-            },
-            Read {
-                from: 3,
-                batches: Some(1),
-                committed: "",
-                next: 4,
-                aborted: Some(&[Listed { producer: 1, first: 0 }]),
-                ..READ
-            },
+            Read { batches: Some(1), committed: "", next: 3, aborted: Some(P1_FROM_0), ..READ },
+            Read { from: 3, batches: Some(1), committed: "", next: 4, aborted: Some(P1_FROM_0), ..READ },
             Read { from: 4, batches: Some(1), committed: "", next: 4, aborted: Some(&[]), ..READ },
         ],
         ..Case::default()
@@ -205,13 +171,7 @@ fn a_transaction_that_encloses_the_fetched_range_is_listed() {
         log: "p1 0 | n 10..19 | A(p1)@20",
         index: &[Abort { producer: 1, first: 0, marker: 20, stable: 21 }],
         reads: &[
-            Read {
-                batches: Some(1),
-                committed: "",
-                next: 1,
-                aborted: Some(&[Listed { producer: 1, first: 0 }]),
-                ..READ
-            },
+            Read { batches: Some(1), committed: "", next: 1, aborted: Some(P1_FROM_0), ..READ },
             Read { from: 0, committed: "10-19", next: 21, ..READ },
         ],
         ..Case::default()
@@ -223,13 +183,7 @@ fn a_transaction_that_encloses_the_fetched_range_is_listed() {
             Abort { producer: 1, first: 0, marker: 9, stable: 10 },
         ],
         reads: &[
-            Read {
-                batches: Some(4),
-                committed: "1-3",
-                next: 4,
-                aborted: Some(&[Listed { producer: 1, first: 0 }]),
-                ..READ
-            },
+            Read { batches: Some(4), committed: "1-3", next: 4, aborted: Some(P1_FROM_0), ..READ },
             Read { from: 0, committed: "1-4, 8", next: 10, ..READ },
         ],
         ..Case::default()
@@ -238,38 +192,15 @@ fn a_transaction_that_encloses_the_fetched_range_is_listed() {
 
 #[test]
 fn an_abort_between_two_commits_of_a_producer_hides_only_its_own_records() {
+    const LISTED: &[Listed] = &[Listed { producer: 1, first: 3 }];
     check(Case {
         log: "p1 1, C(p1)@2, p1 3, A(p1)@4, p1 5, C(p1)@6",
         index: &[Abort { producer: 1, first: 3, marker: 4, stable: 5 }],
         reads: &[
-            Read {
-                from: 1,
-                committed: "1, 5",
-                next: 7,
-                aborted: Some(&[Listed { producer: 1, first: 3 }]),
-                ..READ
-            },
-            Read {
-                from: 2,
-                committed: "5",
-                next: 7,
-                aborted: Some(&[Listed { producer: 1, first: 3 }]),
-                ..READ
-            },
-            Read {
-                from: 3,
-                committed: "5",
-                next: 7,
-                aborted: Some(&[Listed { producer: 1, first: 3 }]),
-                ..READ
-            },
-            Read {
-                from: 4,
-                committed: "5",
-                next: 7,
-                aborted: Some(&[Listed { producer: 1, first: 3 }]),
-                ..READ
-            },
+            Read { from: 1, committed: "1, 5", next: 7, aborted: Some(LISTED), ..READ },
+            Read { from: 2, committed: "5", next: 7, aborted: Some(LISTED), ..READ },
+            Read { from: 3, committed: "5", next: 7, aborted: Some(LISTED), ..READ },
+            Read { from: 4, committed: "5", next: 7, aborted: Some(LISTED), ..READ },
         ],
         ..Case::default()
     });
@@ -305,7 +236,7 @@ fn uncommitted_reads_are_not_filtered() {
             uncommitted: Some("0, 2-3"),
             committed: "",
             next: 2,
-            aborted: Some(&[Listed { producer: 1, first: 0 }]),
+            aborted: Some(P1_FROM_0),
             ..READ
         }],
         open: Some(&[Open { producer: 2, epoch: 0, first: 2 }]),
@@ -378,7 +309,7 @@ fn a_read_in_the_compacted_tail_of_a_batch_advances_past_it() {
         stable_after: &[(19, 20)],
         reads: &[
             Read { from: 13, committed: "", next: 20, uncommitted: Some(""), ..READ },
-            Read { from: 10, committed: "10-12", next: 20, ..READ },
+            Read { from: 10, committed: "10-12", next: 20, uncommitted: Some("10-12"), ..READ },
         ],
         ..Case::default()
     });
@@ -455,10 +386,7 @@ fn a_wrong_offset_index_hides_no_aborted_transaction() {
     // The first entry is for the third batch.
     let config = LogConfig { index_interval_bytes: sizes[0], ..every_batch() };
     for dir in places() {
-        let log = dir.open(&config);
-        append(&log, text, By::Leader);
-        log.close().expect("closed");
-        drop(log);
+        write_closed(&dir, &config, text);
 
         // The entry has the last offset of the third batch, and its position.
         let name = harness::index_name(0);

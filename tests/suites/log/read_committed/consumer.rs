@@ -5,10 +5,13 @@ use redrive::batch::{BatchFrame, Decompressor, Limits};
 use redrive::io::Region;
 use redrive::producer_state::{CommittedRecords, ConsumeErrorKind, ConsumeOptions, Isolation};
 use redrive::types::{Offset, ProducerId};
-use redrive_tests::harness::log::{every_batch, log_name, places};
+use redrive_tests::harness::log::{every_batch, log_name};
 use redrive_tests::logs::{BatchSpec, Codec, LOG_APPEND_TIME, RecordSpec, Rng};
 
-use super::support::{By, COMMITTED, Listed, UNCOMMITTED, all_batches, append, fetch, offsets, replicate};
+use super::support::{
+    By, COMMITTED, Listed, P1_FROM_0, UNCOMMITTED, all_batches, append, fetch, offsets, replicate,
+};
+use crate::support::{new_logs, shut_down};
 
 fn respond(text: &str, from: i64, isolation: Isolation, aborted: &[Listed]) -> CommittedRecords<Region> {
     let bytes: Vec<u8> = all_batches(text).iter().flat_map(BatchSpec::encode).collect();
@@ -53,46 +56,12 @@ fn check_response(response: Response) {
 }
 
 #[test]
-fn aborted_records_are_skipped_and_the_position_advances() {
-    check_response(Response {
-        batches: "p1 0-1, A(p1)@2",
-        aborted: &[Listed { producer: 1, first: 0 }],
-        committed: Some(""),
-        positions: &[2, 3],
-        ..Response::default()
-    });
-}
-
-#[test]
-fn interleaved_producers_are_filtered_independently() {
-    check_response(Response {
-        batches: "p1 0-1, p2 2, C(p1)@3, p2 4, A(p2)@5, p1 6, p2 7, p1 8, A(p1)@9, C(p2)@10",
-        aborted: &[Listed { producer: 2, first: 2 }, Listed { producer: 1, first: 6 }],
-        committed: Some("0-1, 7"),
-        uncommitted: Some("0-2, 4, 6-8"),
-        positions: &[2, 3, 4, 5, 6, 7, 8, 9, 10, 11],
-        ..Response::default()
-    });
-}
-
-#[test]
 fn a_listed_transaction_without_data_ends_at_its_marker() {
     check_response(Response {
         batches: "A(p1)@5, p1 6-8, C(p1)@9",
-        aborted: &[Listed { producer: 1, first: 0 }],
+        aborted: P1_FROM_0,
         committed: Some("6-8"),
         positions: &[6, 9, 10],
-        ..Response::default()
-    });
-}
-
-#[test]
-fn a_repeated_abort_marker_is_ignored() {
-    check_response(Response {
-        batches: "p1 0-1, A(p1)@2, A(p1)@3, p1 4-5, C(p1)@6",
-        aborted: &[Listed { producer: 1, first: 0 }],
-        committed: Some("4-5"),
-        positions: &[2, 3, 4, 6, 7],
         ..Response::default()
     });
 }
@@ -132,21 +101,10 @@ fn an_emptied_batch_advances_the_position() {
 }
 
 #[test]
-fn the_position_advances_past_records_that_compaction_removed() {
-    check_response(Response {
-        batches: "n 0-3 kept 0-2",
-        committed: Some("0-2"),
-        uncommitted: Some("0-2"),
-        positions: &[4],
-        ..Response::default()
-    });
-}
-
-#[test]
 fn an_emptied_abort_marker_does_not_end_its_transaction() {
     check_response(Response {
         batches: "p1 0, A(p1)@1 emptied, p1 2, A(p1)@3, p1 4",
-        aborted: &[Listed { producer: 1, first: 0 }],
+        aborted: P1_FROM_0,
         committed: Some("4"),
         uncommitted: Some("0, 2, 4"),
         positions: &[1, 2, 3, 4, 5],
@@ -157,11 +115,9 @@ fn an_emptied_abort_marker_does_not_end_its_transaction() {
 #[test]
 fn a_wrong_crc_stops_the_consumer_at_that_batch_unless_checks_are_off() {
     let damaged = 1;
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (dir, log) in new_logs(&every_batch()) {
         append(&log, "n 0, n 1, n 2", By::Follower);
-        log.close().expect("closed");
-        drop(log);
+        shut_down(log);
 
         let size = all_batches("n 0")[0].encode().len();
         // The last byte of a record is the number of its headers, the one before belongs to its value.

@@ -6,11 +6,10 @@ use redrive::Error;
 use redrive::batch::BatchFrame;
 use redrive::internals::index::AbortedTransaction;
 use redrive::internals::{BatchFacts, Segment, SegmentConfig, SegmentFileState, SegmentWriter};
-use redrive::segment::{NeedsRecovery, SegmentFileKind};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::log::{Fixture, NOW, places};
 
-use super::support::{all_batches, index_file, index_files};
+use super::support::{OVERLAPPING_ABORTS, all_batches, index_file, index_files};
 use crate::support::Abort;
 
 fn entry(abort: &Abort) -> AbortedTransaction {
@@ -23,17 +22,17 @@ fn entry(abort: &Abort) -> AbortedTransaction {
 }
 
 /// Creates a segment without a log.
-fn new_segment(dir: &Fixture, base: i64) -> SegmentWriter {
+fn new_segment(dir: &Fixture) -> SegmentWriter {
     // This creates the directory.
     dir.put("partition.metadata", b"");
     let config = SegmentConfig { index_interval_bytes: 0, ..SegmentConfig::default() };
-    SegmentWriter::create(Arc::clone(&dir.storage), &dir.directory, Offset(base), config, NOW)
+    SegmentWriter::create(Arc::clone(&dir.storage), &dir.directory, Offset(0), config, NOW)
         .expect("a segment")
 }
 
-fn open_segment(dir: &Fixture, base: i64) -> Arc<Segment> {
+fn open_segment(dir: &Fixture) -> Arc<Segment> {
     let storage = Arc::clone(&dir.storage);
-    Arc::new(Segment::open(storage, &dir.directory, Offset(base), SegmentFileState::Live).expect("a segment"))
+    Arc::new(Segment::open(storage, &dir.directory, Offset(0), SegmentFileState::Live).expect("a segment"))
 }
 
 fn entries(segment: &Segment) -> Vec<AbortedTransaction> {
@@ -44,7 +43,7 @@ fn entries(segment: &Segment) -> Vec<AbortedTransaction> {
 fn an_entry_whose_marker_offset_does_not_increase_is_rejected() {
     let marker = 10;
     for dir in places() {
-        let mut writer = new_segment(&dir, 0);
+        let mut writer = new_segment(&dir);
         writer
             .append_aborted(&[entry(&Abort { producer: 0, first: 0, marker, stable: marker + 1 })])
             .expect("an entry");
@@ -63,80 +62,54 @@ fn a_reopened_index_accepts_further_entries() {
     let before = Abort { producer: 1, first: 0, marker: 10, stable: 11 };
     let after = Abort { producer: 1, first: 11, marker: 12, stable: 13 };
     for dir in places() {
-        let mut writer = new_segment(&dir, 0);
+        let mut writer = new_segment(&dir);
         writer.append_aborted(&[entry(&before)]).expect("an entry");
         writer.close().expect("closed");
 
         let mut writer =
-            SegmentWriter::resume(open_segment(&dir, 0), SegmentConfig::default(), NOW).expect("a segment");
+            SegmentWriter::resume(open_segment(&dir), SegmentConfig::default(), NOW).expect("a segment");
         writer.append_aborted(&[entry(&after)]).expect("an entry");
         let expected = [entry(&before), entry(&after)];
         assert_eq!(entries(writer.segment()), expected);
 
         writer.close().expect("closed");
         assert_eq!(dir.file(format!("{:020}.txnindex", 0)), index_file(&[before, after]));
-        assert_eq!(entries(&open_segment(&dir, 0)), expected);
+        assert_eq!(entries(&open_segment(&dir)), expected);
     }
 }
 
 #[test]
 fn a_missing_or_empty_index_has_no_entries() {
     for dir in places() {
-        new_segment(&dir, 0).close().expect("closed");
+        new_segment(&dir).close().expect("closed");
         let name = format!("{:020}.txnindex", 0);
         assert!(!dir.names().contains(&name));
-        assert!(entries(&open_segment(&dir, 0)).is_empty());
+        assert!(entries(&open_segment(&dir)).is_empty());
 
         dir.put(&name, b"");
-        assert!(entries(&open_segment(&dir, 0)).is_empty());
+        assert!(entries(&open_segment(&dir)).is_empty());
 
         dir.put(&name, &index_file(&[Abort { producer: 1, first: 0, marker: 1, stable: 2 }]));
-        assert!(!entries(&open_segment(&dir, 0)).is_empty());
-    }
-}
-
-#[test]
-fn an_entry_below_the_base_offset_requires_recovery() {
-    let base = 100;
-    for dir in places() {
-        new_segment(&dir, base).close().expect("closed");
-        assert_eq!(
-            open_segment(&dir, base).check(&[SegmentFileKind::OffsetIndex], 0).expect("a check"),
-            None
-        );
-
-        dir.put(
-            format!("{base:020}.txnindex"),
-            &index_file(&[Abort { producer: 1, first: 90, marker: 99, stable: 100 }]),
-        );
-        let files = [SegmentFileKind::OffsetIndex, SegmentFileKind::TransactionIndex];
-        let needs = open_segment(&dir, base).check(&files, 0).expect("a check");
-        assert!(matches!(needs, Some(NeedsRecovery::TransactionIndex(_))), "{needs:?}");
+        assert!(!entries(&open_segment(&dir)).is_empty());
     }
 }
 
 #[test]
 fn truncating_a_segment_removes_the_entries_of_truncated_markers() {
-    let all = [
-        Abort { producer: 0, first: 0, marker: 10, stable: 11 },
-        Abort { producer: 1, first: 5, marker: 15, stable: 13 },
-        Abort { producer: 2, first: 18, marker: 35, stable: 25 },
-        Abort { producer: 3, first: 32, marker: 50, stable: 40 },
-    ];
     for (target, count) in [(51, 4), (50, 3), (0, 0)] {
         for dir in places() {
-            let mut writer = new_segment(&dir, 0);
+            let mut writer = new_segment(&dir);
             for batch in all_batches("n 0..59") {
                 let bytes = batch.encode();
                 let facts = BatchFacts::of(&BatchFrame::new(&bytes).expect("a batch"));
                 writer.append(&bytes, &[facts]).expect("an append");
             }
-            for abort in &all {
+            for abort in &OVERLAPPING_ABORTS {
                 writer.append_aborted(&[entry(abort)]).expect("an entry");
             }
 
             writer.truncate_to(Offset(target), NOW).expect("truncated");
-            let left = &all[..count];
+            let left = &OVERLAPPING_ABORTS[..count];
             assert_eq!(entries(writer.segment()), left.iter().map(entry).collect::<Vec<_>>());
             assert_eq!(index_files(&dir), index_file(left));
         }
@@ -145,21 +118,15 @@ fn truncating_a_segment_removes_the_entries_of_truncated_markers() {
 
 #[test]
 fn two_iterators_over_one_index_are_independent() {
-    let all = [
-        Abort { producer: 0, first: 0, marker: 10, stable: 11 },
-        Abort { producer: 1, first: 5, marker: 15, stable: 13 },
-        Abort { producer: 2, first: 18, marker: 35, stable: 25 },
-        Abort { producer: 3, first: 32, marker: 50, stable: 40 },
-    ]
-    .map(|abort| entry(&abort));
+    let all = OVERLAPPING_ABORTS.map(|abort| entry(&abort));
     for dir in places() {
-        let mut writer = new_segment(&dir, 0);
+        let mut writer = new_segment(&dir);
         for entry in &all {
             writer.append_aborted(&[*entry]).expect("an entry");
         }
         let segment = writer.close().expect("closed");
 
-        for segment in [segment, open_segment(&dir, 0)] {
+        for segment in [segment, open_segment(&dir)] {
             let mut slow = segment.aborted_transactions().expect("entries");
             for expected in all {
                 let fast = segment.aborted_transactions().expect("entries");

@@ -11,9 +11,9 @@ use redrive_tests::logs::BatchSpec;
 
 use super::support::{
     By, COMMITTED, Case, Open, READ, Read, Restart, UNCOMMITTED, Watermark, all_batches, append, bounds,
-    check, consumed, fetch, forget_counts, index, offsets, replicate, replicated, restart,
+    check, consumed, fetch, forget_counts, offsets, replicate, replicated, restart, write_closed,
 };
-use crate::support::{ABORT, AT_LEAST_ONE, Abort, CLEAN_SHUTDOWN};
+use crate::support::{ABORT, AT_LEAST_ONE, Abort, CLEAN_SHUTDOWN, aborts, new_logs};
 
 #[test]
 fn without_transactions_the_last_stable_offset_is_the_high_watermark() {
@@ -24,20 +24,6 @@ fn without_transactions_the_last_stable_offset_is_the_high_watermark() {
             Watermark { at: 0, stable: 0, uncommitted: Some(""), committed: Some("") },
             Watermark { at: 2, stable: 2, uncommitted: Some("0-1"), committed: Some("0-1") },
             Watermark { at: 3, stable: 3, uncommitted: Some("0-2"), committed: Some("0-2") },
-        ],
-        ..Case::default()
-    });
-}
-
-#[test]
-fn a_transaction_is_unstable_until_its_marker_is_replicated() {
-    check(Case {
-        log: "p1 0, C(p1)@1",
-        index: &[],
-        watermarks: &[
-            Watermark { at: 0, stable: 0, uncommitted: Some(""), committed: Some("") },
-            Watermark { at: 1, stable: 0, uncommitted: Some("0"), committed: Some("") },
-            Watermark { at: 2, stable: 2, uncommitted: Some("0"), committed: Some("0") },
         ],
         ..Case::default()
     });
@@ -60,8 +46,7 @@ fn the_oldest_undecided_transaction_sets_the_last_stable_offset() {
 #[test]
 fn no_read_returns_a_batch_at_or_above_its_limit() {
     let text = "p1 0-4, n 5-7, p2 8-9, p1 10-13, p3 14-16, n 17-18, p1 19-28, A(p1)@29, p2 30-35, p4 36-38, n 39-48, p3 49-57, C(p3)@58, p4 59-66, p2 67-73, A(p2)@74, n 75-84, p4 85-88, C(p4)@89";
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         append(&log, text, By::Follower);
         log.update_high_watermark(Offset(75)).expect("an offset");
 
@@ -91,8 +76,7 @@ fn no_read_returns_a_batch_at_or_above_its_limit() {
 
 #[test]
 fn the_last_stable_offset_is_never_below_the_log_start() {
-    for dir in places() {
-        let log = dir.open(&segments_of(3));
+    for (_dir, log) in new_logs(&segments_of(3)) {
         append(&log, "p1 0, n 1..13", By::Follower);
         replicate(&log);
         assert_eq!(log.last_stable_offset(), Offset(0));
@@ -109,8 +93,7 @@ fn the_last_stable_offset_is_never_below_the_log_start() {
 
 #[test]
 fn a_truncated_transaction_no_longer_holds_back_the_last_stable_offset() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         append(&log, "n 0, p1 1, p2 2, n 3", By::Leader);
 
         for (end, stable) in [(2, 1), (1, 1)] {
@@ -125,8 +108,7 @@ fn a_truncated_transaction_no_longer_holds_back_the_last_stable_offset() {
 #[test]
 fn an_aborted_transaction_is_stable_after_any_restart() {
     for how in Restart::ALL {
-        for dir in places() {
-            let log = dir.open(&every_batch());
+        for (dir, log) in new_logs(&every_batch()) {
             append(&log, "p1 0, A(p1)@1", By::Leader);
             let log = restart(&dir, log, &every_batch(), how, None);
             replicate(&log);
@@ -149,19 +131,6 @@ fn consumer_lag_is_measured_to_the_last_stable_offset() {
         offsets.last_stable_offset.0,
         "a consumer reaches the last stable offset, so its lag is 0"
     );
-}
-
-#[test]
-fn committed_records_are_hidden_until_their_marker_is_replicated() {
-    check(Case {
-        log: "p1 0-1, C(p1)@2",
-        index: &[],
-        watermarks: &[
-            Watermark { at: 2, stable: 0, uncommitted: Some("0-1"), committed: Some("") },
-            Watermark { at: 3, stable: 3, uncommitted: Some("0-1"), committed: Some("0-1") },
-        ],
-        ..Case::default()
-    });
 }
 
 #[test]
@@ -214,7 +183,7 @@ fn committed_reads_end_at_the_last_stable_offset() {
 
 /// See `concurrent` for a high watermark that moves during reads.
 #[test]
-fn records_after_an_unreplicated_marker_are_hidden() {
+fn a_transaction_and_later_records_are_hidden_until_its_marker_is_replicated() {
     check(Case {
         log: "p1 0, C(p1)@1, n 2",
         index: &[],
@@ -230,8 +199,7 @@ fn records_after_an_unreplicated_marker_are_hidden() {
 
 #[test]
 fn timestamp_lookups_end_at_the_last_stable_offset() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         for (offset, time) in (0..).zip([10, 20, 100]) {
             let batch = timed(offset, &[time]);
             let producer = BatchSpec { producer_id: 1, producer_epoch: 0, base_sequence: 0, ..batch.clone() };
@@ -252,8 +220,7 @@ fn timestamp_lookups_end_at_the_last_stable_offset() {
 
 #[test]
 fn a_partly_truncated_transaction_stays_open_until_all_of_it_is_truncated() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (_dir, log) in new_logs(&every_batch()) {
         append(&log, "p1 0-2, p1 3-4", By::Leader);
         log.update_high_watermark(Offset(3)).expect("an offset");
 
@@ -308,7 +275,7 @@ fn an_abort_hides_a_transaction_that_began_below_the_log_start() {
             lead_marker(&log, 1, 0, ABORT);
             replicate(&log);
             assert_eq!(log.last_stable_offset().0, stable_after_abort);
-            assert_eq!(index(&log), [Abort { producer: 1, first: 0, marker: 10, stable: 11 }]);
+            assert_eq!(aborts(&log), [Abort { producer: 1, first: 0, marker: 10, stable: 11 }]);
             for from in LOG_START..stable_after_abort {
                 assert_eq!(consumed(&log, from, COMMITTED), (vec![], stable_after_abort));
             }
@@ -361,12 +328,13 @@ fn an_open_transaction_holds_back_the_last_stable_offset_after_any_restart() {
 
             let log = restart(&dir, log, &every_batch(), how, None);
             assert_eq!(log.last_stable_offset().0, stable_while_open);
+            assert_eq!(log.producer_state().unwrap().first_undecided_offset(), Some(Offset(0)));
             assert_eq!(consumed(&log, 0, COMMITTED), (vec![], 0));
 
             lead_marker(&log, 1, 0, ABORT);
             replicate(&log);
             assert_eq!(log.last_stable_offset().0, stable_after_abort, "{how:?}");
-            assert_eq!(index(&log), [Abort { producer: 1, first: 0, marker: 10, stable: 11 }], "{how:?}");
+            assert_eq!(aborts(&log), [Abort { producer: 1, first: 0, marker: 10, stable: 11 }], "{how:?}");
             let committed = offsets("1-9");
             assert_eq!(consumed(&log, 0, COMMITTED), (committed, stable_after_abort), "{how:?}");
         }
@@ -378,8 +346,7 @@ fn an_unreplicated_marker_stays_undecided_after_truncation_and_restart() {
     let text = "p1 0-1, C(p1)@2, p2 3, A(p2)@4 | n 5, n 6";
     let end = 6;
     for (high_watermark, stable) in [(1, 0), (2, 0), (3, 3), (4, 3), (5, 5)] {
-        for dir in places() {
-            let log = dir.open(&every_batch());
+        for (dir, log) in new_logs(&every_batch()) {
             append(&log, text, By::Leader);
             log.update_high_watermark(Offset(high_watermark)).expect("an offset");
             assert_eq!(log.last_stable_offset().0, stable, "{high_watermark}");
@@ -400,10 +367,7 @@ fn an_unreplicated_marker_stays_undecided_after_truncation_and_restart() {
 #[test]
 fn a_transaction_removed_by_compaction_is_not_open() {
     for dir in places() {
-        let log = dir.open(&every_batch());
-        append(&log, "p1 0 | n 1, A(p1)@2 | n 3", By::Leader);
-        log.close().expect("closed");
-        drop(log);
+        write_closed(&dir, &every_batch(), "p1 0 | n 1, A(p1)@2 | n 3");
 
         // Only the snapshot from before the marker remains.
         assert_eq!(harness::snapshots(&dir), [1, 3, 4]);

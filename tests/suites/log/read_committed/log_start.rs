@@ -11,8 +11,11 @@ use redrive::types::Offset;
 use redrive_tests::harness::handle::{CHECKPOINT_INTERVAL_MS, ManualLogs, options};
 use redrive_tests::harness::log::{NOW, every_batch, lead_marker, log_name};
 
-use super::support::{By, COMMITTED, append, consumed, index, replicate};
-use crate::support::{ABORT, Abort};
+use super::support::{By, COMMITTED, append, consumed, replicate};
+use crate::support::{ABORT, Abort, aborts};
+
+/// The transaction that begins below the log start.
+const ABORTED: Abort = Abort { producer: 1, first: 0, marker: 7, stable: 8 };
 
 /// Writes and flushes a log, and raises its start in memory only. A crash would bring back the records below it.
 fn starting_at(disk: &CrashStorage, log_start: i64, text: &str) -> (ManualLogs, Arc<Log>) {
@@ -42,11 +45,7 @@ fn reopening_a_log_keeps_the_aborted_records_that_a_crash_would_bring_back_in_th
 
         let log = logs.log("topic", 0).expect("reopened");
         assert_eq!(log.log_start_offset(), Offset(log_start));
-        assert_eq!(
-            index(&log),
-            [Abort { producer: 1, first: 0, marker: 7, stable: 8 }],
-            "log start {log_start}"
-        );
+        assert_eq!(aborts(&log), [ABORTED], "log start {log_start}");
     }
 }
 
@@ -56,11 +55,7 @@ fn a_truncation_keeps_an_open_transaction_whose_records_a_crash_would_bring_back
         let (_logs, log) = starting_at(&CrashStorage::new(0), log_start, "p1 0-1, p2 2 | C(p2)@3, n 4..7");
         assert!(log.truncate_to(Offset(7), NOW).expect("truncated"));
         lead_marker(&log, 1, 0, ABORT);
-        assert_eq!(
-            index(&log),
-            [Abort { producer: 1, first: 0, marker: 7, stable: 8 }],
-            "log start {log_start}"
-        );
+        assert_eq!(aborts(&log), [ABORTED], "log start {log_start}");
     }
 }
 

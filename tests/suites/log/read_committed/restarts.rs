@@ -5,7 +5,7 @@
 use redrive::internals::LogState;
 use redrive::log::{Log, LogConfig};
 use redrive::types::Offset;
-use redrive_tests::harness::log::{Fixture, log_name, memory, on_disk, state};
+use redrive_tests::harness::log::{Fixture, bases, log_name, memory, on_disk, state};
 use redrive_tests::models::partition::Batch;
 use redrive_tests::workload::{Operation, Shape, Weights, Workload};
 
@@ -162,7 +162,7 @@ impl Run {
 
     /// Closes the log, and rewrites the segments below `end` as the model's cleaner leaves them.
     fn compact(&mut self, end: i64) {
-        let bases: Vec<i64> = self.log().segment_base_offsets().iter().map(|base| base.0).collect();
+        let bases = bases(self.log());
         let recovery_point = self.close(CLEAN_SHUTDOWN);
         let Workload { generator, model, .. } = &mut self.workload;
         model.compact(bases[0], end, &mut generator.rng);

@@ -20,8 +20,11 @@ use redrive::producer_state::Isolation;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{Fixture, NOW, every_batch, follow, lead, lead_marker, memory, state};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TRANSACTIONAL};
+use redrive_tests::workload;
 
-use crate::support::{Abort, HEADER_BYTES, LAST_OFFSET_DELTA_FIELD, LENGTH_FIELD};
+use crate::support::{
+    Abort, HEADER_BYTES, LAST_OFFSET_DELTA_FIELD, LENGTH_FIELD, aborts, remove_all, shut_down,
+};
 
 pub(crate) const UNCOMMITTED: Isolation = Isolation::ReadUncommitted;
 pub(crate) const COMMITTED: Isolation = Isolation::ReadCommitted;
@@ -236,6 +239,13 @@ pub(crate) fn replicate(log: &Log) {
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
 }
 
+/// Writes a log as its leader, and shuts it down.
+pub(crate) fn write_closed(dir: &Fixture, config: &LogConfig, text: &str) {
+    let log = dir.open(config);
+    append(&log, text, By::Leader);
+    shut_down(log);
+}
+
 /// How a log is opened again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Restart {
@@ -255,9 +265,7 @@ const DERIVED_FILES: [&str; 4] = [".index", ".timeindex", ".txnindex", ".snapsho
 
 /// Removes the abort counts, which Kafka does not write. Without them a missing transaction index goes unnoticed.
 pub(crate) fn forget_counts(dir: &Fixture) {
-    for name in dir.with_suffix("abort-counts") {
-        dir.remove(name);
-    }
+    remove_all(dir, "abort-counts");
 }
 
 /// Reopens a log with the given high watermark, or else its current one.
@@ -281,11 +289,7 @@ pub(crate) fn restart(
     }
     drop(log);
     if how == Restart::BatchesOnly {
-        for suffix in DERIVED_FILES {
-            for name in dir.with_suffix(suffix) {
-                dir.remove(name);
-            }
-        }
+        DERIVED_FILES.iter().for_each(|suffix| remove_all(dir, suffix));
     }
 
     dir.open_as(config, &from).0
@@ -293,22 +297,13 @@ pub(crate) fn restart(
 
 // ---- reading ----
 
-/// Every transaction index entry. Asserts that each is stored in its marker's segment.
-pub(crate) fn index(log: &Log) -> Vec<Abort> {
-    let view = log.view();
-    let segments = view.segments();
-    let mut found = Vec::new();
-    for (number, segment) in segments.iter().enumerate() {
-        let next = segments.get(number + 1).map_or(i64::MAX, |next| next.base_offset().0);
-        for entry in segment.aborted_transactions().expect("entries") {
-            let marker = entry.last_offset.0;
-            let base = segment.base_offset().0;
-            assert!((base..next).contains(&marker), "the marker at {marker} is not in the segment {base}");
-            found.push(Abort::from(entry));
-        }
-    }
-    found
-}
+/// The entries of four transactions that overlap.
+pub(crate) const OVERLAPPING_ABORTS: [Abort; 4] = [
+    Abort { producer: 0, first: 0, marker: 10, stable: 11 },
+    Abort { producer: 1, first: 5, marker: 15, stable: 13 },
+    Abort { producer: 2, first: 18, marker: 35, stable: 25 },
+    Abort { producer: 3, first: 32, marker: 50, stable: 40 },
+];
 
 /// The bytes of a transaction index with these entries.
 pub(crate) fn index_file(entries: &[Abort]) -> Vec<u8> {
@@ -361,6 +356,9 @@ pub(crate) struct Listed {
     pub(crate) first: i64,
 }
 
+/// The list of a fetch whose only aborted transaction is that of producer 1 from offset 0.
+pub(crate) const P1_FROM_0: &[Listed] = &[Listed { producer: 1, first: 0 }];
+
 /// The aborted transactions that come with a fetch.
 pub(crate) fn aborted(fetch: &Fetch) -> Vec<Listed> {
     fetch
@@ -373,10 +371,7 @@ pub(crate) fn aborted(fetch: &Fetch) -> Vec<Listed> {
 /// The offsets that a consumer delivers, and its final position. Asserts that the fetch size changes neither.
 pub(crate) fn consumed(log: &Log, from: i64, isolation: Isolation) -> (Vec<i64>, i64) {
     let mut records = log.records(Offset(from), isolation);
-    let mut found = Vec::new();
-    while let Some(record) = records.next().expect("a record") {
-        found.push(record.offset.0);
-    }
+    let found = Vec::from_iter(workload::consumed(&mut records).iter().map(|(offset, ..)| *offset));
     let all = (found, records.next_offset().0);
 
     for bytes_max in [1, 200, 1 << 20] {
@@ -398,6 +393,7 @@ pub(crate) fn consumed(log: &Log, from: i64, isolation: Isolation) -> (Vec<i64>,
 
             let (offsets, next) = delivered(&fetch);
             assert!(next > at, "no progress from {at} with {bytes_max} bytes");
+            assert_eq!(Some(next), bounds(&fetch.bytes).last().map(|(_, last)| last + 1), "the position");
             found.extend(offsets);
             at = next;
         }
@@ -417,7 +413,7 @@ pub(crate) fn fetch(log: &Log, from: i64, bytes_max: u32, isolation: Isolation) 
 #[derive(Default)]
 pub(crate) struct Case {
     pub(crate) log: &'static str,
-    /// See [`index`].
+    /// See [`aborts`].
     pub(crate) index: &'static [Abort],
     /// The last offset of an append, and the last stable offset once that append is replicated.
     pub(crate) stable_after: &'static [(i64, i64)],
@@ -500,7 +496,7 @@ fn check_stable(log: &Log, case: &Case, what: &str) {
 
 /// Checks every expectation of the case. Leaves the log fully replicated.
 fn check_log(log: &Log, case: &Case, layout: &Layout, what: &str) {
-    assert_eq!(index(log), case.index, "index, {what}");
+    assert_eq!(aborts(log), case.index, "index, {what}");
 
     for watermark in case.watermarks {
         // `check` covers lower ones by reopening the log with them.

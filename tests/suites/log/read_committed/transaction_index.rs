@@ -14,10 +14,13 @@ use redrive_tests::harness::log::{self as harness, NOW, every_batch, memory, pla
 use redrive_tests::logs::BatchSpec;
 
 use super::support::{
-    By, COMMITTED, Case, Listed, READ, Read, Watermark, aborted, all_batches, append, bounds, check,
-    consumed, delivered, fetch, forget_counts, index, index_file, offsets, replicate,
+    By, COMMITTED, Case, Listed, OVERLAPPING_ABORTS, READ, Read, Watermark, aborted, all_batches, append,
+    bounds, check, consumed, delivered, fetch, forget_counts, index_file, offsets, replicate, write_closed,
 };
-use crate::support::{ABORT, Abort, CLEAN_SHUTDOWN, HARMLESS_FAULT, IndexDamage};
+use crate::support::{
+    ABORT, Abort, CLEAN_SHUTDOWN, HARMLESS_FAULT, IndexDamage, aborts, new_logs, recovered_bases, remove_all,
+    shut_down,
+};
 
 /// See `index_repair` for the rebuilt file.
 #[test]
@@ -27,10 +30,7 @@ fn aborted_records_stay_hidden_when_the_index_is_missing_or_corrupt() {
     let with_counts = IndexDamage::ALL.map(|damage| (damage, true));
     for (damage, is_counted) in with_counts.into_iter().chain([(IndexDamage::Missing, false)]) {
         for dir in places() {
-            let log = dir.open(&every_batch());
-            append(&log, "p1 0, A(p1)@1, n 2 | n 3", By::Leader);
-            log.close().expect("closed");
-            drop(log);
+            write_closed(&dir, &every_batch(), "p1 0, A(p1)@1, n 2 | n 3");
             let right = dir.file(&name);
             assert_eq!(right, index_file(&[Abort { producer: 1, first: 0, marker: 1, stable: 2 }]));
 
@@ -63,16 +63,17 @@ fn aborted_records_stay_hidden_when_the_index_is_missing_or_corrupt() {
 }
 
 const TWO_ABORTS: &str = "p1 0, A(p1)@1, p1 2, n 3, p2 4, A(p1)@5, C(p2)@6";
+const TWO_ENTRIES: [Abort; 2] = [
+    Abort { producer: 1, first: 0, marker: 1, stable: 2 },
+    Abort { producer: 1, first: 2, marker: 5, stable: 4 },
+];
 
 /// An entry whose last stable offset is too high would end a search before a later transaction of the same append.
 #[test]
 fn several_transactions_of_a_producer_in_one_append_get_exact_entries() {
     check(Case {
         log: TWO_ABORTS,
-        index: &[
-            Abort { producer: 1, first: 0, marker: 1, stable: 2 },
-            Abort { producer: 1, first: 2, marker: 5, stable: 4 },
-        ],
+        index: &TWO_ENTRIES,
         reads: &[Read {
             batches: Some(3),
             committed: "",
@@ -90,14 +91,10 @@ fn an_entry_with_too_high_a_stable_offset_is_tolerated_and_repaired() {
     let dir = memory().0;
     let log = dir.open(&every_batch());
     append(&log, TWO_ABORTS, By::Follower);
-    log.close().expect("closed");
-    drop(log);
+    shut_down(log);
     dir.put(
         format!("{:020}.txnindex", 0),
-        &index_file(&[
-            Abort { producer: 1, first: 0, marker: 1, stable: 4 },
-            Abort { producer: 1, first: 2, marker: 5, stable: 4 },
-        ]),
+        &index_file(&[Abort { stable: 4, ..TWO_ENTRIES[0] }, TWO_ENTRIES[1]]),
     );
 
     let log = dir.open(&every_batch());
@@ -108,13 +105,7 @@ fn an_entry_with_too_high_a_stable_offset_is_tolerated_and_repaired() {
     assert_eq!(aborted(&fetch), [Listed { producer: 1, first: 0 }, Listed { producer: 1, first: 2 }]);
 
     assert_eq!(log.check_transaction_indexes(Offset(0)).expect("a check"), [Offset(0)]);
-    assert_eq!(
-        index(&log),
-        [
-            Abort { producer: 1, first: 0, marker: 1, stable: 2 },
-            Abort { producer: 1, first: 2, marker: 5, stable: 4 }
-        ]
-    );
+    assert_eq!(aborts(&log), TWO_ENTRIES);
 }
 
 #[test]
@@ -129,28 +120,21 @@ fn missing_indexes_are_detected_and_rebuilt_and_later_aborts_are_indexed() {
 
     // Each storage runs with the abort counts and without them.
     for (dir, is_counted) in places().into_iter().chain(places()).zip([true, true, false, false]) {
-        let log = dir.open(&every_batch());
-        append(&log, "p1 0, A(p1)@1, n 2 | p2 3, A(p2)@4, n 5 | p3 6, A(p3)@7, n 8", By::Leader);
-        log.close().expect("closed");
-        drop(log);
+        write_closed(&dir, &every_batch(), "p1 0, A(p1)@1, n 2 | p2 3, A(p2)@4, n 5 | p3 6, A(p3)@7, n 8");
 
-        for name in dir.with_suffix(".txnindex") {
-            dir.remove(name);
-        }
+        remove_all(&dir, ".txnindex");
         if !is_counted {
             forget_counts(&dir);
         }
 
         let (log, report) = dir.open_as(&every_batch(), &harness::state(CLEAN_SHUTDOWN));
         replicate(&log);
-        let bases = |found: &[Offset]| found.iter().map(|base| base.0).collect::<Vec<_>>();
         if is_counted {
-            let recovered: Vec<Offset> = report.segments.iter().map(|segment| segment.base_offset).collect();
-            assert_eq!(bases(&recovered), [0, 3, 6]);
+            assert_eq!(recovered_bases(&report), [0, 3, 6]);
         } else {
             assert_ne!(consumed(&log, 0, COMMITTED).0, committed, "undetectable without a scan");
             let wrong = log.check_transaction_indexes(Offset(0)).expect("a check");
-            assert_eq!(bases(&wrong), [0, 3, 6]);
+            assert_eq!(wrong, [0, 3, 6].map(Offset));
         }
         assert_eq!(consumed(&log, 0, COMMITTED).0, committed);
         assert!(log.check_transaction_indexes(Offset(0)).expect("a check").is_empty());
@@ -158,14 +142,13 @@ fn missing_indexes_are_detected_and_rebuilt_and_later_aborts_are_indexed() {
         append(&log, "p4 9, A(p4)@10, n 11", By::Follower);
         replicate(&log);
         for _ in 0..2 {
-            assert_eq!(index(&log), all_entries);
+            assert_eq!(aborts(&log), all_entries);
             assert_eq!(consumed(&log, 0, COMMITTED).0, offsets("2, 5, 8, 11"));
             // After the roll the entries are read from the file.
             log.roll(NOW).expect("rolled");
         }
 
-        log.close().expect("closed");
-        drop(log);
+        shut_down(log);
         let last = format!("{:020}.txnindex", 6);
         assert_eq!(dir.file(&last), index_file(&all_entries[2..]));
     }
@@ -181,7 +164,7 @@ fn indexes_of_real_brokers_pass_the_check() {
         let dir = LogDir::open(Arc::new(FileSystem), dir).expect("a log directory");
         for partition in dir.partitions() {
             let Ok(copy) = dir.open_log(partition) else { continue };
-            let count = index(&copy.log).len();
+            let count = aborts(&copy.log).len();
             let wrong = copy.log.check_transaction_indexes(Offset(0)).expect("a check");
             assert!(wrong.is_empty(), "{} {}: {wrong:?}", case.name, partition.topic_partition);
             logs += 1;
@@ -200,22 +183,6 @@ fn each_entry_records_the_last_stable_offset_at_its_marker() {
             Abort { producer: 3, first: 2, marker: 4, stable: 1 },
             Abort { producer: 2, first: 1, marker: 5, stable: 6 },
         ],
-        ..Case::default()
-    });
-}
-
-#[test]
-fn a_transaction_that_spans_two_segments_is_indexed_with_its_marker() {
-    check(Case {
-        log: "p1 0-1 | p1 2-3, A(p1)@4",
-        index: &[Abort { producer: 1, first: 0, marker: 4, stable: 5 }],
-        reads: &[Read {
-            from: 0,
-            committed: "",
-            next: 5,
-            aborted: Some(&[Listed { producer: 1, first: 0 }]),
-            ..READ
-        }],
         ..Case::default()
     });
 }
@@ -267,7 +234,7 @@ fn a_failed_index_write_keeps_the_transaction_unstable_until_recovery() {
     storage.inject(dir.path(&name), HARMLESS_FAULT);
     let (log, _) = dir.open_unclean(&every_batch());
     replicate(&log);
-    assert_eq!(index(&log), [Abort { producer: 1, first: 0, marker: 2, stable: 3 }]);
+    assert_eq!(aborts(&log), [Abort { producer: 1, first: 0, marker: 2, stable: 3 }]);
     assert_eq!(log.last_stable_offset().0, end);
     assert_eq!(consumed(&log, 0, COMMITTED), (vec![], end));
 }
@@ -275,21 +242,11 @@ fn a_failed_index_write_keeps_the_transaction_unstable_until_recovery() {
 /// Producer 9's entry is in the next segment, so it is returned only if the search continues there.
 #[test]
 fn a_fetch_lists_the_aborted_transactions_that_overlap_its_range() {
-    for dir in places() {
-        let log = dir.open(&every_batch());
+    for (dir, log) in new_logs(&every_batch()) {
         append(&log, "n 0..99 | n 100", By::Follower);
-        log.close().expect("closed");
-        drop(log);
+        shut_down(log);
 
-        dir.put(
-            format!("{:020}.txnindex", 0),
-            &index_file(&[
-                Abort { producer: 0, first: 0, marker: 10, stable: 11 },
-                Abort { producer: 1, first: 5, marker: 15, stable: 13 },
-                Abort { producer: 2, first: 18, marker: 35, stable: 25 },
-                Abort { producer: 3, first: 32, marker: 50, stable: 40 },
-            ]),
-        );
+        dir.put(format!("{:020}.txnindex", 0), &index_file(&OVERLAPPING_ABORTS));
         dir.put(
             format!("{:020}.txnindex", 100),
             &index_file(&[Abort { producer: 9, first: 0, marker: 100, stable: 101 }]),

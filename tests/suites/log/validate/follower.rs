@@ -29,42 +29,7 @@ fn decreasing_or_overlapping_offsets_are_rejected() {
     // Ranges must not overlap either; gaps are allowed.
     assert!(scan(&[at_offsets(0, 3), at_offsets(2, 5)].concat(), &config, 0, 0).is_err());
     scan(&[at_offsets(0, 3), at_offsets(3, 5), at_offsets(20, 1)].concat(), &config, 0, 0).expect("accepted");
-}
-
-/// Asserts that a batch from `first` to `last` is rejected by a log that ends at `end`.
-fn unexpected(end: i64, first: i64, last: i64) -> AppendRejection {
-    let bytes = at_offsets(first, last - first + 1);
-    let expected = AppendRejection::UnexpectedAppendOffset {
-        first_offset: Offset(first),
-        last_offset: Offset(last),
-        log_end_offset: Offset(end),
-    };
-    let rejection = scan(&bytes, &LogConfig::default(), end, 0).expect_err("refused");
-    assert_eq!(rejection, expected);
-    rejection
-}
-
-#[test]
-fn an_append_below_the_log_end_is_rejected() {
-    assert_eq!(unexpected(2, 0, 0).restart_offset(Offset(0)), None, "the log is not empty");
-    scan(&at_offsets(2, 1), &LogConfig::default(), 2, 0).expect("at the end");
-    scan(&at_offsets(9, 1), &LogConfig::default(), 2, 0).expect("a gap");
-}
-
-#[test]
-fn an_append_entirely_below_an_empty_log_offers_no_restart_offset() {
-    let rejection = unexpected(7, 4, 6);
-    assert_eq!(rejection.restart_offset(Offset(7)), None, "the end is outside the batch");
-}
-
-#[test]
-fn a_batch_that_spans_the_end_of_an_empty_log_offers_a_restart_offset() {
-    let restart = unexpected(7, 4, 8).restart_offset(Offset(7)).expect("an offset");
-    assert_eq!(restart.0, 4);
-
-    let bytes = at_offsets(4, 5);
-    let Scanned { batches, .. } = scan(&bytes, &LogConfig::default(), restart.0, 0).expect("accepted");
-    assert_eq!(batches[0].last_offset.0 + 1, 9);
+    scan(&at_offsets(9, 1), &config, 2, 0).expect("a gap after the log end");
 }
 
 #[test]

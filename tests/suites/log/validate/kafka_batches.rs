@@ -5,6 +5,7 @@ use redrive::log::LogConfig;
 use redrive::log::config::CompressionType;
 use redrive::log::validate::AppendOrigin;
 use redrive_tests::logs::{LOG_APPEND_TIME, reseal};
+use redrive_tests::rows::number;
 use redrive_tests::vectors;
 use redrive_tests::vectors::hex;
 
@@ -19,12 +20,12 @@ fn valid_batches_are_stamped_and_otherwise_unchanged() {
     for vector in vectors::list("record_batches") {
         let bytes = hex(text(&vector["hex"]));
         let decoded = &vector["decoded"];
-        let count = int(&decoded["record_count"]);
+        let count = number(&decoded["record_count"]);
         let offsets =
-            decoded["records"].as_array().expect("records").iter().map(|record| int(&record["offset"]));
+            decoded["records"].as_array().expect("records").iter().map(|record| number(&record["offset"]));
         let is_whole = count > 0
-            && int(&decoded["last_offset_delta"]) == count - 1
-            && offsets.eq(int(&decoded["base_offset"])..=int(&decoded["last_offset"]));
+            && number(&decoded["last_offset_delta"]) == count - 1
+            && offsets.eq(number(&decoded["base_offset"])..=number(&decoded["last_offset"]));
 
         let result = validate_as(&bytes, &append(&config, AppendOrigin::Coordinator));
         // A follower also accepts compacted batches.

@@ -16,6 +16,10 @@ use redrive_tests::logs::{BatchSpec, Codec, LOG_APPEND_TIME, RecordSpec, Rng, TR
 use super::support::*;
 use crate::support::{ATTRIBUTES_FIELD, COMMIT, MAGIC_AT, NO_TIMESTAMP};
 
+fn offsets(batch: &[u8]) -> Vec<i64> {
+    read(batch).iter().map(|record| record.offset).collect()
+}
+
 #[test]
 fn more_than_one_batch_is_rejected() {
     let bytes = batch(keyed_records(1)).encode().repeat(2);
@@ -36,42 +40,28 @@ fn a_batch_without_records_is_rejected() {
     }
 }
 
-/// A batch of three records whose header has these fields.
-fn with_header(last_offset_delta: i32, count: i32, codec: Codec) -> Vec<u8> {
-    BatchSpec {
-        codec,
-        last_offset_delta: Some(last_offset_delta),
-        records_count: Some(count),
-        ..batch(keyed_records(3))
-    }
-    .encode()
-}
-
 #[test]
-fn a_header_that_matches_its_records_is_accepted() {
+fn the_offset_range_and_the_record_count_of_a_header_must_match_its_records() {
     for codec in Codec::ALL {
-        accepted(validate(&with_header(2, 3, codec), &LogConfig::default()));
-    }
-}
+        let with_header = |last_offset_delta, count| {
+            let spec = BatchSpec {
+                codec,
+                last_offset_delta: Some(last_offset_delta),
+                records_count: Some(count),
+                ..batch(keyed_records(3))
+            };
+            validate(&spec.encode(), &LogConfig::default())
+        };
+        accepted(with_header(2, 3));
 
-#[test]
-fn an_offset_range_that_differs_from_the_record_count_is_rejected() {
-    for (last_delta, count) in [(0, 3), (15, 3), (-3, 3)] {
-        for codec in Codec::ALL {
-            refused(
-                validate(&with_header(last_delta, count, codec), &LogConfig::default()),
-                "INVALID_RECORD",
-            );
+        // The range differs from the count.
+        for last_offset_delta in [0, 15, -3] {
+            refused(with_header(last_offset_delta, 3), "INVALID_RECORD");
         }
-    }
-}
 
-#[test]
-fn a_record_count_that_differs_from_the_records_is_rejected() {
-    for (last_delta, count) in [(5, 6), (1, 2)] {
-        for codec in Codec::ALL {
-            let result = validate(&with_header(last_delta, count, codec), &LogConfig::default());
-            let rejection = refused(result, "INVALID_RECORD");
+        // They agree, but differ from the records.
+        for count in [6, 2] {
+            let rejection = refused(with_header(count - 1, count), "INVALID_RECORD");
             assert!(matches!(rejection, AppendRejection::Batch(InvalidBatch::Record(_))), "{rejection}");
         }
     }
@@ -123,72 +113,37 @@ fn a_nonzero_base_offset_is_rejected_only_from_a_client() {
 
     let config = LogConfig::default();
     let (_, stored) = accepted(validate_as(&bytes, &append(&config, AppendOrigin::Coordinator)));
-    assert_eq!(
-        read(&stored).iter().map(|record| record.offset).collect::<Vec<_>>(),
-        [FIRST_OFFSET, FIRST_OFFSET + 1]
-    );
-}
-
-/// Returns the indexes of the records that a compacted topic rejects. Other topics must accept them all.
-fn rejected_if_compacted(codec: Codec, records: Vec<RecordSpec>) -> Vec<i64> {
-    let bytes = BatchSpec { codec, ..batch(records) }.encode();
-    accepted(validate(&bytes, &LogConfig::default()));
-    rejected_indexes(&refused(validate(&bytes, &compact()), "INVALID_RECORD"))
+    assert_eq!(offsets(&stored), [FIRST_OFFSET, FIRST_OFFSET + 1]);
 }
 
 #[test]
-fn a_compacted_topic_rejects_a_record_without_a_key() {
-    let records = records_of(&[(0, 0, None), (0, 1, Some("k"))]);
-    assert_eq!(rejected_if_compacted(Codec::None, records), [0]);
-}
-
-#[test]
-fn a_compacted_topic_rejects_a_compressed_record_without_a_key() {
-    let records = records_of(&[(0, 0, Some("k")), (0, 1, None)]);
-    assert_eq!(rejected_if_compacted(Codec::Gzip, records), [1]);
-}
-
-#[test]
-fn a_compacted_topic_accepts_keyed_records_unchanged() {
-    let spec = batch(records_of(&[(0, 0, Some("k")), (0, 1, Some("l"))]));
-    assert!(accepted(validate(&spec.encode(), &compact())).0.rewritten.is_none());
-}
-
-/// Asserts that records `limit` ms from now are accepted, and that those 1 ms further or at `far` are not.
-fn assert_timestamp_limit(config: &LogConfig, limit: i64, far: i64) {
-    for codec in Codec::ALL {
-        let at = |time: i64| {
-            let spec = BatchSpec { codec, base_timestamp: NOW + time, ..batch(keyed_records(3)) };
-            validate(&spec.encode(), config)
-        };
-        let rejection = refused(at(far), "INVALID_TIMESTAMP");
-        assert_eq!(rejected_indexes(&rejection), [0, 1, 2]);
-        accepted(at(limit));
-        refused(at(limit + limit.signum()), "INVALID_TIMESTAMP");
+fn only_a_compacted_topic_rejects_a_record_without_a_key() {
+    for (codec, keys, rejected) in [(Codec::None, [None, Some("k")], 0), (Codec::Gzip, [Some("k"), None], 1)]
+    {
+        let bytes = BatchSpec { codec, ..batch(records_of(&[(0, 0, keys[0]), (0, 1, keys[1])])) }.encode();
+        accepted(validate(&bytes, &LogConfig::default()));
+        assert_eq!(rejected_indexes(&refused(validate(&bytes, &compact()), "INVALID_RECORD")), [rejected]);
     }
+
+    assert!(accepted(validate(&batch(keyed_records(2)).encode(), &compact())).0.rewritten.is_none());
 }
 
 #[test]
-fn a_timestamp_too_far_in_the_past_is_rejected() {
-    let before = 86_400_000;
-    let config = LogConfig { message_timestamp_before_max_ms: before, ..LogConfig::default() };
-    assert_timestamp_limit(&config, -before, -86_700_000);
-}
-
-#[test]
-fn a_timestamp_too_far_in_the_future_is_rejected() {
-    let after = 3_600_000;
-    let config = LogConfig { message_timestamp_after_max_ms: after, ..LogConfig::default() };
-    assert_timestamp_limit(&config, after, 3_900_000);
-    assert_eq!(LogConfig::default().message_timestamp_after_max_ms, after, "the default");
-}
-
-#[test]
-fn a_record_without_a_timestamp_is_exempt_from_the_limits() {
-    let base_timestamp = NO_TIMESTAMP;
-    let config = LogConfig { message_timestamp_before_max_ms: 10, ..LogConfig::default() };
-    let bytes = BatchSpec { base_timestamp, ..batch(keyed_records(1)) }.encode();
-    assert_eq!(accepted(validate(&bytes, &config)).0.max_timestamp, base_timestamp);
+fn a_timestamp_too_far_in_the_past_or_the_future_is_rejected() {
+    // The limit for the future is the default, an hour.
+    let config = LogConfig { message_timestamp_before_max_ms: 86_400_000, ..LogConfig::default() };
+    for (limit, far) in [(-86_400_000_i64, -86_700_000), (3_600_000, 3_900_000)] {
+        for codec in Codec::ALL {
+            let at = |time: i64| {
+                let spec = BatchSpec { codec, base_timestamp: NOW + time, ..batch(keyed_records(3)) };
+                validate(&spec.encode(), &config)
+            };
+            let rejection = refused(at(far), "INVALID_TIMESTAMP");
+            assert_eq!(rejected_indexes(&rejection), [0, 1, 2]);
+            accepted(at(limit));
+            refused(at(limit + limit.signum()), "INVALID_TIMESTAMP");
+        }
+    }
 }
 
 #[test]
@@ -250,8 +205,7 @@ fn create_time_keeps_the_record_timestamps_and_corrects_the_max_timestamp() {
             assert!(batch.rewritten.is_none());
             assert_eq!(batch.append_time_ms, None);
             assert_eq!(batch.max_timestamp, NOW + 1);
-            let offsets: Vec<_> = read(&stored).iter().map(|record| record.offset).collect();
-            assert_eq!(offsets, [1_234_567, 1_234_568, 1_234_569]);
+            assert_eq!(offsets(&stored), [1_234_567, 1_234_568, 1_234_569]);
 
             let stamped = BatchSpec {
                 base_offset: first_offset.0,
@@ -430,16 +384,19 @@ fn the_leader_epoch_overwrites_the_one_in_the_batch() {
 }
 
 #[test]
-fn a_null_value_and_a_missing_timestamp_are_preserved() {
+fn a_null_value_and_a_missing_timestamp_are_preserved_whatever_the_limits() {
     let spec =
         BatchSpec { base_timestamp: NO_TIMESTAMP, ..batch(vec![RecordSpec::new(0, vec![b'k'], None)]) };
-    let config = LogConfig::default();
-    let (_, stored) = accepted(validate(&spec.encode(), &config));
-    assert_eq!(read(&stored), [StoredRecord { offset: FIRST_OFFSET, timestamp: NO_TIMESTAMP, value: None }]);
-
-    let lz4 = CompressionType::Target(Compression::Lz4);
-    let (_, stored) = accepted(validate(&spec.encode(), &LogConfig { compression_type: lz4, ..config }));
-    assert_eq!(read(&stored), [StoredRecord { offset: FIRST_OFFSET, timestamp: NO_TIMESTAMP, value: None }]);
+    for compression_type in [CompressionType::Producer, CompressionType::Target(Compression::Lz4)] {
+        let config =
+            LogConfig { compression_type, message_timestamp_before_max_ms: 10, ..LogConfig::default() };
+        let (batch, stored) = accepted(validate(&spec.encode(), &config));
+        assert_eq!(batch.max_timestamp, NO_TIMESTAMP);
+        assert_eq!(
+            read(&stored),
+            [StoredRecord { offset: FIRST_OFFSET, timestamp: NO_TIMESTAMP, value: None }]
+        );
+    }
 }
 
 #[test]
@@ -515,10 +472,7 @@ fn non_consecutive_offset_deltas_are_rejected_unless_the_batch_is_recompressed()
         let config = LogConfig { compression_type, ..LogConfig::default() };
         let (batch, stored) = accepted(validate(&spec(codec).encode(), &config));
         assert!(batch.rewritten.is_some(), "{codec:?}");
-        assert_eq!(
-            read(&stored).iter().map(|record| record.offset).collect::<Vec<_>>(),
-            [FIRST_OFFSET, FIRST_OFFSET + 1, FIRST_OFFSET + 2]
-        );
+        assert_eq!(offsets(&stored), [FIRST_OFFSET, FIRST_OFFSET + 1, FIRST_OFFSET + 2]);
     }
 }
 

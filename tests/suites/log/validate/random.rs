@@ -7,6 +7,7 @@ use redrive::log::config::CompressionType;
 use redrive::log::validate::{AppendOrigin, AppendRejection};
 use redrive::log::{CleanupPolicy, LogConfig};
 use redrive::types::Offset;
+use redrive_tests::harness::log::NOW;
 use redrive_tests::logs::{
     BatchSpec, CONTROL, Codec, DELETE_HORIZON, LOG_APPEND_TIME, RecordSpec, Rng, TRANSACTIONAL, encode_record,
 };
@@ -17,7 +18,6 @@ use crate::support::{
     ATTRIBUTES_FIELD, BASE_OFFSET_FIELD, HEADER_BYTES, LEADER_EPOCH_FIELD, MAGIC_AT, NO_TIMESTAMP,
 };
 
-const NOW: i64 = 1_700_000_000_000;
 /// The codecs, in the order of their ids.
 const CODEC_NAMES: [&str; 5] = ["none", "gzip", "snappy", "lz4", "zstd"];
 const INVALID_TIMESTAMP: i64 = NO_TIMESTAMP - 1;

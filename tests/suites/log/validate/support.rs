@@ -9,10 +9,6 @@ use redrive_tests::harness::log::NOW;
 use redrive_tests::logs::{BatchSpec, RecordSpec};
 use serde_json::Value;
 
-pub(crate) fn int(value: &Value) -> i64 {
-    value.as_i64().unwrap_or_else(|| panic!("{value} is not a number"))
-}
-
 pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_else(|| panic!("{value} is not a string"))
 }
