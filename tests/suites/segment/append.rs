@@ -5,7 +5,7 @@ use redrive::segment::SegmentFileKind;
 use redrive::types::Offset;
 use redrive_tests::logs::BatchSpec;
 
-use super::support::{SegmentDir, append, facts, range, segment_dirs, timed};
+use super::support::{SegmentDir, append, facts, new_segments, range, segment_dirs, timed};
 
 #[test]
 fn an_offset_outside_the_relative_offset_range_is_rejected() {
@@ -29,15 +29,14 @@ fn an_offset_outside_the_relative_offset_range_is_rejected() {
                 "{base}, {last}: {refused:?}"
             );
             assert_eq!(writer.size(), 0);
-            assert!(dir.file(&writer.segment().path(SegmentFileKind::Log)).is_empty());
+            assert!(dir.file(writer.segment().path(SegmentFileKind::Log)).is_empty());
         }
     }
 }
 
 #[test]
 fn the_next_offset_follows_the_last_batch() {
-    for dir in segment_dirs() {
-        let mut writer = dir.create(40, &SegmentConfig::default());
+    for (_dir, mut writer) in new_segments(40, &SegmentConfig::default()) {
         assert_eq!(writer.segment().next_offset().expect("an offset").0, 40);
         append(&mut writer, &range(50, 52));
         assert_eq!(writer.segment().next_offset().expect("an offset").0, 53);
@@ -91,8 +90,7 @@ fn batches_are_appended_until_an_offset_overflows() {
 
 #[test]
 fn index_files_created_after_a_rename_get_the_new_suffix() {
-    for dir in segment_dirs() {
-        let writer = dir.create(7, &SegmentConfig::default());
+    for (dir, writer) in new_segments(7, &SegmentConfig::default()) {
         assert_eq!(dir.names(), ["00000000000000000007.log"]);
 
         writer.segment().rename(SegmentFileState::Cleaned).expect("renamed");

@@ -7,20 +7,16 @@ use std::sync::Arc;
 use redrive::Error;
 use redrive::batch::BatchFrame;
 use redrive::internals::index::AbortedTransaction;
-use redrive::internals::{
-    BatchFacts, Segment, SegmentConfig, SegmentFileName, SegmentFileState, SegmentWriter,
-};
-use redrive::io::Storage;
+use redrive::internals::{Segment, SegmentConfig, SegmentFileName, SegmentFileState, SegmentWriter};
 use redrive::segment::SegmentFileKind;
 use redrive::testing::MemoryStorage;
 use redrive::types::{Offset, ProducerId};
 
-pub(crate) const DIRECTORY: &str = "/log/data-0";
+use super::support::{DIRECTORY, SegmentDir};
+
 pub(crate) const INDEXES: [SegmentFileKind; 3] =
     [SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex, SegmentFileKind::TransactionIndex];
 
-/// The base offset and the length field of a batch. The length counts only the bytes after them.
-const PREFIX_BYTES: usize = 12;
 /// The position of a marker's key: after the batch header, and one byte each for the record's length, attributes, two
 /// deltas and key length.
 const MARKER_KEY_AT: usize = 61 + 5;
@@ -33,46 +29,17 @@ pub(crate) fn memory() -> MemoryStorage {
     memory
 }
 
-pub(crate) fn create(
-    storage: &(impl Storage + Clone + 'static),
-    base: i64,
-    config: &SegmentConfig,
-) -> SegmentWriter {
-    let storage = Arc::new(storage.clone());
-    SegmentWriter::create(storage, Path::new(DIRECTORY), Offset(base), config.clone(), 0)
-        .expect("a new segment")
+pub(crate) fn create(storage: &MemoryStorage, base: i64, config: &SegmentConfig) -> SegmentWriter {
+    SegmentDir::on(Arc::new(storage.clone())).create(base, config)
 }
 
-pub(crate) fn open(storage: &(impl Storage + Clone + 'static), base: i64) -> Arc<Segment> {
-    let segment =
-        Segment::open(Arc::new(storage.clone()), Path::new(DIRECTORY), Offset(base), SegmentFileState::Live);
-    Arc::new(segment.expect("a segment that is there"))
+pub(crate) fn open(storage: &MemoryStorage, base: i64) -> Arc<Segment> {
+    SegmentDir::on(Arc::new(storage.clone())).open(base)
 }
 
 pub(crate) fn path(base: i64, kind: SegmentFileKind) -> PathBuf {
     let name = SegmentFileName { offset: Offset(base), kind, state: SegmentFileState::Live };
     Path::new(DIRECTORY).join(name.to_string())
-}
-
-/// Splits a segment into its whole batches.
-pub(crate) fn batches(mut bytes: &[u8]) -> Vec<&[u8]> {
-    let mut batches = Vec::new();
-    while let Some(prefix) = bytes.first_chunk::<PREFIX_BYTES>() {
-        let length =
-            u32::from_be_bytes([prefix[8], prefix[9], prefix[10], prefix[11]]) as usize + PREFIX_BYTES;
-        let Some((batch, rest)) = bytes.split_at_checked(length) else { break };
-        batches.push(batch);
-        bytes = rest;
-    }
-    batches
-}
-
-pub(crate) fn frame(batch: &[u8]) -> BatchFrame<'_> {
-    BatchFrame::new(batch).expect("a batch")
-}
-
-pub(crate) fn append(writer: &mut SegmentWriter, batch: &[u8]) {
-    writer.append(batch, &[BatchFacts::of(&frame(batch))]).expect("an append");
 }
 
 /// A recovery callback that reports no aborted transaction.

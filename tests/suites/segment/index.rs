@@ -7,7 +7,7 @@ use redrive::internals::{
 use redrive::types::Offset;
 
 use super::support::{
-    append, batch_of, facts, interval, offset_entries, range, segment_dirs, time_entries, timed,
+    append, batch_of, facts, interval, new_segments, offset_entries, range, time_entries, timed,
 };
 
 fn offset_entry(offset: i64, position: i32) -> OffsetIndexEntry {
@@ -28,8 +28,7 @@ fn a_full_index_rejects_entries_and_its_segment_rejects_batches() {
 
     // A segment refuses the batches before they are written.
     let config = SegmentConfig { index_bytes_max: 30, ..interval(0) };
-    for dir in segment_dirs() {
-        let mut writer = dir.create(0, &config);
+    for (_dir, mut writer) in new_segments(0, &config) {
         let bytes: Vec<u8> = (0..9).flat_map(timed).collect();
         let refused = writer.append(&bytes, &facts(&bytes));
         assert!(matches!(refused, Err(SegmentAppendError::Index(IndexRefusal::Full { .. }))), "{refused:?}");
@@ -49,8 +48,7 @@ fn an_offset_index_rejects_an_offset_that_does_not_increase() {
 
 #[test]
 fn batches_that_an_index_would_refuse_are_not_written() {
-    for dir in segment_dirs() {
-        let mut writer = dir.create(0, &interval(0));
+    for (_dir, mut writer) in new_segments(0, &interval(0)) {
         let bytes = [range(5, 5), range(6, 6), range(4, 4)].concat();
         let refused = writer.append(&bytes, &facts(&bytes));
         assert!(
@@ -78,8 +76,7 @@ fn batches_that_an_index_would_refuse_are_not_written() {
 #[test]
 fn the_first_batch_after_a_truncation_or_reopen_is_not_indexed() {
     let entries = |writer: &SegmentWriter| offset_entries(writer.segment());
-    for dir in segment_dirs() {
-        let mut writer = dir.create(0, &interval(0));
+    for (_dir, mut writer) in new_segments(0, &interval(0)) {
         (0..4).for_each(|offset| append(&mut writer, &range(offset, offset)));
         assert_eq!(entries(&writer), [1, 2, 3]);
 
@@ -184,8 +181,7 @@ fn a_closing_entry_with_a_lower_offset_or_timestamp_is_rejected() {
 
 #[test]
 fn each_batch_of_an_append_is_indexed() {
-    for dir in segment_dirs() {
-        let mut writer = dir.create(0, &interval(1));
+    for (_dir, mut writer) in new_segments(0, &interval(1)) {
         let batch = |offset| batch_of(&[(offset, offset)]);
         append(&mut writer, &[batch(0), batch(1)].concat());
         append(&mut writer, &batch(2));
@@ -196,8 +192,7 @@ fn each_batch_of_an_append_is_indexed() {
 
 #[test]
 fn the_time_index_records_only_increasing_timestamps() {
-    for dir in segment_dirs() {
-        let mut writer = dir.create(0, &interval(1));
+    for (_dir, mut writer) in new_segments(0, &interval(1)) {
         let batches = [1, 0, 2]
             .into_iter()
             .enumerate()

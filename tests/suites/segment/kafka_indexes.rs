@@ -5,19 +5,23 @@
 use std::fs;
 use std::path::Path;
 
+use redrive::batch::BatchFrame;
 use redrive::internals::{SegmentConfig, SegmentWriter};
 use redrive::segment::SegmentFileKind;
+use redrive::testing::MemoryStorage;
 use redrive_tests::corpus::Case;
+use redrive_tests::files::{files_in, paths_in};
 use redrive_tests::vectors::hex;
 use redrive_tests::{corpus, vectors};
 use serde_json::Value;
 
-use super::in_memory::{INDEXES, OpenTransactions, append, batches, create, frame, memory, open, path};
+use super::in_memory::{INDEXES, OpenTransactions, create, memory, open, path};
+use super::support::{append, frames};
 
 /// Appends a batch, and its transaction index entry if it has one.
-fn append_observed(writer: &mut SegmentWriter, open: &mut OpenTransactions, batch: &[u8]) {
-    append(writer, batch);
-    if let Some(aborted) = open.observe(&frame(batch)) {
+fn append_observed(writer: &mut SegmentWriter, open: &mut OpenTransactions, batch: &BatchFrame<'_>) {
+    append(writer, batch.bytes());
+    if let Some(aborted) = open.observe(batch) {
         writer.append_aborted(&[aborted]).expect("an entry");
     }
 }
@@ -36,32 +40,34 @@ fn indexes_match_those_written_by_kafkas_classes() {
         golden[stage][name].as_str().map(hex)
     };
     let log = |base| file("closed", base, SegmentFileKind::Log).expect("a log");
+    let all_files = [&INDEXES[..], &[SegmentFileKind::Log]].concat();
+    let assert_matches = |storage: &MemoryStorage, stage: &str, base: i64, kinds: &[SegmentFileKind]| {
+        for &kind in kinds {
+            assert_eq!(storage.content(path(base, kind)), file(stage, base, kind), "{stage} {base} {kind:?}");
+        }
+    };
 
     let mut open_transactions = OpenTransactions::default();
     for base in [0, 51, ACTIVE_BASE] {
         let open_at_base = open_transactions.clone();
         let storage = memory();
         let mut writer = create(&storage, base, &config);
-        for batch in batches(&log(base)) {
+        for batch in &frames(&log(base)) {
             append_observed(&mut writer, &mut open_transactions, batch);
         }
 
         if base == ACTIVE_BASE {
             writer.flush().expect("flushed");
-            for kind in [SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex] {
-                assert_eq!(
-                    storage.content(path(base, kind)),
-                    file("live", base, kind),
-                    "{base} {kind:?} live"
-                );
-            }
+            assert_matches(
+                &storage,
+                "live",
+                base,
+                &[SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex],
+            );
         }
 
         drop(writer.close().expect("closed"));
-        for kind in INDEXES {
-            assert_eq!(storage.content(path(base, kind)), file("closed", base, kind), "{base} {kind:?}");
-        }
-        assert_eq!(storage.content(path(base, SegmentFileKind::Log)), Some(log(base)));
+        assert_matches(&storage, "closed", base, &all_files);
 
         // Recovery writes the same indexes. The last segment is also recovered with a torn tail.
         let missing_lengths = if base == ACTIVE_BASE { &[0, 5][..] } else { &[0] };
@@ -76,17 +82,7 @@ fn indexes_match_those_written_by_kafkas_classes() {
             assert_eq!(recovered.cut.is_some(), torn > 0);
 
             let stage = if torn > 0 { "recovered" } else { "closed" };
-            for kind in INDEXES {
-                assert_eq!(
-                    storage.content(path(base, kind)),
-                    file(stage, base, kind),
-                    "{stage} {base} {kind:?}"
-                );
-            }
-            assert_eq!(
-                storage.content(path(base, SegmentFileKind::Log)),
-                file(stage, base, SegmentFileKind::Log)
-            );
+            assert_matches(&storage, stage, base, &all_files);
         }
     }
 }
@@ -131,11 +127,8 @@ fn indexes_match_those_of_real_brokers() {
             ..SegmentConfig::default()
         };
         for data in &case.data_dirs {
-            for partition in fs::read_dir(data).expect("a directory") {
-                let partition = partition.expect("an entry").path();
-                if partition.is_dir() {
-                    compare_partition(&case, data, &partition, &config, &mut compared);
-                }
+            for partition in paths_in(data).iter().filter(|path| path.is_dir()) {
+                compare_partition(&case, data, partition, &config, &mut compared);
             }
         }
     }
@@ -157,19 +150,14 @@ fn compare_partition(
 ) {
     let name = partition.file_name().and_then(|name| name.to_str()).expect("a name");
     let restart = restart_offset(case, data, name);
-    let mut logs: Vec<_> = fs::read_dir(partition)
-        .expect("a directory")
-        .map(|entry| entry.expect("an entry").file_name().into_string().expect("ASCII"))
-        .filter(|file| file.ends_with(".log"))
-        .collect();
-    logs.sort();
+    let base_of = |log: &Path| log.file_stem()?.to_str()?.parse::<i64>().ok();
+    let bases = Vec::from_iter(files_in(partition, "log").iter().map(|log| base_of(log).expect("an offset")));
 
     // A transaction index cannot be rebuilt if data was deleted.
-    let has_all_records = logs.first().is_some_and(|first| first.starts_with("00000000000000000000."))
+    let has_all_records = bases.first() == Some(&0)
         && !["compacted", "expired", "50", "rotation"].iter().any(|word| case.name.contains(word));
     let mut open_transactions = OpenTransactions::default();
-    for file in logs {
-        let base = file[..20].parse().expect("an offset");
+    for base in bases {
         let brokers_file = |kind: SegmentFileKind| {
             let name = path(base, kind);
             fs::read(partition.join(name.file_name().expect("a name"))).ok()
@@ -179,9 +167,9 @@ fn compare_partition(
         let open_at_base = open_transactions.clone();
         let storage = memory();
         let mut writer = create(&storage, base, config);
-        for batch in batches(&bytes) {
+        for batch in &frames(&bytes) {
             // The first batch after a restart is not indexed, so the writer restarts where the broker did.
-            if restart == Some(frame(batch).base_offset().0) && writer.size() > 0 {
+            if restart == Some(batch.base_offset().0) && writer.size() > 0 {
                 let segment = writer.close().expect("closed");
                 writer = SegmentWriter::resume(segment, config.clone(), 0).expect("resumed");
             }

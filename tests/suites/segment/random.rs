@@ -13,19 +13,18 @@ use std::sync::{Arc, OnceLock, Weak};
 use redrive::Error;
 use redrive::batch::Limits;
 use redrive::internals::index::{AbortedTransaction, OffsetIndexEntry};
-use redrive::internals::{
-    BatchFacts, FrameAt, Segment, SegmentAppendError, SegmentConfig, SegmentFileState, SegmentWriter,
-};
+use redrive::internals::{FrameAt, Segment, SegmentConfig, SegmentFileState, SegmentWriter};
 use redrive::io::{FileSystem, Region, Storage};
 use redrive::segment::SegmentFileKind;
-use redrive::testing::{Fault, MemoryStorage, Operation};
+use redrive::testing::{MemoryStorage, Operation};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::hooked::hooked;
+use redrive_tests::harness::log::{log_name, on_disk};
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng};
-use redrive_tests::scale::{scaled, scratch_dir};
+use redrive_tests::scale::scaled;
 
-use super::in_memory::{DIRECTORY, INDEXES, append, create, frame, memory, no_producers, open, path};
-use super::support::AT_LEAST_ONE;
+use super::in_memory::{INDEXES, create, memory, no_producers, open, path};
+use super::support::{AT_LEAST_ONE, DIRECTORY, SegmentDir, append, facts, interval};
 
 /// The time around which the records' timestamps wander.
 const START_MS: i64 = 1_000_000;
@@ -103,14 +102,17 @@ fn random_batches(rng: &mut Rng, base: i64, count: usize) -> Vec<ExpectedBatch> 
         .collect()
 }
 
+fn append_each(writer: &mut SegmentWriter, known: &[ExpectedBatch]) {
+    known.iter().for_each(|batch| append(writer, &batch.bytes));
+}
+
 /// Appends up to five batches at a time.
 fn append_in_random_groups(writer: &mut SegmentWriter, known: &[ExpectedBatch], rng: &mut Rng) {
     let mut rest = known;
     while !rest.is_empty() {
         let (now, later) = rest.split_at(1 + rng.below(5.min(rest.len() as u64)) as usize);
         let bytes = bytes_of(now);
-        let facts: Vec<_> = now.iter().map(|batch| BatchFacts::of(&frame(&batch.bytes))).collect();
-        let position = writer.append(&bytes, &facts).expect("an append");
+        let position = writer.append(&bytes, &facts(&bytes)).expect("an append");
         assert_eq!(position, now[0].position);
         rest = later;
     }
@@ -241,13 +243,18 @@ fn check_random_truncation(
     let before = entries(writer.segment());
 
     writer.truncate_to(Offset(at), 0).expect("a truncation");
-    check_lookups_or_empty(writer.segment(), &known[..kept], rng);
+    if kept == 0 {
+        assert_eq!(writer.size(), 0);
+        assert_eq!(writer.segment().next_offset().expect("an offset"), Offset(BASE));
+    } else {
+        check_lookups(writer.segment(), &known[..kept], rng);
+    }
     assert_eq!(entries(writer.segment()), before);
     assert_eq!(writer.segment().offset_index().expect("an index").len(), before.len());
     assert_eq!(index_file(storage), encoded_index(writer.segment(), INDEX_BYTES));
 
     // Appending the removed batches again restores the segment.
-    known[kept..].iter().for_each(|batch| append(&mut writer, &batch.bytes));
+    append_each(&mut writer, &known[kept..]);
     check_lookups(writer.segment(), known, rng);
     let segment = writer.close().expect("closed");
     assert_eq!(index_file(storage), encoded_index(&segment, 0));
@@ -268,50 +275,24 @@ fn encoded_index(segment: &Segment, bytes: usize) -> Vec<u8> {
     file
 }
 
-fn check_lookups_or_empty(segment: &Segment, known: &[ExpectedBatch], rng: &mut Rng) {
-    if known.is_empty() {
-        assert_eq!(segment.size(), 0);
-        assert_eq!(segment.next_offset().expect("an offset"), segment.base_offset());
-    } else {
-        check_lookups(segment, known, rng);
-    }
-}
+/// The index interval of the segments on the file system.
+const INTERVAL_BYTES: u32 = 500;
 
-/// A directory of the file system with a segment in it.
-struct OnDisk {
-    temp: tempfile::TempDir,
-    config: SegmentConfig,
-}
-
-impl OnDisk {
-    fn new() -> Self {
-        let config = SegmentConfig { index_interval_bytes: 500, ..SegmentConfig::default() };
-        Self { temp: scratch_dir().expect("a directory"), config }
-    }
-
-    fn create(&self) -> SegmentWriter {
-        let storage = Arc::new(FileSystem);
-        SegmentWriter::create(storage, self.temp.path(), Offset(0), self.config.clone(), 0).expect("created")
-    }
-
-    fn open(&self) -> Arc<Segment> {
-        let state = SegmentFileState::Live;
-        Arc::new(Segment::open(Arc::new(FileSystem), self.temp.path(), Offset(0), state).expect("opened"))
-    }
-
-    fn log(&self) -> PathBuf {
-        self.temp.path().join("00000000000000000000.log")
-    }
+/// Writes a segment at offset 0 of the file system. Also returns the path of its log file.
+fn write_on_disk(known: &[ExpectedBatch]) -> (SegmentDir, SegmentWriter, PathBuf) {
+    let disk = SegmentDir::new(on_disk());
+    let mut writer = disk.create(0, &interval(INTERVAL_BYTES));
+    append_each(&mut writer, known);
+    let log = disk.path(log_name(0));
+    (disk, writer, log)
 }
 
 #[test]
 fn borrowed_regions_survive_truncation_recovery_and_deletion() {
-    let disk = OnDisk::new();
     let mut rng = Rng::new(7);
     let known = random_batches(&mut rng, 0, 400);
     let all = bytes_of(&known);
-    let mut writer = disk.create();
-    known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
+    let (disk, mut writer, log) = write_on_disk(&known);
     let read = |segment: &Segment, offset| {
         let found =
             segment.read(Offset(offset), u32::MAX, Some(segment.size()), AT_LEAST_ONE).expect("a read");
@@ -324,30 +305,30 @@ fn borrowed_regions_survive_truncation_recovery_and_deletion() {
     let reader = Arc::clone(writer.segment());
     writer.truncate_to(Offset(known[200].first_offset()), 0).expect("a truncation");
     let kept = known[200].position as usize;
-    assert_eq!(fs::metadata(disk.log()).expect("a file").len() as usize, kept);
+    assert_eq!(fs::metadata(&log).expect("a file").len() as usize, kept);
     check_lookups(&reader, &known, &mut rng);
     check_lookups(writer.segment(), &known[..200], &mut rng);
     borrowed.push((read(writer.segment(), 0), all[..kept].to_vec()));
 
     // New appends do not change the old regions.
-    known[200..300].iter().for_each(|batch| append(&mut writer, &batch.bytes));
+    append_each(&mut writer, &known[200..300]);
     check_lookups(writer.segment(), &known[..300], &mut rng);
     drop(writer.close().expect("closed"));
 
     // Recovery truncates at a damaged batch. Borrowed bytes cannot be overwritten, so a damaged copy replaces the file.
-    let segment = disk.open();
+    let segment = disk.open(0);
     borrowed.push((read(&segment, 0), all[..known[300].position as usize].to_vec()));
-    let damaged = disk.temp.path().join("copy");
-    fs::copy(disk.log(), &damaged).expect("copied");
+    let damaged = disk.path("copy");
+    fs::copy(&log, &damaged).expect("copied");
     let file = FileSystem.open_writable(&damaged).expect("opened");
     file.write_at(known[250].position + 30, &[0xff; 4]).expect("written");
-    fs::rename(&damaged, disk.log()).expect("renamed");
+    fs::rename(&damaged, &log).expect("renamed");
 
-    let segment_again = disk.open();
+    let segment_again = disk.open(0);
     let before_damage =
         segment_again.read(Offset(0), 5000, Some(5000), AT_LEAST_ONE).expect("a read").expect("a batch");
     borrowed.push((before_damage.bytes, all[..5000].to_vec()));
-    let recovered = segment_again.recover(&disk.config, no_producers).expect("recovered");
+    let recovered = segment_again.recover(&interval(INTERVAL_BYTES), no_producers).expect("recovered");
     assert_eq!(recovered.cut.expect("a truncation").position, known[250].position);
     check_lookups(&recovered.segment, &known[..250], &mut rng);
     borrowed.push((read(&recovered.segment, 0), all[..known[250].position as usize].to_vec()));
@@ -355,36 +336,28 @@ fn borrowed_regions_survive_truncation_recovery_and_deletion() {
     // Renamed and removed.
     recovered.segment.rename(SegmentFileState::Deleted).expect("renamed");
     check_lookups(&recovered.segment, &known[..250], &mut rng);
-    assert!(!disk.log().exists());
+    assert!(!log.exists());
     recovered.segment.delete().expect("removed");
-    assert_eq!(fs::read_dir(disk.temp.path()).expect("a directory").count(), 0);
+    assert_eq!(disk.names(), [""; 0]);
     check_lookups(&recovered.segment, &known[..250], &mut rng);
 
     // The regions outlive every segment, and the reuse of the file name.
-    let replacement = create_replacement(&disk);
+    let mut replacement = disk.create(0, &interval(INTERVAL_BYTES));
+    append(&mut replacement, &BatchSpec::single(0, b"other".to_vec(), None).encode());
     drop((recovered.segment, segment, reader, replacement));
     for (region, bytes) in &borrowed {
         assert!(**region == **bytes, "a borrowed region of {} bytes", bytes.len());
     }
 }
 
-/// Creates a different segment with the same file names.
-fn create_replacement(disk: &OnDisk) -> SegmentWriter {
-    let mut writer = disk.create();
-    append(&mut writer, &BatchSpec::single(0, b"other".to_vec(), None).encode());
-    writer
-}
-
 #[test]
 fn truncation_replaces_the_file_only_while_a_reader_has_it() {
-    let disk = OnDisk::new();
     let known = random_batches(&mut Rng::new(3), 0, 50);
-    let mut writer = disk.create();
-    known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
-    let inode = || fs::metadata(disk.log()).expect("a file").ino();
+    let (_disk, mut writer, log) = write_on_disk(&known);
+    let inode = || fs::metadata(&log).expect("a file").ino();
     let before = inode();
     // Keeping the file open prevents reuse of its inode number.
-    let _open = fs::File::open(disk.log()).expect("opened");
+    let _open = fs::File::open(&log).expect("opened");
 
     assert_eq!(writer.truncate_to(Offset(known[49].last_offset + 1), 0).expect("nothing to truncate"), 0);
     assert_eq!(inode(), before);
@@ -401,17 +374,15 @@ fn truncation_replaces_the_file_only_while_a_reader_has_it() {
     assert_ne!(inode(), before);
     assert!(*borrowed == *bytes);
 
-    known[30..].iter().for_each(|batch| append(&mut writer, &batch.bytes));
+    append_each(&mut writer, &known[30..]);
     check_lookups(writer.segment(), &known, &mut Rng::new(1));
 }
 
 #[test]
 fn a_truncation_that_copies_a_segment_leaves_the_cleaners_output_alone() {
-    let disk = OnDisk::new();
     let known = random_batches(&mut Rng::new(3), 0, 5);
-    let mut writer = disk.create();
-    known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
-    let output = disk.log().with_extension("log.cleaned");
+    let (_disk, mut writer, log) = write_on_disk(&known);
+    let output = log.with_extension("log.cleaned");
     fs::write(&output, "compacted").expect("a file");
 
     let _pinned = writer.segment().bytes().expect("bytes");
@@ -427,7 +398,7 @@ fn lookups_are_correct_despite_wrong_index_entries() {
         let config = SegmentConfig { index_interval_bytes: 300, ..SegmentConfig::default() };
         let storage = memory();
         let mut writer = create(&storage, 0, &config);
-        known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
+        append_each(&mut writer, &known);
         drop(writer.close().expect("closed"));
 
         let log_bytes = known.last().map_or(0, |batch| batch.position);
@@ -498,10 +469,8 @@ fn read_until_done(segment: &Segment, known: &[ExpectedBatch], seed: u64, is_don
 
 #[test]
 fn concurrent_readers_see_whole_batches() {
-    let disk = OnDisk::new();
     let known = random_batches(&mut Rng::new(11), 0, 3000);
-    let mut writer = disk.create();
-    append(&mut writer, &known[0].bytes);
+    let (disk, mut writer, _) = write_on_disk(&known[..1]);
 
     let segment = Arc::clone(writer.segment());
     let is_done = AtomicBool::new(false);
@@ -524,7 +493,7 @@ fn concurrent_readers_see_whole_batches() {
     });
 
     drop(writer.seal().expect("sealed"));
-    check_lookups(&disk.open(), &known, &mut Rng::new(1));
+    check_lookups(&disk.open(0), &known, &mut Rng::new(1));
 }
 
 #[test]
@@ -534,51 +503,19 @@ fn index_entries_are_written_in_batches() {
         SegmentConfig { index_interval_bytes: 0, index_bytes_max: 64 << 10, ..SegmentConfig::default() };
     let mut writer = create(&storage, 0, &config);
     let batch = |offset| BatchSpec::single(offset, b"k".to_vec(), None).encode();
+    let written = || {
+        let file = storage.content(path(0, SegmentFileKind::OffsetIndex))?;
+        Some(file.as_chunks::<8>().0.iter().filter(|entry| **entry != [0; 8]).count())
+    };
+
     for offset in 0..600 {
         append(&mut writer, &batch(offset));
-        let file = storage.content(path(0, SegmentFileKind::OffsetIndex));
-        let written =
-            file.map(|file| file.as_chunks::<8>().0.iter().filter(|entry| **entry != [0; 8]).count());
         // 512 buffered entries are written before the next batch.
-        assert_eq!(written, (offset > 512).then_some(512), "{offset}");
+        assert_eq!(written(), (offset > 512).then_some(512), "{offset}");
     }
 
     writer.flush().expect("flushed");
-    let file = storage.content(path(0, SegmentFileKind::OffsetIndex)).expect("a file");
-    assert_eq!(
-        file.as_chunks::<8>().0.iter().filter(|entry| **entry != [0; 8]).count(),
-        599,
-        "every batch but the first"
-    );
-}
-
-#[test]
-fn a_failed_append_leaves_no_bytes_in_the_segment() {
-    let batch = |offset| BatchSpec::single(offset, b"k".to_vec(), Some(vec![1; 50])).encode();
-    let size = batch(0).len() as u64;
-    // The write fails at the first byte of the third batch, in its header, or at its last byte.
-    for failing_position in [2 * size, 2 * size + 20, 3 * size - 1] {
-        let storage = memory();
-        // The fault holds for files that are opened after it was injected.
-        storage.inject(path(0, SegmentFileKind::Log), Fault::WriteAt(failing_position));
-        let mut writer = create(&storage, 0, &SegmentConfig::default());
-        (0..2).for_each(|offset| append(&mut writer, &batch(offset)));
-
-        let third = batch(2);
-        let refused = writer.append(&third, &[BatchFacts::of(&frame(&third))]);
-        assert!(matches!(refused, Err(SegmentAppendError::Storage(Error::Io { .. }))), "{refused:?}");
-        assert_eq!(writer.size(), 2 * size);
-        assert_eq!(writer.segment().next_offset().expect("an offset"), Offset(2));
-        assert!(writer.segment().find(Offset(2)).expect("a search").is_none());
-
-        // A fault without effect replaces the write error.
-        storage.inject(path(0, SegmentFileKind::Log), Fault::ShortReads(usize::MAX));
-        let recovered =
-            open(&storage, 0).recover(&SegmentConfig::default(), no_producers).expect("recovered");
-        // Recovery finds no partial batch to truncate.
-        assert_eq!(recovered.next_offset, Offset(2));
-        assert_eq!(recovered.cut, None);
-    }
+    assert_eq!(written(), Some(599), "every batch but the first");
 }
 
 #[test]
@@ -591,7 +528,7 @@ fn a_truncation_interrupted_at_any_operation_is_recoverable() {
     loop {
         let storage = memory();
         let mut writer = create(&storage, 0, &config);
-        known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
+        append_each(&mut writer, &known);
 
         // One aborted transaction ends before the truncation point, and one after it.
         for offset in [known[10].last_offset, known[30].last_offset] {
@@ -655,9 +592,8 @@ fn a_flush_during_a_truncation_does_not_restore_index_entries() {
         Ok(())
     });
 
-    let mut writer =
-        SegmentWriter::create(flushing, Path::new(DIRECTORY), Offset(BASE), config, 0).expect("a segment");
-    known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
+    let mut writer = SegmentDir::on(flushing).create(BASE, &config);
+    append_each(&mut writer, &known);
 
     // A segment that is held is truncated by a copy and a rename.
     let held = Arc::clone(writer.segment());
@@ -675,7 +611,7 @@ fn a_truncation_syncs_the_copy_and_indexes_before_the_rename_and_the_directory_a
     let storage = memory();
     let known = random_batches(&mut Rng::new(5), 0, 40);
     let mut writer = create(&storage, 0, &SegmentConfig::default());
-    known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
+    append_each(&mut writer, &known);
 
     let from = storage.operations().len();
     let _held = Arc::clone(writer.segment());

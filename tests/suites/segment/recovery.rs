@@ -8,7 +8,7 @@ use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, RecordSpec, TRANSACTIONAL};
 
 use super::in_memory::{OpenTransactions, no_producers};
-use super::support::{SegmentDir, append, first, interval, range, segment_dirs, timed};
+use super::support::{SegmentDir, append, first, interval, new_segments, range, segment_dirs, timed};
 
 #[test]
 fn recovery_truncates_at_the_first_corrupt_batch() {
@@ -95,52 +95,19 @@ const ABORTED: AbortedTransaction = AbortedTransaction {
 };
 
 #[test]
-fn recovery_rebuilds_the_transaction_index() {
-    for dir in segment_dirs() {
-        let (entries, end) = recover_transactions(&dir, OpenTransactions::default());
-        assert_eq!(entries, [ABORTED]);
-        assert_eq!(end, 108);
-    }
-}
-
-#[test]
-fn recovery_indexes_a_transaction_that_began_in_an_earlier_segment() {
-    for dir in segment_dirs() {
-        let (entries, _) = recover_transactions(&dir, OpenTransactions([(10, 75)].into()));
-        assert_eq!(entries, [AbortedTransaction { first_offset: Offset(75), ..ABORTED }]);
-    }
-}
-
-#[test]
-fn recovery_passes_each_batch_with_its_leader_epoch_to_the_caller() {
-    for dir in segment_dirs() {
-        let mut writer = dir.create(100, &SegmentConfig::default());
-        for (epoch, offset) in [(0, 104), (1, 106), (1, 108), (2, 110)] {
-            let mut spec = BatchSpec::single(offset, b"k".to_vec(), None);
-            spec.partition_leader_epoch = epoch;
-            append(&mut writer, &spec.encode());
+fn recovery_rebuilds_the_transaction_index_even_for_a_transaction_from_an_earlier_segment() {
+    for (open, first) in [(OpenTransactions::default(), 102), (OpenTransactions([(10, 75)].into()), 75)] {
+        for dir in segment_dirs() {
+            let (entries, end) = recover_transactions(&dir, open.clone());
+            assert_eq!(entries, [AbortedTransaction { first_offset: Offset(first), ..ABORTED }]);
+            assert_eq!(end, 108);
         }
-
-        // Each new epoch, and its start offset.
-        let mut epochs: Vec<[i64; 2]> = Vec::new();
-        let segment = writer.close().expect("closed");
-        segment
-            .recover(&SegmentConfig::default(), |frame, _| {
-                let epoch = i64::from(frame.partition_leader_epoch());
-                if epochs.last().is_none_or(|&[last_epoch, _]| last_epoch < epoch) {
-                    epochs.push([epoch, frame.base_offset().0]);
-                }
-                Ok(None)
-            })
-            .expect("recovered");
-        assert_eq!(epochs, [[0, 104], [1, 106], [2, 110]]);
     }
 }
 
 #[test]
 fn a_missing_offset_index_or_invalid_transaction_index_requires_recovery() {
-    for dir in segment_dirs() {
-        let mut writer = dir.create(100, &SegmentConfig::default());
+    for (dir, mut writer) in new_segments(100, &SegmentConfig::default()) {
         append(&mut writer, &range(100, 101));
         let marker = |offset| AbortedTransaction {
             producer_id: ProducerId(1),
@@ -171,6 +138,7 @@ fn a_missing_offset_index_or_invalid_transaction_index_requires_recovery() {
 
         let recovered = segment.recover(&SegmentConfig::default(), no_producers).expect("recovered");
         assert_eq!(recovered.segment.check(&files, 0).expect("a check"), None);
+        assert_eq!(dir.open(100).check(&files[..1], 0).expect("a check"), None);
         assert!(!dir.names().iter().any(|name| name.ends_with(".txnindex")), "nothing was aborted");
     }
 }

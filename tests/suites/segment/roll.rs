@@ -5,13 +5,12 @@ use redrive::internals::{Incoming, RollReason, SegmentConfig, SegmentWriter};
 use redrive::segment::SegmentFileKind;
 use redrive::types::Offset;
 
-use super::support::{SegmentDir, append, first, range, segment_dirs, time_entries, timed};
+use super::support::{SegmentDir, append, first, new_segments, range, segment_dirs, time_entries, timed};
 
 #[test]
 fn an_index_without_capacity_requires_a_roll() {
     let config = SegmentConfig { index_bytes_max: 0, ..SegmentConfig::default() };
-    for dir in segment_dirs() {
-        let mut writer = dir.create(0, &config);
+    for (dir, mut writer) in new_segments(0, &config) {
         let incoming = Incoming { bytes: 100, max_timestamp: 1, last_offset: Offset(0) };
         let reason = writer.should_roll(&incoming, 0).expect("a decision");
         assert_eq!(reason, Some(RollReason::OffsetIndexFull));
@@ -88,7 +87,7 @@ fn sealing_trims_a_preallocated_segment_and_its_indexes() {
 
         let sealed = writer.seal().expect("sealed");
         assert_eq!(dir.file(&path).len() as u64, size);
-        assert_eq!(dir.file(&sealed.path(SegmentFileKind::OffsetIndex)).len(), 0);
-        assert_eq!(dir.file(&sealed.path(SegmentFileKind::TimeIndex)).len(), TimeIndexEntry::BYTES);
+        assert_eq!(dir.file(sealed.path(SegmentFileKind::OffsetIndex)).len(), 0);
+        assert_eq!(dir.file(sealed.path(SegmentFileKind::TimeIndex)).len(), TimeIndexEntry::BYTES);
     }
 }

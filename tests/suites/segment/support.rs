@@ -1,40 +1,50 @@
 //! Fixtures, batch builders and accessors for tests of a single segment.
 
-use std::path::{Path, PathBuf};
+use std::ops::Deref;
+use std::path::Path;
 use std::sync::Arc;
 
 use redrive::batch::{BatchFrame, Limits};
 use redrive::internals::{BatchFacts, Segment, SegmentConfig, SegmentFileState, SegmentRead, SegmentWriter};
-use redrive::io::{FileSystem, Storage};
-use redrive::testing::MemoryStorage;
+use redrive::io::Storage;
 use redrive::types::Offset;
+use redrive_tests::harness::log::{Fixture, places};
 use redrive_tests::logs::{BatchSpec, RecordSpec};
-use tempfile::TempDir;
 
 // The values of a read's `at_least_one`.
 pub(crate) const AT_LEAST_ONE: bool = true;
 pub(crate) const WITHIN_LIMIT: bool = false;
 
+pub(crate) const DIRECTORY: &str = "/log/data-0";
+
 /// A directory for segments.
-pub(crate) struct SegmentDir {
-    pub(crate) storage: Arc<dyn Storage>,
-    pub(crate) directory: PathBuf,
-    _temporary: Option<TempDir>,
+pub(crate) struct SegmentDir(Fixture);
+
+impl Deref for SegmentDir {
+    type Target = Fixture;
+
+    fn deref(&self) -> &Fixture {
+        &self.0
+    }
 }
 
 /// One directory in memory and one on the file system.
 pub(crate) fn segment_dirs() -> [SegmentDir; 2] {
-    let memory = MemoryStorage::new();
-    memory.create_directory("/log/data-0");
-    let temporary = tempfile::tempdir().expect("a directory");
-    let directory = temporary.path().to_path_buf();
-    [
-        SegmentDir { storage: Arc::new(memory), directory: "/log/data-0".into(), _temporary: None },
-        SegmentDir { storage: Arc::new(FileSystem), directory, _temporary: Some(temporary) },
-    ]
+    places().map(SegmentDir::new)
 }
 
 impl SegmentDir {
+    /// Creates the fixture's directory.
+    pub(crate) fn new(fixture: Fixture) -> Self {
+        fixture.storage.create_dir(&fixture.directory).expect("a directory");
+        Self(fixture)
+    }
+
+    /// Uses the [`DIRECTORY`] of a storage that has it.
+    pub(crate) fn on(storage: Arc<dyn Storage>) -> Self {
+        Self(Fixture::on(storage, DIRECTORY))
+    }
+
     pub(crate) fn create(&self, base: i64, config: &SegmentConfig) -> SegmentWriter {
         let storage = Arc::clone(&self.storage);
         SegmentWriter::create(storage, &self.directory, Offset(base), config.clone(), 0)
@@ -47,26 +57,18 @@ impl SegmentDir {
         Arc::new(segment.expect("a segment that is there"))
     }
 
-    pub(crate) fn names(&self) -> Vec<String> {
-        let mut names: Vec<_> = self
-            .storage
-            .list(&self.directory)
-            .expect("a directory")
-            .into_iter()
-            .map(|entry| entry.name.into_string().expect("ASCII"))
-            .collect();
-        names.sort();
-        names
-    }
-
-    pub(crate) fn file(&self, path: &Path) -> Vec<u8> {
-        redrive::internals::read_small(&*self.storage, path, 1 << 30).expect("a readable file")
-    }
-
     pub(crate) fn overwrite(&self, path: &Path, position: u64, bytes: &[u8]) {
         let file = self.storage.open_writable(path).expect("a file");
         file.write_at(position, bytes).expect("written");
     }
+}
+
+/// An empty segment in each of the [`segment_dirs`].
+pub(crate) fn new_segments(base: i64, config: &SegmentConfig) -> [(SegmentDir, SegmentWriter); 2] {
+    segment_dirs().map(|dir| {
+        let writer = dir.create(base, config);
+        (dir, writer)
+    })
 }
 
 /// A batch of records at these offsets and times.
@@ -89,14 +91,18 @@ pub(crate) fn timed(offset: i64) -> Vec<u8> {
     batch_of(&[(offset, offset * 10)])
 }
 
-pub(crate) fn facts(mut bytes: &[u8]) -> Vec<BatchFacts> {
-    let mut facts = Vec::new();
-    while !bytes.is_empty() {
-        let length = u32::from_be_bytes([bytes[8], bytes[9], bytes[10], bytes[11]]) as usize + 12;
-        facts.push(BatchFacts::of(&BatchFrame::new(&bytes[..length]).expect("a batch")));
-        bytes = &bytes[length..];
+/// Splits a segment into its whole batches.
+pub(crate) fn frames(mut bytes: &[u8]) -> Vec<BatchFrame<'_>> {
+    let mut frames = Vec::new();
+    while let Ok((frame, rest)) = BatchFrame::parse(bytes) {
+        frames.push(frame);
+        bytes = rest;
     }
-    facts
+    frames
+}
+
+pub(crate) fn facts(bytes: &[u8]) -> Vec<BatchFacts> {
+    frames(bytes).iter().map(BatchFacts::of).collect()
 }
 
 pub(crate) fn append(writer: &mut SegmentWriter, bytes: &[u8]) {

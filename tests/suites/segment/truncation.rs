@@ -4,12 +4,13 @@ use redrive::internals::{Incoming, RollReason, SegmentConfig, SegmentWriter};
 use redrive::segment::SegmentFileKind;
 use redrive::types::Offset;
 
-use super::support::{append, facts, first, interval, range, segment_dirs, time_entries, timed};
+use super::support::{
+    append, facts, first, interval, new_segments, range, segment_dirs, time_entries, timed,
+};
 
 #[test]
 fn a_truncated_offset_can_be_appended_again() {
-    for dir in segment_dirs() {
-        let mut writer = dir.create(40, &SegmentConfig::default());
+    for (_dir, mut writer) in new_segments(40, &SegmentConfig::default()) {
         for offset in 40..70 {
             append(&mut writer, &range(offset, offset));
             append(&mut writer, &range(offset + 1, offset + 1));
@@ -59,20 +60,19 @@ fn truncation_removes_index_entries_and_lowers_the_max_timestamp() {
         assert_eq!(entries(&writer), 0);
         assert_eq!(writer.segment().largest_timestamp().expect("a time"), 400);
         assert_eq!(writer.segment().next_offset().expect("an offset").0, 41);
-        let index = dir.file(&writer.segment().path(SegmentFileKind::OffsetIndex));
+        let index = dir.file(writer.segment().path(SegmentFileKind::OffsetIndex));
         assert_eq!(index.len(), 10 << 20, "the index is preallocated again");
     }
 }
 
 #[test]
 fn a_segment_truncated_to_empty_accepts_appends() {
-    for dir in segment_dirs() {
-        let mut writer = dir.create(40, &SegmentConfig::default());
+    for (dir, mut writer) in new_segments(40, &SegmentConfig::default()) {
         append(&mut writer, &range(40, 41));
         writer.truncate_to(Offset(0), 77).expect("a truncation");
         assert_eq!(writer.size(), 0);
         assert_eq!(writer.time_waited_for_roll(77, -1).expect("a time"), 0);
-        assert!(dir.file(&writer.segment().path(SegmentFileKind::Log)).is_empty());
+        assert!(dir.file(writer.segment().path(SegmentFileKind::Log)).is_empty());
 
         let again = 40;
         append(&mut writer, &range(again, again));
@@ -82,8 +82,7 @@ fn a_segment_truncated_to_empty_accepts_appends() {
 
 #[test]
 fn truncation_in_a_gap_removes_only_later_batches() {
-    for dir in segment_dirs() {
-        let mut writer = dir.create(40, &SegmentConfig::default());
+    for (_dir, mut writer) in new_segments(40, &SegmentConfig::default()) {
         [40, 43].iter().for_each(|&offset| append(&mut writer, &range(offset, offset)));
 
         writer.truncate_to(Offset(41), 0).expect("a truncation");
