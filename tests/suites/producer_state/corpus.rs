@@ -1,5 +1,5 @@
-//! Producer state rebuilt from real brokers' segments, compared with their snapshots, transaction indexes, last stable
-//! offsets and DescribeProducers responses.
+//! Producer state rebuilt from real brokers' segments, compared with their snapshots, transaction indexes and last
+//! stable offsets. `log/read_committed/corpus.rs` compares their DescribeProducers responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -232,50 +232,6 @@ fn last_stable_offsets_match_those_that_brokers_reported() {
     println!("{compared} partitions, {held_back} held back");
     assert!(compared >= 15);
     assert!(held_back >= 5);
-}
-
-#[test]
-fn producers_match_those_that_brokers_described() {
-    let mut partitions_compared = 0;
-    let mut producers = 0;
-    for case in corpus::cases() {
-        let (Some(described), Some(offsets)) =
-            (case.oracle_json("producers.json"), case.oracle_json("offsets.json"))
-        else {
-            continue;
-        };
-        for partition in partitions(&case) {
-            let Some(list) = described[&partition.topic_partition].as_array() else { continue };
-            let latest = &offsets[&partition.topic_partition]["latest_read_uncommitted"];
-            if latest.as_i64() != Some(partition.end()) {
-                continue;
-            }
-
-            let state = at_end(&partition);
-            let mut rebuilt: Vec<_> = state
-                .entries()
-                .map(|entry| {
-                    serde_json::json!({
-                        "producerId": entry.producer_id().0,
-                        "producerEpoch": entry.producer_epoch(),
-                        // The listing has null for -1.
-                        "coordinatorEpoch": Some(entry.coordinator_epoch()).filter(|&epoch| epoch >= 0),
-                        "lastSequence": entry.last_batch().map_or(-1, |batch| batch.metadata.last_sequence),
-                        "lastTimestamp": entry.last_timestamp(),
-                        "currentTransactionStartOffset": entry.current_txn_first_offset().map(|first| first.0),
-                    })
-                })
-                .collect();
-            rebuilt.sort_by_key(|producer| producer["producerId"].as_i64());
-            assert_eq!(&rebuilt, list, "{}", partition.name);
-            partitions_compared += 1;
-            producers += rebuilt.len();
-        }
-    }
-
-    println!("{partitions_compared} partitions, {producers} producers");
-    assert!(partitions_compared >= 15);
-    assert!(producers >= 1500);
 }
 
 /// The snapshots that the broker logged as deleted at startup. Only clean shutdowns count, because recovery deletes

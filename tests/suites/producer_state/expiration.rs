@@ -6,10 +6,14 @@ use super::support::Ended::{Aborted, Committed};
 use super::support::{ABORT, Batch, COMMIT, DATA, Partition, Pending, TXN_DATA, VERIFY};
 
 #[test]
-fn an_expired_producer_may_resume_at_any_sequence() {
+fn an_idle_producer_expires_and_may_then_resume_at_any_sequence() {
     let mut partition = Partition::with_expiration_ms(1000);
     partition.accepts(Client, Batch { time: 1000, ..DATA });
+    assert_eq!(partition.state.remove_expired(1500), 0);
+    assert_eq!(partition.state.len(), 1);
+
     assert_eq!(partition.state.remove_expired(2000), 1);
+    assert_eq!(partition.state.len(), 0);
     assert!(!partition.knows(1));
     partition.accepts(Client, Batch { sequence: 1, ..DATA });
 }
@@ -77,16 +81,6 @@ fn loading_a_snapshot_drops_expired_producers() {
     assert_eq!(partition.state.len(), 1);
     assert!(!partition.knows(1));
     assert_eq!(partition.producer(2).sequences, Some((0, 0)));
-}
-
-#[test]
-fn an_idle_producer_expires() {
-    let mut partition = Partition::with_expiration_ms(200);
-    partition.accepts(Client, Batch { time: 0, ..DATA });
-    assert_eq!(partition.state.remove_expired(100), 0);
-    assert_eq!(partition.state.len(), 1);
-    assert_eq!(partition.state.remove_expired(200), 1);
-    assert_eq!(partition.state.len(), 0);
 }
 
 #[test]

@@ -6,13 +6,6 @@ use super::support::Outcome::{Accepted, Duplicate, Rejected};
 use super::support::{Batch, DATA, NO_PRODUCER, Partition, TXN_DATA};
 
 #[test]
-fn a_sequence_gap_is_rejected() {
-    let mut partition = Partition::new();
-    partition.accepts(Client, DATA);
-    partition.rejects(Client, Batch { sequence: 2, ..DATA }, "OUT_OF_ORDER_SEQUENCE_NUMBER");
-}
-
-#[test]
 fn a_sequence_must_continue_or_restart_with_a_new_epoch() {
     let mut partition = Partition::new();
     let batches = [DATA, Batch { sequence: 1, ..DATA }, Batch { sequence: 1, ..DATA }];
@@ -20,47 +13,33 @@ fn a_sequence_must_continue_or_restart_with_a_new_epoch() {
 
     partition.accepts(Client, DATA);
     partition.accepts(Client, Batch { sequence: 1, ..DATA });
-    partition.rejects(Client, Batch { sequence: 5, ..DATA }, "OUT_OF_ORDER_SEQUENCE_NUMBER");
-    partition.accepts(Client, Batch { epoch: 1, ..DATA });
-    partition.rejects(Client, Batch { epoch: 0, sequence: 2, ..DATA }, "INVALID_PRODUCER_EPOCH");
-}
+    for (epoch, sequence) in [(0, 3), (0, 5), (1, 5)] {
+        partition.rejects(Client, Batch { epoch, sequence, ..DATA }, "OUT_OF_ORDER_SEQUENCE_NUMBER");
+    }
 
-#[test]
-fn a_batch_with_an_older_epoch_is_fenced() {
-    let mut partition = Partition::new();
     partition.accepts(Client, Batch { epoch: 1, ..DATA });
-    partition.rejects(Client, Batch { epoch: 0, ..DATA }, "INVALID_PRODUCER_EPOCH");
+    for sequence in [0, 2] {
+        partition.rejects(Client, Batch { epoch: 0, sequence, ..DATA }, "INVALID_PRODUCER_EPOCH");
+    }
 }
 
 #[test]
 fn only_exact_retries_of_the_last_five_batches_are_duplicates() {
     let mut partition = Partition::new();
-    partition.accepts(Client, DATA);
-    partition.accepts(Client, Batch { sequence: 1, ..DATA });
-    partition.accepts(Client, Batch { sequence: 2, ..DATA });
-    partition.accepts(Client, Batch { sequence: 3, ..DATA });
-    partition.accepts(Client, Batch { sequence: 4, ..DATA });
-    partition.accepts(Client, Batch { sequence: 5, ..DATA });
+    for sequence in 0..6 {
+        partition.accepts(Client, Batch { sequence, ..DATA });
+    }
     partition.accepts(Client, Batch { sequence: 6, records: 3, ..DATA });
 
     let retry = Batch { sequence: 6, records: 3, ..DATA };
     assert_eq!(partition.append(Client, &[retry]), Duplicate(6, 8));
+    assert_eq!(partition.log_end, 9, "a retry appends nothing");
     partition.rejects(Client, Batch { sequence: 7, records: 2, ..DATA }, "OUT_OF_ORDER_SEQUENCE_NUMBER");
 
     // Sequence 2 is the oldest of the last five batches.
     let retry = Batch { sequence: 2, ..DATA };
     assert_eq!(partition.append(Client, &[retry]), Duplicate(2, 2));
     partition.rejects(Client, Batch { sequence: 1, ..DATA }, "OUT_OF_ORDER_SEQUENCE_NUMBER");
-}
-
-#[test]
-fn a_retry_of_the_newest_batch_appends_nothing() {
-    let mut partition = Partition::new();
-    partition.accepts(Client, DATA);
-    partition.accepts(Client, Batch { sequence: 1, records: 4, ..DATA });
-    let retry = Batch { sequence: 1, records: 4, ..DATA };
-    assert_eq!(partition.append(Client, &[retry]), Duplicate(1, 4));
-    assert_eq!(partition.log_end, 5);
 }
 
 #[test]
@@ -117,16 +96,6 @@ fn an_unknown_producer_may_start_at_any_sequence_in_an_emptied_partition() {
     partition.truncate_fully_and_start_at(7);
     partition.accepts(Client, Batch { sequence: 42, ..DATA });
     assert_eq!(partition.producer(1).sequences, Some((42, 42)));
-}
-
-#[test]
-fn a_new_epoch_must_start_at_sequence_zero() {
-    let mut partition = Partition::new();
-    partition.accepts(Client, DATA);
-    partition.accepts(Client, Batch { sequence: 1, ..DATA });
-    partition.accepts(Client, Batch { sequence: 2, ..DATA });
-    partition.rejects(Client, Batch { epoch: 1, sequence: 5, ..DATA }, "OUT_OF_ORDER_SEQUENCE_NUMBER");
-    partition.accepts(Client, Batch { epoch: 1, ..DATA });
 }
 
 #[test]

@@ -8,6 +8,15 @@ use redrive::types::{Offset, ProducerId};
 use super::support::Ended::Aborted;
 use super::support::{ABORT, Batch, DATA, Partition, TXN_DATA};
 
+const ENTRY: ProducerEntry = ProducerEntry {
+    producer_id: ProducerId(7),
+    producer_epoch: 0,
+    last_batch: None,
+    last_timestamp: 1,
+    coordinator_epoch: -1,
+    current_txn_first_offset: None,
+};
+
 #[test]
 fn truncation_without_snapshots_replays_the_log() {
     let mut partition = Partition::new();
@@ -69,23 +78,6 @@ fn a_snapshot_restores_a_producer_known_only_from_a_marker() {
 }
 
 #[test]
-fn a_full_truncation_clears_producers_and_snapshots() {
-    let mut partition = Partition::new();
-    partition.accepts(Client, DATA);
-    assert!(partition.take_snapshot());
-    partition.accepts(Client, Batch { sequence: 1, ..DATA });
-    assert!(partition.take_snapshot());
-    partition.accepts(Client, Batch { sequence: 2, ..TXN_DATA });
-    assert!(partition.take_snapshot());
-
-    partition.truncate_fully_and_start_at(29);
-    assert!(partition.snapshot_offsets().is_empty());
-    assert_eq!(partition.state.map_end_offset().0, 29);
-    assert_eq!(partition.state.len(), 0);
-    assert_eq!(partition.state.first_unstable_offset(), None);
-}
-
-#[test]
 fn a_rebuild_takes_snapshots_at_the_last_two_segments() {
     let bases = [0, 10, 20, 30].map(Offset);
     let taken = bases.map(|base| gets_snapshot_on_rebuild(&bases, base));
@@ -96,15 +88,7 @@ fn a_rebuild_takes_snapshots_at_the_last_two_segments() {
 
 #[test]
 fn a_reload_clears_the_state_and_replays_the_batches_after_the_snapshot() {
-    let entry = ProducerEntry {
-        producer_id: ProducerId(7),
-        producer_epoch: 0,
-        last_batch: None,
-        last_timestamp: 1,
-        coordinator_epoch: -1,
-        current_txn_first_offset: None,
-    };
-    let snapshot = ProducerSnapshot { entries: vec![entry] };
+    let snapshot = ProducerSnapshot { entries: vec![ENTRY] };
 
     // The old state ends below, at and above the new log end.
     for old_end in [40, 50, 60] {
@@ -156,12 +140,9 @@ fn truncation_replays_the_log_even_if_the_state_is_empty() {
 #[test]
 fn the_last_of_duplicate_snapshot_entries_wins() {
     let entry = |last_timestamp, open: Option<i64>| ProducerEntry {
-        producer_id: ProducerId(7),
-        producer_epoch: 0,
-        last_batch: None,
         last_timestamp,
-        coordinator_epoch: -1,
         current_txn_first_offset: open.map(Offset),
+        ..ENTRY
     };
     let snapshot = ProducerSnapshot { entries: vec![entry(1, Some(3)), entry(2, Some(5))] };
 

@@ -142,6 +142,13 @@ impl Partition {
         Self::with_expiration_ms(86_400_000)
     }
 
+    /// A partition on which a transaction needs a guard to start.
+    pub(crate) fn verifying() -> Self {
+        let mut partition = Self::new();
+        partition.state.set_transaction_verification(true);
+        partition
+    }
+
     pub(crate) fn with_expiration_ms(expiration_ms: i64) -> Self {
         Self {
             state: ProducerStateManager::new(expiration_ms),
@@ -268,10 +275,6 @@ impl Partition {
         is_due
     }
 
-    pub(crate) fn snapshot_offsets(&self) -> Vec<i64> {
-        self.snapshots.keys().copied().collect()
-    }
-
     pub(crate) fn restart_at_time(&mut self, now: i64) {
         self.state = ProducerStateManager::new(self.expiration_ms);
         self.reload(self.log_end, now);
@@ -289,7 +292,7 @@ impl Partition {
         self.state.truncate_fully_and_start_at(Offset(offset));
     }
 
-    /// Truncates the log to `end`, loads the newest readable snapshot, and replays the batches after it.
+    /// Truncates the log to `end`, loads the newest snapshot, and replays the batches after it.
     fn reload(&mut self, end: i64, now: i64) {
         let offsets: Vec<_> = self.snapshots.keys().map(|&offset| Offset(offset)).collect();
         let reload = self.state.plan_reload(&offsets, Offset(self.log_start), Offset(end));
@@ -298,16 +301,10 @@ impl Partition {
         let kept = frames.filter(|frame| frame.base_offset().0 < end).count();
         self.log.truncate(kept);
 
-        self.loaded_snapshot = None;
-        for offset in &reload.candidates {
-            match ProducerSnapshot::parse(&self.snapshots[&offset.0]) {
-                Ok(snapshot) => {
-                    self.state.load_snapshot(&snapshot, *offset, now);
-                    self.loaded_snapshot = Some(offset.0);
-                    break;
-                }
-                Err(_) => _ = self.snapshots.remove(&offset.0),
-            }
+        self.loaded_snapshot = reload.candidates.first().map(|offset| offset.0);
+        if let Some(offset) = self.loaded_snapshot {
+            let snapshot = ProducerSnapshot::parse(&self.snapshots[&offset]).expect("a snapshot");
+            self.state.load_snapshot(&snapshot, Offset(offset), now);
         }
 
         let range = ReplayRange::new(&self.state, Offset(self.log_start), Offset(end));

@@ -7,8 +7,7 @@ use super::support::{ABORT, Batch, COMMIT, DATA, NO_PRODUCER, Partition, Pending
 
 #[test]
 fn a_new_producer_verified_with_epoch_bumps_must_start_at_sequence_zero() {
-    let mut partition = Partition::new();
-    partition.state.set_transaction_verification(true);
+    let mut partition = Partition::verifying();
     let guard = partition.verify(Verify { sequence: 5, bumps_epoch: true, ..VERIFY });
     let batch = Batch { sequence: 5, guard: Some(guard), ..TXN_DATA };
     partition.rejects(Client, batch, "OUT_OF_ORDER_SEQUENCE_NUMBER");
@@ -26,17 +25,10 @@ fn a_new_producer_verified_without_epoch_bumps_may_start_at_its_verified_sequenc
 }
 
 #[test]
-fn repeated_verification_returns_the_same_guard() {
-    let mut partition = Partition::new();
-    let first = partition.verify(VERIFY);
-    let second = partition.verify(VERIFY);
-    assert_eq!(first, second);
-}
-
-#[test]
-fn verification_tracks_the_lowest_sequence_of_the_newest_epoch() {
+fn repeated_verification_keeps_the_guard_and_tracks_the_lowest_sequence_of_the_newest_epoch() {
     let mut partition = Partition::new();
     let first = partition.verify(Verify { sequence: 1, ..VERIFY });
+    assert_eq!(partition.verify(Verify { sequence: 1, ..VERIFY }), first);
     partition.verify(Verify { sequence: 2, ..VERIFY });
     assert_eq!(partition.verification(1), Some(Pending { lowest_sequence: 1, epoch: 0 }));
 
@@ -61,8 +53,7 @@ fn a_first_sequence_above_the_lowest_verified_one_is_rejected() {
 
 #[test]
 fn starting_a_transaction_requires_the_guard_and_consumes_it() {
-    let mut partition = Partition::new();
-    partition.state.set_transaction_verification(true);
+    let mut partition = Partition::verifying();
     let guard = partition.verify(VERIFY);
     partition.rejects(Client, TXN_DATA, "INVALID_TXN_STATE");
     partition.rejects(Coordinator, Batch { sequence: -1, ..TXN_DATA }, "INVALID_TXN_STATE");
@@ -72,8 +63,7 @@ fn starting_a_transaction_requires_the_guard_and_consumes_it() {
 
 #[test]
 fn an_open_transaction_needs_no_guard() {
-    let mut partition = Partition::new();
-    partition.state.set_transaction_verification(true);
+    let mut partition = Partition::verifying();
     let guard = partition.verify(VERIFY);
     partition.accepts(Client, Batch { guard: Some(guard), ..TXN_DATA });
     assert_eq!(partition.try_verify(Verify { sequence: 1, ..VERIFY }), Ok(None));
@@ -83,8 +73,7 @@ fn an_open_transaction_needs_no_guard() {
 
 #[test]
 fn a_non_transactional_append_keeps_the_guard() {
-    let mut partition = Partition::new();
-    partition.state.set_transaction_verification(true);
+    let mut partition = Partition::verifying();
     let guard = partition.verify(Verify { sequence: 1, ..VERIFY });
     partition.accepts(Client, DATA);
     partition.accepts(Client, Batch { sequence: 1, guard: Some(guard), ..TXN_DATA });
@@ -126,8 +115,7 @@ fn a_late_version_2_marker_keeps_the_guard_of_the_next_transaction() {
 
 #[test]
 fn an_append_with_verification_disabled_clears_the_guard() {
-    let mut partition = Partition::new();
-    partition.state.set_transaction_verification(true);
+    let mut partition = Partition::verifying();
     partition.verify(VERIFY);
     partition.state.set_transaction_verification(false);
     partition.accepts(Client, TXN_DATA);
@@ -136,8 +124,7 @@ fn an_append_with_verification_disabled_clears_the_guard() {
 
 #[test]
 fn a_guard_is_valid_for_one_transaction() {
-    let mut partition = Partition::new();
-    partition.state.set_transaction_verification(true);
+    let mut partition = Partition::verifying();
     let first = partition.verify(VERIFY);
     partition.accepts(Client, Batch { guard: Some(first), ..TXN_DATA });
     partition.ends(Coordinator, COMMIT, Committed { first: 0, marker: 1, stable: 2 });
@@ -151,8 +138,7 @@ fn a_guard_is_valid_for_one_transaction() {
 
 #[test]
 fn an_older_epoch_is_fenced_before_verification() {
-    let mut partition = Partition::new();
-    partition.state.set_transaction_verification(true);
+    let mut partition = Partition::verifying();
     let guard = partition.verify(Verify { epoch: 6, ..VERIFY });
     partition.accepts(Client, Batch { epoch: 6, guard: Some(guard), ..TXN_DATA });
     partition.ends(Coordinator, Batch { epoch: 6, ..COMMIT }, Committed { first: 0, marker: 1, stable: 2 });
