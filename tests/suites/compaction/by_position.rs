@@ -10,12 +10,10 @@ use redrive::log::{Log, LogConfig};
 use redrive::replay::{Identity, IoChoice};
 use redrive::testing::MemoryStorage;
 use redrive::types::Offset;
-use redrive_tests::harness::log::{NOW, follow, memory};
+use redrive_tests::harness::log::{NOW, follow};
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng, Shape, TransactionValue, encode_key, random_log};
 
-use crate::harness::notation::{
-    NotationWriter, batches, clean, compacted, last_offsets, records, with_map_for,
-};
+use crate::harness::notation::{batches, clean, compacted, last_offsets, records, with_map_for, written};
 use crate::harness::random_log::segments;
 use crate::harness::transaction_log::{load, open};
 use crate::harness::{DELETE_RETENTION_MS, unthrottled};
@@ -239,8 +237,7 @@ fn invalid_positions_are_refused_and_change_nothing() {
 /// The last batch below the high watermark remains as an empty header.
 #[test]
 fn a_segment_that_ends_with_an_empty_batch_is_not_rewritten_again() {
-    let log = memory().0.open(&compacted());
-    NotationWriter::default().append(&log, "n a; n -b |");
+    let (_dir, log) = written(&compacted(), "n a; n -b |");
     let mut cleaner = Cleaner::new(&CleanerConfig::default()).expect("a cleaner");
     let position = |number: usize| {
         let before = batches(&log).iter().take(number).map(|batch| batch.bytes.len() as u32).sum();

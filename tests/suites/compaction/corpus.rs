@@ -11,16 +11,17 @@
 //! The start time of each pass is its delete horizon minus `delete.retention.ms`.
 
 use std::collections::BTreeSet;
-use std::fs;
 
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
 use redrive::internals::LogState;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::types::Offset;
 use redrive_tests::corpus;
+use redrive_tests::files::read_tree;
 use redrive_tests::harness::log::{self as harness, Fixture, memory, state};
 use redrive_tests::models::compaction::{self as model, ParsedBatch, RetainedBatch, parse};
 
+use crate::harness::notation::batches;
 use crate::harness::random_log::{aborted, difference, difference_of, pass_input, segments};
 use crate::harness::{CLEAN_SHUTDOWN, UNCLEAN_SHUTDOWN, unthrottled};
 
@@ -44,9 +45,8 @@ fn config(segment_bytes: u32) -> LogConfig {
 /// Copies the files of a partition into memory.
 fn copy_of(case: &str, partition: &str) -> Fixture {
     let (dir, _) = memory();
-    for entry in fs::read_dir(corpus::case(case).data_dirs[0].join(partition)).expect("a partition") {
-        let entry = entry.expect("a file");
-        dir.put(entry.file_name(), &fs::read(entry.path()).expect("a file"));
+    for (name, bytes) in read_tree(&corpus::case(case).data_dirs[0].join(partition)) {
+        dir.put(name, &bytes);
     }
     dir
 }
@@ -58,10 +58,6 @@ fn open(dir: &Fixture, segment_bytes: u32, is_clean: bool) -> Log {
     assert!(!report.lost_records(), "{report:?}");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     log
-}
-
-fn batches(log: &Log) -> Vec<ParsedBatch> {
-    segments(log).iter().flat_map(|(_, bytes)| parse(bytes)).collect()
 }
 
 /// Returns the start times of the passes between two cases that set a delete horizon.

@@ -6,19 +6,19 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redrive::Error;
-use redrive::internals::{LogState, recover_partition};
+use redrive::internals::LogState;
 use redrive::io::Storage;
 use redrive::log::{Log, LogConfig};
 use redrive::producer_state::Isolation;
 use redrive::testing::CrashStorage;
-use redrive::types::{Offset, TopicPartition};
+use redrive::types::Offset;
 use redrive_tests::harness::faults::{Case, FULL_DISK, KILL, POWER_LOSS, Sweep, disk_with};
-use redrive_tests::harness::log::{NOW, state};
-use redrive_tests::logs::BatchSpec;
+use redrive_tests::harness::log::{Fixture, NOW, state};
+use redrive_tests::logs::{BatchSpec, DELETE_HORIZON};
+use redrive_tests::models::compaction::ParsedBatch;
 
-use crate::harness::notation::{
-    NotationWriter, StoredBatch, append, batches, clean, compacted, records, with_map_for,
-};
+use crate::harness::notation::{NotationWriter, append, batches, clean, compacted, records, with_map_for};
+use crate::harness::random_log::consume;
 use crate::harness::{CLEAN_SHUTDOWN, UNCLEAN_SHUTDOWN};
 
 const LOG: &str = "p1 a b; n c; n a; A1; n x | n b; n c; p2 d; n y | C2; n e; n d; p1 f; n -x | A1; n -y; p2 a; C2; n g | n g";
@@ -28,11 +28,12 @@ fn config() -> LogConfig {
     LogConfig { segment_bytes: 800, ..compacted() }
 }
 
+fn directory(storage: &CrashStorage) -> Fixture {
+    Fixture::on(Arc::new(storage.clone()), "/log/t-0")
+}
+
 fn open(storage: &CrashStorage, state: &LogState) -> Log {
-    let partition = TopicPartition::new("t", 0);
-    let opened =
-        recover_partition(Arc::new(storage.clone()), Path::new("/log/t-0"), partition, config(), state);
-    let log = opened.expect("a log that opens").0;
+    let (log, _) = directory(storage).open_as(&config(), state);
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     log
 }
@@ -52,12 +53,11 @@ type Live = BTreeMap<Vec<u8>, (i64, Vec<u8>)>;
 
 /// Returns the last committed record of each key that is not deleted.
 fn live(log: &Log) -> Live {
-    let mut records = log.records(Offset(0), Isolation::ReadCommitted);
     let mut live = BTreeMap::new();
-    while let Some(record) = records.next().expect("a record") {
-        let key = record.key.expect("a key").to_vec();
-        match record.value {
-            Some(value) => live.insert(key, (record.offset.0, value.to_vec())),
+    for (offset, key, value) in consume(log, 0, Isolation::ReadCommitted) {
+        let key = key.expect("a key");
+        match value {
+            Some(value) => live.insert(key, (offset, value)),
             None => live.remove(&key),
         };
     }
@@ -65,7 +65,7 @@ fn live(log: &Log) -> Live {
 }
 
 /// Runs a pass without faults. Returns its batches, its live records and its number of storage operations.
-fn undisturbed() -> (Vec<StoredBatch>, Live, usize) {
+fn undisturbed() -> (Vec<ParsedBatch>, Live, usize) {
     let (storage, log) = prepared(0);
     let before = live(&log);
     let start = storage.operations();
@@ -78,11 +78,11 @@ fn undisturbed() -> (Vec<StoredBatch>, Live, usize) {
 }
 
 /// Checks that no live record was lost and that further passes reach the undisturbed result.
-fn check_again(log: &Log, retained: &[StoredBatch], expected: &Live) {
+fn check_again(log: &Log, retained: &[ParsedBatch], expected: &Live) {
     assert_eq!(live(log), *expected);
     for _ in 0..2 {
         clean(log, &with_map_for(100), 0, NOW).expect("a further pass");
-        let offsets = |batch: &StoredBatch| (batch.last_offset, batch.records.clone(), batch.times.clone());
+        let offsets = |batch: &ParsedBatch| (batch.last_offset(), batch.records.clone());
         let again = batches(log);
         assert!(again.iter().map(offsets).eq(retained.iter().map(offsets)), "{again:?}");
     }
@@ -90,9 +90,7 @@ fn check_again(log: &Log, retained: &[StoredBatch], expected: &Live) {
 }
 
 fn leftovers(storage: &CrashStorage) -> Vec<String> {
-    let files = storage.list(Path::new("/log/t-0")).expect("a directory");
-    let names = files.into_iter().map(|entry| entry.name.into_string().expect("ASCII"));
-    names.filter(|name| name.ends_with(".cleaned") || name.ends_with(".swap")).collect()
+    [".cleaned", ".swap"].map(|suffix| directory(storage).with_suffix(suffix)).concat()
 }
 
 #[test]
@@ -166,7 +164,6 @@ fn a_leftover_of_a_failed_pass_does_not_undo_a_later_pass() {
 /// the one with its tombstone.
 #[test]
 fn a_power_loss_does_not_resurrect_a_deleted_key() {
-    const DELETE_HORIZON: i16 = 0x40;
     let prepared = |seed| {
         let storage = disk_with("/log", seed);
         let log = open(&storage, &state(CLEAN_SHUTDOWN));

@@ -24,7 +24,7 @@ use redrive_tests::models::compaction::{ParsedBatch, parse};
 use redrive_tests::models::partition::Shown;
 use redrive_tests::scale::{scaled, seeds};
 
-use crate::harness::notation::with_map_for;
+use crate::harness::notation::{batches, with_map_for};
 use crate::harness::random_log::{WRITES, consume, producers, random_config, random_workload, segments};
 use crate::harness::{UNCLEAN_SHUTDOWN, unthrottled};
 
@@ -143,12 +143,11 @@ struct DataBatch {
 
 /// Returns the data batches without timestamps. Delete horizons depend on when and how often a log was compacted.
 fn data(log: &Log) -> Vec<DataBatch> {
-    let batches = segments(log).into_iter().flat_map(|(_, bytes)| parse(&bytes));
     let records = |batch: &ParsedBatch| {
         let records = batch.records.iter();
         records.map(|record| (record.offset, record.key.clone(), record.value.clone())).collect()
     };
-    let data = batches.filter(|batch| !batch.header.is_control());
+    let data = batches(log).into_iter().filter(|batch| !batch.header.is_control());
     data.map(|batch| DataBatch {
         base_offset: batch.header.base_offset,
         last_offset: batch.last_offset(),

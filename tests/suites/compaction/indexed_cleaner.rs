@@ -1,19 +1,21 @@
 //! Passes that compact the transaction log from a replayed index, and the choice of that method.
 
-use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
 use redrive::internals::{LogManager, clean_fastest};
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::testing::CrashStorage;
-use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, encode_key};
+use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::{Isolation, Offset, TopicPartition};
 use redrive_tests::harness::faults::disk_with;
 use redrive_tests::harness::handle::recovered;
-use redrive_tests::harness::log::{NOW, bounds, cleanable_from, request, singles, with_map_for};
+use redrive_tests::harness::log::{NOW, bounds, cleanable_from, follow, lead, singles, with_map_for};
+use redrive_tests::logs::{BatchSpec, encode_key};
+
+use crate::harness::notation::seal;
+use crate::harness::unthrottled;
 
 const LOG_DIR: &str = "/logs";
 /// A value of version 0 whose fields are all zero, which means the state Empty without partitions.
@@ -31,18 +33,12 @@ fn open(disk: &CrashStorage, topic: &str) -> (LogManager, Arc<Log>) {
     (manager, log)
 }
 
-fn append(log: &Log, id: &str, value: Option<&[u8]>) {
-    let mut key = Vec::new();
-    encode_key(id.as_bytes(), &mut key).unwrap();
-    let record = NewRecord { timestamp: NOW, key: Some(&key), value, headers: &[] };
-    let mut batch = BatchBuilder::new(Offset(0)).push(&record).unwrap().build().unwrap();
-    log.append_as_leader(&mut batch, &request(0, NOW)).unwrap().unwrap();
+fn record(offset: i64, id: &str, value: Option<&[u8]>) -> BatchSpec {
+    BatchSpec::single(offset, encode_key(0, id.as_bytes()), value.map(<[u8]>::to_vec))
 }
 
-/// Makes all records so far eligible for compaction.
-fn seal(log: &Log) {
-    log.update_high_watermark(log.log_end_offset()).unwrap();
-    log.roll(NOW).unwrap();
+fn append(log: &Log, id: &str, value: Option<&[u8]>) {
+    lead(log, &record(0, id, value));
 }
 
 /// Runs a pass from the index, and returns the first dirty offset that it has left.
@@ -50,7 +46,7 @@ fn compact(log: &Log) -> Offset {
     let range =
         CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: log.high_watermark() };
     let mut cleaner = Cleaner::new(&CleanerConfig::default()).unwrap();
-    cleaner.clean_indexed(log, range, NOW, &|_| ControlFlow::Continue(())).unwrap().end_offset
+    cleaner.clean_indexed(log, range, NOW, &unthrottled).unwrap().end_offset
 }
 
 #[test]
@@ -116,12 +112,7 @@ fn the_index_is_chosen_only_for_a_dirty_log_that_is_mostly_superseded() {
 fn a_live_log_with_more_offsets_than_the_key_map_holds_is_compacted_by_key() {
     let (_manager, log) = open(&disk_with(LOG_DIR, 0), TRANSACTION_STATE_TOPIC);
     for number in 0..6000 {
-        let mut key = Vec::new();
-        encode_key(format!("id-{number}").as_bytes(), &mut key).unwrap();
-        let record = NewRecord { timestamp: NOW, key: Some(&key), value: EMPTY_STATE, headers: &[] };
-        let batch =
-            BatchBuilder::new(Offset(number * 10)).leader_epoch(0).push(&record).unwrap().build().unwrap();
-        log.append_as_follower(&batch, 0, NOW).unwrap();
+        follow(&log, &[record(number * 10, &format!("id-{number}"), EMPTY_STATE)]);
     }
     seal(&log);
 

@@ -12,7 +12,7 @@ use redrive::log::LogConfig;
 use redrive::log_dir::LogDir;
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive_tests::harness::handle::{CHECKPOINT_INTERVAL_MS, ManualLogs, options, recovered};
-use redrive_tests::harness::log::NOW;
+use redrive_tests::harness::log::{Fixture, NOW};
 
 use crate::harness::log_dir::CHECKPOINT;
 use crate::harness::notation::{NotationWriter, compacted};
@@ -66,8 +66,7 @@ fn missing_offsets(storage: &CrashStorage) -> Option<(i64, i64)> {
 }
 
 fn names(storage: &CrashStorage) -> Vec<String> {
-    let entries = storage.list(Path::new("/d/t-0")).expect("a directory");
-    entries.into_iter().map(|entry| entry.name.into_string().expect("ASCII")).collect()
+    Fixture::on(Arc::new(storage.clone()), "/d/t-0").names()
 }
 
 #[test]

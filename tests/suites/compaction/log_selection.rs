@@ -14,6 +14,7 @@ use redrive_tests::harness::log::{
 use redrive_tests::logs::BatchSpec;
 
 use crate::harness::log_dir::{CHECKPOINT, LOG_DIR, TestLogDir, append_segments, compacted, raise_log_start};
+use crate::harness::notation::seal;
 
 /// The position of a batch's length field.
 const LENGTH_AT: u64 = 8;
@@ -46,22 +47,17 @@ fn log_of(segments: &[i64], config: &LogConfig) -> Log {
 }
 
 #[test]
-fn a_checkpoint_above_the_log_end_resets_to_the_log_start() {
+fn a_checkpoint_outside_the_log_resets_to_the_log_start() {
     let log = log_of(&[10, 10], &compacted());
-    let found = cleanable(&log, Some(200), NOW);
-    assert_eq!(first_dirty(&found), 0);
-    assert!(found.is_checkpoint_invalid);
     assert!(!cleanable(&log, Some(20), NOW).is_checkpoint_invalid);
     assert!(!cleanable(&log, None, NOW).is_checkpoint_invalid);
-}
 
-#[test]
-fn a_checkpoint_below_the_log_start_resets_to_the_log_start() {
-    let log = log_of(&[10, 10], &compacted());
-    log.increment_log_start_offset(Offset(10)).expect("moved");
-    let found = cleanable(&log, Some(0), NOW);
-    assert_eq!(first_dirty(&found), 10);
-    assert!(found.is_checkpoint_invalid);
+    for (case, checkpoint, log_start) in [("above the end", 200, 0), ("below the start", 0, 10)] {
+        log.increment_log_start_offset(Offset(log_start)).expect("an offset");
+        let found = cleanable(&log, Some(checkpoint), NOW);
+        assert_eq!(first_dirty(&found), log_start, "{case}");
+        assert!(found.is_checkpoint_invalid, "{case}");
+    }
 }
 
 #[test]
@@ -97,16 +93,12 @@ fn a_checkpoint_in_the_active_segment_is_kept_and_causes_no_pass() {
 }
 
 #[test]
-fn the_cleanable_range_ends_at_the_high_watermark() {
-    let log = log_of(&[10; 7], &compacted());
-    log.update_high_watermark(Offset(50)).expect("an offset");
-    assert_eq!(end(&cleanable(&log, Some(0), NOW)), 50);
-}
-
-#[test]
-fn the_cleanable_range_ends_at_the_active_segment() {
+fn the_cleanable_range_ends_at_the_active_segment_or_the_high_watermark() {
     let log = log_of(&[10; 7], &compacted());
     assert_eq!(end(&cleanable(&log, Some(0), NOW)), 70);
+
+    log.update_high_watermark(Offset(50)).expect("an offset");
+    assert_eq!(end(&cleanable(&log, Some(0), NOW)), 50);
 }
 
 /// `min.compaction.lag.ms`
@@ -129,28 +121,20 @@ fn end_with_lag(old: usize, young: usize) -> i64 {
 #[test]
 fn the_cleanable_range_ends_at_the_first_segment_within_the_compaction_lag() {
     assert_eq!(end_with_lag(4, 4), 4);
-}
-
-#[test]
-fn segments_that_reach_the_compaction_lag_are_all_cleanable() {
-    assert_eq!(end_with_lag(8, 0), 8);
+    assert_eq!(end_with_lag(8, 0), 8, "all segments reach the lag");
 }
 
 #[test]
 fn a_transaction_is_cleanable_once_ended_and_its_marker_once_past_the_lag() {
     let log = memory().0.open(&LogConfig { min_compaction_lag_ms: LAG_MS, ..compacted() });
-    let roll = || {
-        log.roll(NOW).expect("rolled");
-        log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    };
     lead(&log, &transactional(produced(0, 3, 7, 0, 0)));
-    roll();
+    seal(&log);
     assert_eq!(end(&cleanable(&log, Some(0), NOW + LAG_MS)), 0, "the transaction is open");
 
     let marker =
         transactional(BatchSpec { base_timestamp: NOW + LAG_MS, ..BatchSpec::marker(3, 7, 0, false, 0) });
     follow(&log, &[marker]);
-    roll();
+    seal(&log);
     assert_eq!(end(&cleanable(&log, Some(0), NOW + LAG_MS)), 3, "the marker is within the lag");
     assert_eq!(end(&cleanable(&log, Some(0), NOW + 2 * LAG_MS)), 4);
 }
@@ -312,8 +296,7 @@ fn the_cleanable_range_has_only_whole_segments_below_the_last_stable_offset() {
     // An open transaction holds the last stable offset at 5.
     let log = log_of(&[5], &compacted());
     lead(&log, &transactional(produced(0, 5, 7, 0, 0)));
-    log.roll(NOW).expect("rolled");
-    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    seal(&log);
     assert_eq!(log.high_watermark(), Offset(10));
     assert_eq!(end(&cleanable(&log, None, NOW)), 5);
 

@@ -5,7 +5,7 @@ use redrive::compaction::{Cleaner, CleanerConfig};
 use redrive_tests::harness::log::{NOW, memory};
 
 use crate::harness::notation::{
-    NotationWriter, batches, check_unclean_restart, clean, compacted, range, records, with_map_for,
+    NotationWriter, batches, check_unclean_restart, clean, compacted, range, records, with_map_for, written,
 };
 use crate::harness::unthrottled;
 
@@ -33,8 +33,7 @@ fn a_map_sized_for_all_keys_at_half_load_compacts_in_one_pass() {
 fn a_reused_cleaner_keeps_no_keys_from_the_previous_log() {
     let mut cleaner = Cleaner::new(&with_map_for(10)).expect("a cleaner");
     for (text, from, retained) in [("n a; n b; n a |", 0, &[1, 2][..]), ("n a; n b | n c |", 2, &[0, 1, 2])] {
-        let log = memory().0.open(&compacted());
-        NotationWriter::default().append(&log, text);
+        let (_dir, log) = written(&compacted(), text);
         let cleaned = cleaner.clean(&log, range(&log, from), NOW, &unthrottled);
         cleaned.expect("a pass");
         assert_eq!(records(&log), retained);
@@ -47,8 +46,7 @@ fn passes_with_a_small_map_converge_to_one_full_pass() {
     for _ in 0..2 {
         (0..1000).for_each(|key| text += &format!("n {key}; "));
     }
-    let in_one_pass = memory().0.open(&compacted());
-    NotationWriter::default().append(&in_one_pass, &format!("{text} |"));
+    let (_dir, in_one_pass) = written(&compacted(), &format!("{text} |"));
     clean(&in_one_pass, &with_map_for(2000), 0, NOW).expect("a pass");
     assert!(records(&in_one_pass).into_iter().eq(1000..2000));
 
@@ -80,8 +78,7 @@ fn a_map_that_is_too_small_for_a_pass_is_rejected() {
 
 #[test]
 fn a_huge_buffer_setting_with_a_huge_offset_range_does_not_exhaust_memory() {
-    let log = memory().0.open(&compacted());
-    NotationWriter::default().append(&log, "n a; gap 4000000000; n a |");
+    let (_dir, log) = written(&compacted(), "n a; gap 4000000000; n a |");
     let config = CleanerConfig { dedupe_buffer_bytes: usize::MAX, ..with_map_for(1) };
     let report = clean(&log, &config, 0, NOW).expect("a pass");
     assert_eq!(report.keys, 2);

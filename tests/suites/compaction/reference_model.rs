@@ -10,13 +10,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use redrive::internals::{LogState, vary_thresholds};
-use redrive::log::Log;
+use redrive::log::{Log, LogOffsets};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{Fixture, NOW, epochs, memory, state, with_map_for};
 use redrive_tests::isolation::ran_in_child;
 use redrive_tests::logs::BatchSpec;
-use redrive_tests::models::compaction::{AbortEntry, ParsedBatch, PassInput, RetainedBatch, clean, parse};
+use redrive_tests::models::compaction::{AbortEntry, PassInput, RetainedBatch, clean, parse};
 use redrive_tests::models::partition::Shown;
 use redrive_tests::scale::{scaled, seeds};
 use redrive_tests::workload::{Kind, Operation, Outcome, Workload};
@@ -33,36 +33,17 @@ const BATCH_HEADER_BYTES: usize = 61;
 
 /// The state of a log before a pass. Its methods check what any correct cleaner preserves of it.
 struct BeforePass {
-    offsets: Offsets,
+    offsets: LogOffsets,
     epochs: Vec<Vec<i64>>,
     /// The offset, key and value of each record that a read_committed consumer sees.
     consumed: Vec<Shown>,
     producers: BTreeMap<i64, ProducerPosition>,
 }
 
-#[derive(Debug, PartialEq)]
-struct Offsets {
-    log_start: i64,
-    high_watermark: i64,
-    last_stable: i64,
-    log_end: i64,
-}
-
-impl Offsets {
-    fn of(log: &Log) -> Self {
-        Self {
-            log_start: log.log_start_offset().0,
-            high_watermark: log.high_watermark().0,
-            last_stable: log.last_stable_offset().0,
-            log_end: log.log_end_offset().0,
-        }
-    }
-}
-
 impl BeforePass {
     fn new(log: &Log) -> Self {
         Self {
-            offsets: Offsets::of(log),
+            offsets: log.offsets(),
             epochs: epochs(log),
             consumed: consume(log, log.log_start_offset().0, COMMITTED),
             producers: producers(log),
@@ -71,7 +52,7 @@ impl BeforePass {
 
     /// Checks that consumers lose only superseded records, records without a key, and expired tombstones.
     fn check_consumers(&self, log: &Log, pass: &PassInput, end_offset: i64) {
-        let consumed = consume(log, self.offsets.log_start, COMMITTED);
+        let consumed = consume(log, self.offsets.log_start_offset.0, COMMITTED);
         let old = BTreeSet::from_iter(&self.consumed);
         let new = BTreeSet::from_iter(&consumed);
         assert_eq!(new.difference(&old).next(), None, "nothing is new");
@@ -92,7 +73,7 @@ impl BeforePass {
         }
 
         // A consumer sees the same records wherever it starts.
-        for from in self.offsets.log_start..=self.offsets.log_end {
+        for from in self.offsets.log_start_offset.0..=self.offsets.log_end_offset.0 {
             let expected: Vec<Shown> =
                 consumed.iter().filter(|(offset, ..)| *offset >= from).cloned().collect();
             assert_eq!(consume(log, from, COMMITTED), expected, "from {from}");
@@ -120,25 +101,25 @@ impl BeforePass {
         };
         let (rebuilt, report) = copy.open_as(&log.config(), &from);
         assert!(!report.lost_records(), "{report:?}");
-        assert_eq!(Offsets::of(&rebuilt), self.offsets);
-        let consumed = consume(log, self.offsets.log_start, COMMITTED);
-        assert_eq!(consume(&rebuilt, self.offsets.log_start, COMMITTED), consumed);
+        assert_eq!(rebuilt.offsets(), self.offsets);
+        let consumed = consume(log, self.offsets.log_start_offset.0, COMMITTED);
+        assert_eq!(consume(&rebuilt, self.offsets.log_start_offset.0, COMMITTED), consumed);
         self.check_rebuilt_producers(log, &rebuilt);
     }
 
     /// Checks that the compacted log still has the batches from which recovery learns each producer's position.
     fn check_rebuilt_producers(&self, log: &Log, rebuilt: &Log) {
-        let batches: Vec<ParsedBatch> = segments(log).iter().flat_map(|(_, bytes)| parse(bytes)).collect();
+        let batches = notation::batches(log);
         let rebuilt = producers(rebuilt);
         for (id, position) in &self.producers {
             let must_survive = match position.last_batch {
                 // State below the log start offset may be dropped.
-                Some(last) => last.offset >= self.offsets.log_start,
+                Some(last) => last.offset >= self.offsets.log_start_offset.0,
                 // The producer's state comes from a marker alone.
                 None => batches
                     .iter()
                     .rfind(|batch| batch.header.producer_id == *id)
-                    .is_some_and(|batch| batch.header.base_offset >= self.offsets.log_start),
+                    .is_some_and(|batch| batch.header.base_offset >= self.offsets.log_start_offset.0),
             };
             let found = rebuilt.get(id).map(|found| match position.last_batch {
                 Some(_) => *found,
@@ -307,8 +288,7 @@ fn has_whole_key_map() -> bool {
     for key in 0..KEYS {
         notation::append(&log, &BatchSpec::single(key as i64, key.to_string().into_bytes(), Some(vec![])));
     }
-    log.roll(NOW).expect("a roll");
-    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    notation::seal(&log);
     notation::clean(&log, &with_map_for(KEYS), 0, NOW).expect("a pass").keys == KEYS
 }
 

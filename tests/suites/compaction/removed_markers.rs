@@ -18,7 +18,7 @@ use redrive_tests::harness::handle::recovered;
 use redrive_tests::harness::log::{Fixture, NOW, lead, log_name, memory, produced, producers, state};
 
 use crate::harness::log_dir::partition;
-use crate::harness::notation::{NotationWriter, clean, compacted, records, with_map_for};
+use crate::harness::notation::{NotationWriter, clean, compacted, records, with_map_for, written};
 use crate::harness::{CLEAN_SHUTDOWN, DELETE_RETENTION_MS};
 
 /// Two segments that each have a [`large`] batch are not merged, so their snapshots stay.
@@ -85,23 +85,33 @@ fn delete_first_segment(log: &Log) {
 /// batch    p1 k | n a | n b | n c; A1 | n d |
 ///                           ^ the checkpoints, at offset 3
 /// ```
-fn write(manager: &LogManager, log: &Log, tail: &str) {
+fn write(recovery: Recovery, tail: &str) -> (Fixture, LogManager, Arc<Log>) {
+    let dir = memory().0;
+    let (manager, log) = open(&dir, recovery);
     let mut writer = NotationWriter::default();
-    writer.append(log, &format!("p1 {} | {} | {}", "k".repeat(100), large("a"), large("b")));
+    writer.append(&log, &format!("p1 {} | {} | {}", "k".repeat(100), large("a"), large("b")));
     log.flush(log.log_end_offset()).expect("flushed");
     manager.checkpoint().expect("written");
     assert!(log.checkpoint_recovery(0).expect("written"));
-    writer.append(log, tail);
+    writer.append(&log, tail);
+    (dir, manager, log)
 }
 
-/// Runs the passes that remove an aborted transaction's records, set its marker's horizon, and remove the marker.
-fn compact_marker_away(log: &Log) {
+/// Writes a log with [`write`], and removes the marker in its tail.
+fn without_marker(tail: &str, recovery: Recovery, retention: Retention) -> (Fixture, LogManager, Arc<Log>) {
+    let (dir, manager, log) = write(recovery, tail);
+    if retention == Retention::BeforeCompaction {
+        delete_first_segment(&log);
+    }
+
     // The cleaner keeps the last batch of a producer that has not expired.
     log.remove_expired_producers(i64::MAX);
+    // The passes remove the aborted transaction's records, set its marker's horizon, and remove the marker.
     for pass in 0..3 {
-        clean(log, &with_map_for(10), log.log_start_offset().0, NOW + pass * DELETE_RETENTION_MS)
+        clean(&log, &with_map_for(10), log.log_start_offset().0, NOW + pass * DELETE_RETENTION_MS)
             .expect("a pass");
     }
+    (dir, manager, log)
 }
 
 /// The first offset of each open transaction, once the whole log is replicated.
@@ -124,14 +134,7 @@ fn a_transaction_whose_marker_was_removed_is_not_reopened_after_retention() {
     for (tail, retained) in tails {
         for (recovery, retention) in VARIANTS {
             let context = format!("{retained:?}, {recovery:?}, {retention:?}");
-            let (dir, _) = memory();
-            let (manager, log) = open(&dir, recovery);
-            write(&manager, &log, &tail);
-            if retention == Retention::BeforeCompaction {
-                delete_first_segment(&log);
-            }
-
-            compact_marker_away(&log);
+            let (dir, manager, log) = without_marker(&tail, recovery, retention);
             assert_eq!(records(&log), retained, "{context}");
             drop((manager, log));
 
@@ -158,14 +161,7 @@ fn a_transaction_whose_marker_was_removed_is_not_reopened_by_a_truncation() {
     for offset in [2, 3, 4, 5] {
         for (recovery, retention) in VARIANTS {
             let context = format!("truncated to {offset}, {recovery:?}, {retention:?}");
-            let (dir, _) = memory();
-            let (manager, log) = open(&dir, recovery);
-            write(&manager, &log, &tail);
-            if retention == Retention::BeforeCompaction {
-                delete_first_segment(&log);
-            }
-
-            compact_marker_away(&log);
+            let (dir, manager, log) = without_marker(&tail, recovery, retention);
             assert_eq!(records(&log), [1, 2, 3, 5], "{context}");
 
             assert!(log.truncate_to(Offset(offset), NOW).expect("truncated"));
@@ -186,9 +182,7 @@ fn a_transaction_whose_marker_was_removed_is_not_reopened_by_a_truncation() {
 #[test]
 fn a_truncation_that_removes_a_marker_reopens_its_transaction() {
     for deletes in [false, true] {
-        let (dir, _) = memory();
-        let (manager, log) = open(&dir, Recovery::Ordinary);
-        write(&manager, &log, "| n c; A1 | n d |");
+        let (_dir, _manager, log) = write(Recovery::Ordinary, "| n c; A1 | n d |");
         if deletes {
             delete_first_segment(&log);
         }
@@ -212,9 +206,7 @@ fn a_transaction_that_only_lost_its_records_to_retention_stays_open() {
     ];
     for recovery in RECOVERIES {
         for tail in tails {
-            let (dir, _) = memory();
-            let (manager, log) = open(&dir, recovery);
-            write(&manager, &log, tail);
+            let (dir, manager, log) = write(recovery, tail);
             delete_first_segment(&log);
             drop((manager, log));
             assert_eq!(open_transactions(&open(&dir, recovery).1), [0], "{tail}, {recovery:?}");
@@ -225,9 +217,7 @@ fn a_transaction_that_only_lost_its_records_to_retention_stays_open() {
 #[test]
 fn a_torn_segment_is_not_taken_for_a_compacted_one() {
     for recovery in RECOVERIES {
-        let (dir, _) = memory();
-        let (manager, log) = open(&dir, recovery);
-        write(&manager, &log, "| n c; n d | n e");
+        let (dir, manager, log) = write(recovery, "| n c; n d | n e");
         delete_first_segment(&log);
         drop((manager, log));
 
@@ -240,10 +230,8 @@ fn a_torn_segment_is_not_taken_for_a_compacted_one() {
 
 #[test]
 fn the_epoch_of_an_emptied_marker_survives_a_restart_with_an_old_high_watermark() {
-    let (dir, _) = memory();
-    let log = dir.open(&config());
     let text = format!("p1 k; C1 | {}; A1.5 | {} | p2 k; C2 |", large("a"), large("b"));
-    NotationWriter::default().append(&log, &text);
+    let (dir, log) = written(&config(), &text);
     for pass in 0..3 {
         clean(&log, &with_map_for(10), 0, NOW + pass * DELETE_RETENTION_MS).expect("a pass");
     }
@@ -262,9 +250,7 @@ fn the_epoch_of_an_emptied_marker_survives_a_restart_with_an_old_high_watermark(
 
 /// Writes and closes a log with a gap at offsets 1 and 2, and then `tail` from offset 4.
 fn closed_with_a_gap(tail: &str) -> Fixture {
-    let (dir, _) = memory();
-    let log = dir.open(&compacted());
-    NotationWriter::default().append(&log, &format!("n a; gap 2; {tail}"));
+    let (dir, log) = written(&compacted(), &format!("n a; gap 2; {tail}"));
     log.close().expect("closed");
     dir
 }

@@ -2,13 +2,13 @@
 
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
-use redrive_tests::harness::log::{NOW, batches_from, lead_at, memory, produced};
+use redrive_tests::harness::log::{NOW, batches_from, lead_at, memory, produced, timed};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TransactionValue, encode_key};
 
 use crate::harness::DELETE_RETENTION_MS;
 use crate::harness::notation::{
     NotationWriter, append, batches, check_unclean_restart, clean, committed, compacted, last_offsets,
-    last_sequences, records, with_map_for,
+    last_sequences, records, seal, with_map_for, written,
 };
 
 #[test]
@@ -32,8 +32,7 @@ fn a_rewritten_batch_keeps_unknown_tags_in_its_values() {
         append(&log, &BatchSpec { base_offset, codec, records: both, ..BatchSpec::default() });
         let newer = vec![record(0, b"old", value(&[]))];
         append(&log, &BatchSpec { base_offset: base_offset + 2, records: newer, ..BatchSpec::default() });
-        log.roll(NOW).expect("a roll");
-        log.update_high_watermark(log.log_end_offset()).expect("an offset");
+        seal(&log);
 
         clean(&log, &with_map_for(10), base_offset, NOW).expect("a pass");
         assert_eq!(records(&log), [base_offset + 1, base_offset + 2]);
@@ -44,13 +43,8 @@ fn a_rewritten_batch_keeps_unknown_tags_in_its_values() {
 #[test]
 fn a_leader_rejects_a_record_without_a_key() {
     let log = memory().0.open(&compacted());
-    let records = [Some("a"), None, Some("b")].into_iter().enumerate().map(|(delta, key)| RecordSpec {
-        offset_delta: delta as i32,
-        key: key.map(|key| key.as_bytes().to_vec()),
-        value: Some(vec![]),
-        ..RecordSpec::default()
-    });
-    let batch = BatchSpec { base_timestamp: NOW, records: records.collect(), ..BatchSpec::default() };
+    let mut batch = timed(0, &[NOW; 3]);
+    batch.records[1].key = None;
 
     let refused = lead_at(&log, &batch, 0, NOW).expect_err("a record without a key");
     assert!(refused.to_string().contains("key"), "{refused}");
@@ -82,17 +76,14 @@ fn an_empty_control_batch_is_removed_once_its_producer_has_expired() {
 #[test]
 fn a_replica_that_copies_after_a_marker_was_removed_keeps_the_transaction_open() {
     let config = compacted();
-    let leader = memory().0.open(&config);
-    NotationWriter::default().append(&leader, "p1 k; A1; n d |");
+    let (_dir, leader) = written(&config, "p1 k; A1; n d |");
 
     // Expire the producer, so that its last batch need not be retained.
     assert_eq!(leader.remove_expired_producers(i64::MAX), 1);
 
     // A replica that has the transaction's record, and fetches the rest from `leader`.
     let copy = || {
-        let (dir, _) = memory();
-        let log = dir.open(&config);
-        NotationWriter::default().append(&log, "p1 k");
+        let (dir, log) = written(&config, "p1 k");
         for batch in batches_from(&leader, 1) {
             log.append_as_follower(&batch, 0, NOW).expect("an append").expect("a batch");
         }
@@ -124,11 +115,8 @@ fn a_replica_that_copies_after_a_marker_was_removed_keeps_the_transaction_open()
 
 #[test]
 fn of_many_batches_with_the_same_sequence_only_the_last_header_remains() {
-    let (dir, _) = memory();
-    let log = dir.open(&compacted());
-
     // Offsets 0 to 99 are the batches of producer 6, and 100 is its marker.
-    NotationWriter::default().append(&log, &format!("{} C6; n k |", "g6 k; ".repeat(100)));
+    let (dir, log) = written(&compacted(), &format!("{} C6; n k |", "g6 k; ".repeat(100)));
 
     clean(&log, &with_map_for(10), 0, NOW).expect("a pass");
     let log = check_unclean_restart(&dir, log, "one sequence");
@@ -139,9 +127,7 @@ fn of_many_batches_with_the_same_sequence_only_the_last_header_remains() {
 
 #[test]
 fn the_log_end_survives_the_loss_of_the_active_segment_after_its_last_batches_are_emptied() {
-    let (dir, _) = memory();
-    let log = dir.open(&compacted());
-    NotationWriter::default().append(&log, "n a b c d e f g h a b | n a b c d e f g h; p1 x; A1 |");
+    let (dir, log) = written(&compacted(), "n a b c d e f g h a b | n a b c d e f g h; p1 x; A1 |");
     assert_eq!(log.remove_expired_producers(i64::MAX), 1);
 
     // The passes remove the aborted record, set its marker's horizon, and empty the marker's batch.
@@ -166,9 +152,7 @@ fn the_log_end_survives_the_loss_of_the_active_segment_after_its_last_batches_ar
 
 #[test]
 fn duplicate_batches_are_recognised_after_compaction_and_a_restart() {
-    let (dir, _) = memory();
-    let log = dir.open(&compacted());
-    NotationWriter::default().append(&log, "i1 1 2 3; i2 3 1 4; i3 1 4 |");
+    let (dir, log) = written(&compacted(), "i1 1 2 3; i2 3 1 4; i3 1 4 |");
     clean(&log, &with_map_for(10), 0, NOW).expect("a pass");
     let log = check_unclean_restart(&dir, log, "duplicates");
 

@@ -49,15 +49,17 @@
 use redrive::compaction::CleaningReport;
 use redrive::log::Log;
 use redrive::types::Offset;
-use redrive_tests::harness::log::{Fixture, NOW, memory, on_disk};
+use redrive_tests::harness::log::{Fixture, NOW, bases, memory, on_disk};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
+use redrive_tests::models::compaction::ParsedBatch;
 use redrive_tests::rows::{self, lists, number, numbers};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::harness::notation::{
-    NotationWriter, StoredBatch, aborted, append, batches, check_unclean_restart, clean, committed,
-    compacted, last_offsets, last_sequences, range, records, with_map_for,
+    NotationWriter, append, batches, check_unclean_restart, clean, committed, compacted, last_offsets,
+    last_sequences, range, records, with_map_for,
 };
+use crate::harness::random_log::aborted;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Restarts {
@@ -99,8 +101,8 @@ fn check_passes(name: &str, case: &Value, dir: &Fixture, codec: Codec, restarts:
         let now_ms = NOW + expected.get("afterMs").map_or(0, number);
 
         let untouched = range(&log, from).first_uncleanable_offset.0;
-        let tail = || -> Vec<StoredBatch> {
-            batches(&log).into_iter().filter(|batch| batch.last_offset >= untouched).collect()
+        let tail = || -> Vec<ParsedBatch> {
+            batches(&log).into_iter().filter(|batch| batch.last_offset() >= untouched).collect()
         };
         let before = tail();
 
@@ -160,7 +162,7 @@ fn check_retained(log: &Log, expected: &Value, context: &str) {
         assert_eq!(last_offsets(log), numbers(batches), "batches, {context}");
     }
     if let Some(entries) = expected.get("aborted") {
-        assert_eq!(aborted(log), lists(entries), "transaction index, {context}");
+        assert_eq!(lists(entries), aborted(log), "transaction index, {context}");
     }
     if let Some(offsets) = expected.get("committed") {
         assert_eq!(committed(log), numbers(offsets), "committed records, {context}");
@@ -168,22 +170,39 @@ fn check_retained(log: &Log, expected: &Value, context: &str) {
     if let Some(sequences) = expected.get("sequences") {
         assert_eq!(last_sequences(log), lists(sequences), "sequences, {context}");
     }
-    if let Some(bases) = expected.get("segments") {
-        let found: Vec<i64> = log.segment_base_offsets().iter().map(|base| base.0).collect();
-        assert_eq!(found, numbers(bases), "segments, {context}");
+    if let Some(offsets) = expected.get("segments") {
+        assert_eq!(bases(log), numbers(offsets), "segments, {context}");
     }
 
     let stored = batches(log);
     for (index, fields) in expected["headers"].as_array().into_iter().flatten().enumerate() {
         let batch = stored.get(index).unwrap_or_else(|| panic!("batch {index} is missing, {context}"));
         for (name, value) in fields.as_object().expect("fields") {
-            assert_eq!(
-                batch.field(name),
-                *value,
-                "{name} of the batch up to {}, {context}",
-                batch.last_offset
-            );
+            assert_eq!(field(batch, name), *value, "{name} of batch {index}, {context}");
         }
+    }
+}
+
+/// Returns a header field by its name in the case table.
+fn field(batch: &ParsedBatch, name: &str) -> Value {
+    const CODEC_BITS: i16 = 7;
+    let header = &batch.header;
+    match name {
+        "bytes" => json!(batch.bytes.len()),
+        "base" => json!(header.base_offset),
+        "last" => json!(batch.last_offset()),
+        "leaderEpoch" => json!(header.partition_leader_epoch),
+        "codec" => json!(header.attributes & CODEC_BITS),
+        "attributes" => json!(header.attributes & !CODEC_BITS),
+        "baseTimestamp" => json!(header.base_timestamp),
+        "maxTimestamp" => json!(header.max_timestamp),
+        "producer" => json!(header.producer_id),
+        "epoch" => json!(header.producer_epoch),
+        "sequence" => json!(header.base_sequence),
+        "count" => json!(header.records_count),
+        "times" => batch.records.iter().map(|record| record.timestamp).collect(),
+        "offsets" => batch.records.iter().map(|record| record.offset).collect(),
+        _ => panic!("unknown field {name}"),
     }
 }
 
@@ -233,8 +252,7 @@ fn check_files(name: &str, logs: &Value) {
 
         let log = dir.open_unclean(&compacted()).0;
         if let Some(opened) = expected.get("opened") {
-            let found: Vec<i64> = log.segment_base_offsets().iter().map(|base| base.0).collect();
-            assert_eq!(found, numbers(opened), "{name}, log {number}");
+            assert_eq!(bases(&log), numbers(opened), "{name}, log {number}");
         }
 
         log.update_high_watermark(log.log_end_offset()).expect("an offset");

@@ -17,9 +17,10 @@ use redrive_tests::harness::log::{
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
 
 use crate::harness::notation::{
-    NotationWriter, aborted, append, batches, check_unclean_restart, clean, committed, compacted,
-    last_offsets, range, records, with_map_for,
+    NotationWriter, append, batches, check_unclean_restart, clean, committed, compacted, last_offsets, range,
+    records, seal, with_map_for, written,
 };
+use crate::harness::random_log::aborted;
 
 /// The smallest `segment.bytes`, with which no two segments are merged.
 const SEGMENT_BYTES_MIN: u32 = 14;
@@ -49,78 +50,51 @@ fn clean_all(log: &Log) -> Result<CleaningReport, Error> {
 // ---- sizes ----
 
 #[test]
-fn batches_larger_than_the_write_buffer_are_compacted() {
-    let (dir, _) = memory();
-    let log = dir.open(&compacted());
-    for keys in [["a", "b"], ["a", "c"], ["a", "d"], ["a", "e"]] {
-        append_long(&log, &keys, 1_300_000);
+fn a_large_aborted_batch_or_a_long_run_of_them_is_removed_and_later_batches_are_kept() {
+    for (count, value_bytes) in [(1, 3 << 20), (20, 200 << 10)] {
+        let (dir, _) = memory();
+        let log = dir.open(&compacted());
+        for base_sequence in 0..count {
+            let batch = transactional(long_batch(&log, &["a"], value_bytes));
+            append(&log, &BatchSpec { producer_id: 1, producer_epoch: 0, base_sequence, ..batch });
+        }
+        let mut writer = NotationWriter { sequences: [(1, count)].into(), ..NotationWriter::default() };
+        writer.append(&log, "n b; n b; A1; p1 c; C1 |");
+
+        clean_all(&log).expect("a pass");
+        // The first `b` is at offset `count`, and superseded. The four batches after it stay.
+        let next = i64::from(count);
+        let retained = Vec::from_iter(next + 1..next + 5);
+        assert_eq!(records(&log), retained);
+        assert_eq!(last_offsets(&log), retained);
+        check_unclean_restart(&dir, log, "aborted batches");
     }
-    log.roll(NOW).expect("a roll");
-
-    clean_all(&log).expect("a pass");
-    assert_eq!(records(&log), [1, 3, 5, 6, 7]);
-    assert_eq!(last_offsets(&log), [1, 3, 5, 7]);
-    check_unclean_restart(&dir, log, "large batches");
-}
-
-/// Checks that `count` aborted batches are removed and the batches after them are kept.
-fn check_aborted(count: i32, value_bytes: usize) {
-    let (dir, _) = memory();
-    let log = dir.open(&compacted());
-    for base_sequence in 0..count {
-        let batch = transactional(long_batch(&log, &["a"], value_bytes));
-        append(&log, &BatchSpec { producer_id: 1, producer_epoch: 0, base_sequence, ..batch });
-    }
-    let mut writer = NotationWriter { sequences: [(1, count)].into(), ..NotationWriter::default() };
-    writer.append(&log, "n b; n b; A1; p1 c; C1 |");
-
-    clean_all(&log).expect("a pass");
-    // The first `b` is at offset `count`, and superseded. The four batches after it stay.
-    let next = i64::from(count);
-    let retained = Vec::from_iter(next + 1..next + 5);
-    assert_eq!(records(&log), retained);
-    assert_eq!(last_offsets(&log), retained);
-    check_unclean_restart(&dir, log, "aborted batches");
-}
-
-#[test]
-fn a_large_aborted_batch_is_removed_and_later_batches_are_kept() {
-    check_aborted(1, 3 << 20);
-}
-
-#[test]
-fn a_long_run_of_aborted_batches_is_removed_and_later_batches_are_kept() {
-    check_aborted(20, 200 << 10);
-}
-
-fn check_preallocated(dir: &Fixture) {
-    let config = LogConfig { preallocate: true, segment_bytes: 1 << 20, ..compacted() };
-    let log = dir.open(&config);
-    NotationWriter::default().append(&log, "n a; n b; n c; n a; n b; n c | n d |");
-
-    clean_all(&log).expect("a pass");
-    assert_eq!(records(&log), [3, 4, 5, 6]);
-    assert_eq!(bases(&log), [0, 7]);
-    let bytes: usize = batches(&log).iter().map(|batch| batch.bytes.len()).sum();
-    assert_eq!(dir.file(log_name(0)).len(), bytes);
-
-    drop(log);
-    let (log, recovery) = dir.open_unclean(&config);
-    assert_eq!(recovery.segments[0].cut, None);
-    assert_eq!(records(&log), [3, 4, 5, 6]);
-    assert_eq!(dir.file(log_name(0)).len(), bytes);
 }
 
 #[test]
 fn a_compacted_segment_has_no_preallocated_space_after_its_batches() {
-    places().iter().for_each(check_preallocated);
+    for dir in places() {
+        let config = LogConfig { preallocate: true, segment_bytes: 1 << 20, ..compacted() };
+        let log = dir.open(&config);
+        NotationWriter::default().append(&log, "n a; n b; n c; n a; n b; n c | n d |");
+
+        clean_all(&log).expect("a pass");
+        assert_eq!(records(&log), [3, 4, 5, 6]);
+        assert_eq!(bases(&log), [0, 7]);
+        let bytes: usize = batches(&log).iter().map(|batch| batch.bytes.len()).sum();
+        assert_eq!(dir.file(log_name(0)).len(), bytes);
+
+        drop(log);
+        let (log, recovery) = dir.open_unclean(&config);
+        assert_eq!(recovery.segments[0].cut, None);
+        assert_eq!(records(&log), [3, 4, 5, 6]);
+        assert_eq!(dir.file(log_name(0)).len(), bytes);
+    }
 }
 
 #[test]
 fn without_aborted_transactions_there_is_no_transaction_index() {
-    let (dir, _) = memory();
-    let log = dir.open(&compacted());
-    NotationWriter::default().append(&log, "n a | n a |");
+    let (dir, log) = written(&compacted(), "n a | n a |");
     clean_all(&log).expect("a pass");
     assert_eq!(records(&log), [1]);
     assert!(dir.with_suffix(".txnindex").is_empty());
@@ -173,27 +147,23 @@ fn merging_segments_deletes_the_producer_snapshots_inside_them() {
     }
 }
 
-/// Checks that a batch survives a pass after `max.message.bytes` was lowered below its size.
-fn check_large(value_bytes: usize) {
-    for codec in [Codec::None, Codec::Zstd] {
-        let (dir, _) = memory();
-        let log = dir.open(&compacted());
-        let mut writer = NotationWriter { codec, ..NotationWriter::default() };
-        writer.append(&log, "n a; n b");
-        append_long(&log, &["c", "d"], value_bytes);
-        writer.append(&log, "n a |");
-
-        log.set_config(LogConfig { max_message_bytes: 1024, ..log.config() }).expect("settings");
-        clean_all(&log).expect("a pass");
-        assert_eq!(records(&log), [1, 2, 3, 4]);
-        check_unclean_restart(&dir, log, "a large batch");
-    }
-}
-
 #[test]
 fn a_batch_larger_than_max_message_bytes_is_kept() {
-    check_large(100 << 10);
-    check_large(1 << 20);
+    for value_bytes in [100 << 10, 1 << 20] {
+        for codec in [Codec::None, Codec::Zstd] {
+            let (dir, _) = memory();
+            let log = dir.open(&compacted());
+            let mut writer = NotationWriter { codec, ..NotationWriter::default() };
+            writer.append(&log, "n a; n b");
+            append_long(&log, &["c", "d"], value_bytes);
+            writer.append(&log, "n a |");
+
+            log.set_config(LogConfig { max_message_bytes: 1024, ..log.config() }).expect("settings");
+            clean_all(&log).expect("a pass");
+            assert_eq!(records(&log), [1, 2, 3, 4]);
+            check_unclean_restart(&dir, log, "a large batch");
+        }
+    }
 }
 
 // ---- corruption ----
@@ -272,8 +242,7 @@ fn an_aborted_batch_with_an_inflated_record_count_fails_the_pass() {
     dir.put(log_name(0), &[batch.encode(), marker.encode()].concat());
 
     let log = dir.open_unclean(&compacted()).0;
-    log.roll(NOW).expect("a roll");
-    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    seal(&log);
     assert_eq!(log.log_end_offset(), Offset(2));
     assert_eq!(aborted(&log).len(), 1);
 
@@ -339,8 +308,7 @@ fn segments_with_overlapping_offsets_fail_the_pass() {
         dir.put(log_name(base), &batches.flat_map(|batch| batch.encode()).collect::<Vec<u8>>());
     }
     let log = dir.open_unclean(&compacted()).0;
-    log.roll(NOW).expect("a roll");
-    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    seal(&log);
 
     // These values are empty, so a batch is one byte shorter. The flip turns offset 2 into 10.
     let second_batch = BATCH_BYTES - 1;
@@ -392,7 +360,7 @@ fn any_flip_in_a_base_offset_of_a_run_fails_the_pass_at_its_batch() {
 // ---- concurrent operations ----
 
 #[test]
-fn a_pass_cancelled_at_any_point_changes_nothing() {
+fn a_pass_over_batches_larger_than_the_write_buffer_changes_nothing_until_it_completes() {
     let (dir, _) = memory();
     let log = dir.open(&compacted());
     for keys in [["a", "b"], ["a", "c"], ["a", "d"], ["a", "e"]] {
@@ -421,6 +389,8 @@ fn a_pass_cancelled_at_any_point_changes_nothing() {
 
     assert!(cancellations > 6, "while keys were read and while segments were written: {cancellations}");
     assert_eq!(records(&log), [1, 3, 5, 6, 7]);
+    assert_eq!(last_offsets(&log), [1, 3, 5, 7]);
+    check_unclean_restart(&dir, log, "large batches");
 }
 
 #[test]
@@ -507,9 +477,10 @@ fn an_abort_deleted_during_a_pass_does_not_abort_the_producers_later_commits() {
 
 #[test]
 fn a_group_that_overflows_its_index_is_written_as_two_segments() {
-    let (dir, _) = memory();
-    let log = dir.open(&LogConfig { index_interval_bytes: 4096, ..compacted() });
-    NotationWriter::default().append(&log, "p1 a b; n c; n a; A1; n d; n e; n f; n g | n h; n i; n a; n j |");
+    let (dir, log) = written(
+        &LogConfig { index_interval_bytes: 4096, ..compacted() },
+        "p1 a b; n c; n a; A1; n d; n e; n f; n g | n h; n i; n a; n j |",
+    );
 
     // With these settings, the batches no longer fit in one index.
     log.set_config(LogConfig { index_interval_bytes: 0, segment_index_bytes: 48, ..log.config() })

@@ -6,11 +6,9 @@ use std::time::Duration;
 
 use redrive::compaction::Cleaner;
 use redrive::durability::Durability;
-use redrive::internals::recover_partition;
 use redrive::io::Storage;
 use redrive::log::{Log, LogConfig};
 use redrive::testing::{CrashFault, CrashStorage, Operation};
-use redrive::types::TopicPartition;
 use redrive_tests::harness::faults::{Case, Ending, KILL, POWER_LOSS, Sweep, disk_with};
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{Fixture, NOW, bounds, every_batch, log_name, range, state};
@@ -18,9 +16,9 @@ use redrive_tests::logs::{BatchSpec, TransactionValue, encode_key};
 use redrive_tests::scale::{is_deep, scaled};
 
 use crate::harness::notation::{
-    self, NotationWriter, append, clean, committed, compacted, records, with_map_for,
+    self, NotationWriter, append, clean, committed, compacted, records, seal, with_map_for,
 };
-use crate::harness::{UNCLEAN_SHUTDOWN, unthrottled};
+use crate::harness::{UNCLEAN_SHUTDOWN, transaction_log, unthrottled};
 
 const DIRECTORY: &str = "/log/t-0";
 
@@ -155,25 +153,13 @@ fn an_io_error_in_a_swap_of_the_transaction_log_loses_no_id() {
         BatchSpec::single(offset as i64, encode_key(0, &IDS[offset..=offset]), Some(value))
     };
     let config = LogConfig { segment_bytes: 4 * batch(0).encode().len() as u32, ..compacted() };
-    let open = |storage: &CrashStorage| {
-        let partition = TopicPartition::new("__transaction_state", 0);
-        let directory = Path::new("/log").join(partition.to_string());
-        let opened = recover_partition(
-            Arc::new(storage.clone()),
-            &directory,
-            partition,
-            config.clone(),
-            &state(UNCLEAN_SHUTDOWN),
-        );
-        opened.expect("a log that opens").0
-    };
+    let open = |storage: &CrashStorage| transaction_log::recover(Arc::new(storage.clone()), &config);
 
     Sweep::of(&[(CrashFault::Io, Ending::Kill)]).until_unreached(|case| {
-        let (storage, _) = empty_directory(0);
+        let storage = disk_with("/logs", 0);
         let log = open(&storage);
         (0..IDS.len()).for_each(|offset| append(&log, &batch(offset)));
-        log.roll(NOW).expect("a roll");
-        log.update_high_watermark(log.log_end_offset()).expect("an offset");
+        seal(&log);
         log.flush(log.log_end_offset()).expect("flushed");
 
         let fault = case.inject(&storage);

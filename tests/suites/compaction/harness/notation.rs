@@ -17,17 +17,17 @@
 use std::collections::BTreeMap;
 
 use redrive::Error;
-use redrive::batch::{BatchFrame, Decompressor, Limits};
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport};
 use redrive::internals::LogState;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
-use redrive_tests::harness::log::{Fixture, NOW, every_batch, producers, state};
+use redrive_tests::harness::log::{Fixture, NOW, every_batch, memory, producers, state};
 pub(crate) use redrive_tests::harness::log::{cleanable_from as range, with_map_for};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TRANSACTIONAL};
+use redrive_tests::models::compaction::{ParsedBatch, parse};
 use redrive_tests::vectors::hex;
-use serde_json::{Value, json};
+use redrive_tests::workload::consumed;
 
 use crate::harness::{DELETE_RETENTION_MS, UNCLEAN_SHUTDOWN, unthrottled};
 
@@ -124,6 +124,20 @@ pub(crate) fn append(log: &Log, spec: &BatchSpec) {
     log.append_as_follower(&spec.encode(), 0, NOW).expect("an append").expect("a batch");
 }
 
+/// A replicated log in memory with the batches of `text`.
+pub(crate) fn written(config: &LogConfig, text: &str) -> (Fixture, Log) {
+    let dir = memory().0;
+    let log = dir.open(config);
+    NotationWriter::default().append(&log, text);
+    (dir, log)
+}
+
+/// Makes all records so far eligible for compaction.
+pub(crate) fn seal(log: &Log) {
+    log.roll(NOW).expect("a roll");
+    log.update_high_watermark(log.log_end_offset()).expect("an offset");
+}
+
 /// Runs one pass from an offset to the segment that holds the last stable offset.
 pub(crate) fn clean(
     log: &Log,
@@ -134,81 +148,8 @@ pub(crate) fn clean(
     Cleaner::new(config)?.clean(log, range(log, first_dirty_offset), now_ms, &unthrottled)
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct StoredRecord {
-    pub(crate) offset: i64,
-    key: Option<Vec<u8>>,
-    pub(crate) value: Option<Vec<u8>>,
-}
-
-/// A batch read from the log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct StoredBatch {
-    pub(crate) bytes: Vec<u8>,
-    pub(crate) last_offset: i64,
-    pub(crate) records: Vec<StoredRecord>,
-    /// Timestamps of its records.
-    pub(crate) times: Vec<i64>,
-}
-
-impl StoredBatch {
-    /// Returns a header field by its name in the case table.
-    pub(crate) fn field(&self, name: &str) -> Value {
-        // Reads a signed big-endian number of any width.
-        let at = |range: std::ops::Range<usize>| {
-            let bytes = &self.bytes[range];
-            let start = if bytes[0] < 0x80 { 0 } else { -1i64 };
-            bytes.iter().fold(start, |number, byte| number << 8 | i64::from(*byte))
-        };
-        json!(match name {
-            "bytes" => self.bytes.len() as i64,
-            "base" => at(0..8),
-            "last" => at(0..8) + at(23..27),
-            "leaderEpoch" => at(12..16),
-            "codec" => at(21..23) & 7,
-            "attributes" => at(21..23) & !7,
-            "baseTimestamp" => at(27..35),
-            "maxTimestamp" => at(35..43),
-            "producer" => at(43..51),
-            "epoch" => at(51..53),
-            "sequence" => at(53..57),
-            "count" => at(57..61),
-            "times" => return json!(self.times),
-            "offsets" => return json!(self.records.iter().map(|record| record.offset).collect::<Vec<_>>()),
-            _ => panic!("unknown field {name}"),
-        })
-    }
-}
-
-pub(crate) fn batches(log: &Log) -> Vec<StoredBatch> {
-    let mut batches = Vec::new();
-    for segment in log.view().segments() {
-        let bytes = segment.bytes().expect("bytes");
-        let mut rest = &bytes[..];
-        while !rest.is_empty() {
-            let (frame, tail) = BatchFrame::parse(rest).expect("a batch");
-            let batch = frame.verify().expect("a valid checksum");
-            let mut decompressor = Decompressor::new();
-            let records = batch.records(&mut decompressor, &Limits::default()).expect("records");
-
-            let mut times = Vec::new();
-            let records = records.map(|record| {
-                let record = record.expect("a record");
-                times.push(record.timestamp);
-                StoredRecord {
-                    offset: record.offset.0,
-                    key: record.key.map(<[u8]>::to_vec),
-                    value: record.value.map(<[u8]>::to_vec),
-                }
-            });
-            let records = records.collect();
-            let bytes = frame.bytes().to_vec();
-            let last_offset = frame.last_offset().0;
-            batches.push(StoredBatch { bytes, last_offset, records, times });
-            rest = tail;
-        }
-    }
-    batches
+pub(crate) fn batches(log: &Log) -> Vec<ParsedBatch> {
+    log.view().segments().iter().flat_map(|segment| parse(&segment.bytes().expect("bytes"))).collect()
 }
 
 /// Returns the offsets of all records, including markers.
@@ -218,28 +159,15 @@ pub(crate) fn records(log: &Log) -> Vec<i64> {
 
 /// Last offsets of all batches.
 pub(crate) fn last_offsets(log: &Log) -> Vec<i64> {
-    batches(log).iter().map(|batch| batch.last_offset).collect()
-}
-
-/// Returns the transaction index entries: producer, first offset, marker and last stable offset.
-pub(crate) fn aborted(log: &Log) -> Vec<Vec<i64>> {
-    let snapshot = log.view();
-    let entries =
-        snapshot.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("an index"));
-    let entries = entries.map(|entry| {
-        vec![entry.producer_id.0, entry.first_offset.0, entry.last_offset.0, entry.last_stable_offset.0]
-    });
-    entries.collect()
+    batches(log).iter().map(ParsedBatch::last_offset).collect()
 }
 
 /// Returns the offsets that a read_committed consumer sees.
 pub(crate) fn committed(log: &Log) -> Vec<i64> {
-    let mut records = log.records(Offset(0), Isolation::ReadCommitted);
-    let mut offsets = Vec::new();
-    while let Some(record) = records.next().expect("a record") {
-        offsets.push(record.offset.0);
-    }
-    offsets
+    consumed(&mut log.records(Offset(0), Isolation::ReadCommitted))
+        .iter()
+        .map(|(offset, ..)| *offset)
+        .collect()
 }
 
 /// Producers and the last sequence of each.

@@ -13,6 +13,7 @@ use redrive_tests::naive::Header;
 use redrive_tests::workload::{Kind, Shape, Workload, consumed};
 
 use crate::harness::DELETE_RETENTION_MS;
+use crate::harness::notation::batches;
 
 /// A follower's appends, with an occasional roll or new leader.
 pub(crate) const WRITES: [(Kind, u64); 3] = [(Kind::Follow, 60), (Kind::Roll, 4), (Kind::NextEpoch, 3)];
@@ -118,8 +119,7 @@ pub(crate) fn pass_input(log: &Log, range: CleaningRange, now_ms: i64, keys_max:
 
 /// Describes the first difference between a log's batches and the expected ones.
 pub(crate) fn difference(log: &Log, expected: &[RetainedBatch]) -> Option<String> {
-    let found: Vec<ParsedBatch> = segments(log).iter().flat_map(|(_, bytes)| parse(bytes)).collect();
-    difference_of(&found, expected)
+    difference_of(&batches(log), expected)
 }
 
 /// Like [`difference`], for batches that are already parsed.
