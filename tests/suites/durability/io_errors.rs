@@ -4,20 +4,21 @@
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use redrive::Error;
 use redrive::durability::{Durability, NotDurable, WhyNotDurable};
-use redrive::internals::{Sabotage, recover_partition};
+use redrive::internals::Sabotage;
 use redrive::log::AppendError;
 use redrive::testing::CrashFault;
-use redrive::types::{Offset, TopicPartition};
-use redrive_tests::harness::log::{NOW, bounds, lead, lead_at, memory, producers, range, request, state};
+use redrive::types::Offset;
+use redrive_tests::harness::log::{
+    Fixture, NOW, bounds, lead, lead_at, memory, producers, range, request, state,
+};
 
 use crate::support::TicketState::Waiting;
 use crate::support::{
     CLEAN_SHUTDOWN, MODES, UNCLEAN_SHUTDOWN, after_power_losses, append, config, crash_storage, open,
-    seeded_crash_storage, ticket_state, with_sequence,
+    open_on_flush, seeded_crash_storage, ticket_state, with_sequence,
 };
 
 #[test]
@@ -65,8 +66,7 @@ fn a_failed_sync_fails_pending_tickets_and_poisons_the_log() {
 fn reopening_after_a_failed_sync_rewrites_the_cached_data() {
     let write = || {
         let storage = crash_storage();
-        let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
-        log.set_durability(Durability::OnFlush).expect("set");
+        let log = open_on_flush(&storage);
         append(&log);
         log.sync().expect("synced");
         append(&log);
@@ -85,19 +85,18 @@ fn reopening_after_a_failed_sync_rewrites_the_cached_data() {
         drop(log);
         storage
     };
-    after_power_losses(write, |log, _| assert_eq!(bounds(&log), [(0, 0), (1, 1)]));
+    after_power_losses(write, |log| assert_eq!(bounds(&log), [(0, 0), (1, 1)]));
 }
 
 /// This shows that the simulated storage is strict enough for the test above.
 #[test]
 fn without_the_failure_marker_a_record_can_be_lost_after_a_failed_sync() {
-    let lost = AtomicUsize::new(0);
+    let mut lost = 0;
     for seed in 0..8 {
         let write = || {
             let storage = seeded_crash_storage(seed);
             storage.sabotage(Sabotage::Forget("redrive-sync-failed"));
-            let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
-            log.set_durability(Durability::OnFlush).expect("set");
+            let log = open_on_flush(&storage);
             append(&log);
             storage.set_fault(storage.operations(), CrashFault::Io);
             log.sync().expect_err("the sync fails");
@@ -111,11 +110,9 @@ fn without_the_failure_marker_a_record_can_be_lost_after_a_failed_sync() {
             drop(log);
             storage
         };
-        after_power_losses(write, |log, _| {
-            lost.fetch_add(usize::from(log.log_end_offset() == Offset(0)), Ordering::Relaxed);
-        });
+        after_power_losses(write, |log| lost += usize::from(log.log_end_offset() == Offset(0)));
     }
-    assert!(lost.load(Ordering::Relaxed) > 0);
+    assert!(lost > 0);
 }
 
 #[test]
@@ -239,10 +236,7 @@ fn running_out_of_descriptors_refuses_the_append_and_loses_nothing() {
 
 /// The child process of the test above.
 fn append_until_refused(directory: &Path) {
-    let storage = Arc::new(redrive::io::FileSystem);
-    let partition = TopicPartition::new("t", 0);
-    let (log, _) =
-        recover_partition(storage, directory, partition, config(), &state(CLEAN_SHUTDOWN)).expect("a log");
+    let log = Fixture::on(Arc::new(redrive::io::FileSystem), directory).open(&config());
 
     // Each segment keeps its files open.
     for _ in 0..200 {

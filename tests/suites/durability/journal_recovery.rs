@@ -146,12 +146,8 @@ fn check_retries(recovery: Recovery, fault: CrashFault) -> Outcome {
 
 #[test]
 fn a_store_that_is_opened_again_after_a_failed_sync_keeps_its_commits_through_a_power_loss() -> Outcome {
-    check_retries(Recovery::Store, CrashFault::Io)
-}
-
-/// The failure cannot even be recorded in the directory.
-#[test]
-fn a_store_that_is_opened_again_after_an_outage_keeps_its_commits_through_a_power_loss() -> Outcome {
+    check_retries(Recovery::Store, CrashFault::Io)?;
+    // In an outage, the failure cannot even be recorded in the directory.
     check_retries(Recovery::Store, CrashFault::IoFromHere)
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use redrive::durability::{Durability, GroupCommit};
 use redrive::log::{Appended, ReadUpTo};
 use redrive::types::Offset;
-use redrive_tests::harness::log::{NOW, bounds, memory, produced, request};
+use redrive_tests::harness::log::{NOW, bounds, fill, memory, produced, request};
 
 use crate::support::TicketState::{Durable, Waiting};
 use crate::support::{MODES, append, config, syncs, ticket_state};
@@ -76,12 +76,9 @@ fn on_flush_mode_completes_tickets_up_to_the_flushed_offset() {
 #[test]
 fn synced_modes_hide_unsynced_records_from_readers_and_the_high_watermark() {
     for mode in MODES {
-        let (dir, _) = memory();
-        let (_logs, log) = dir.open_manually(&config(), mode);
+        let (_logs, log) = memory().0.open_manually(&config(), mode);
 
-        for _ in 0..2 {
-            append(&log);
-        }
+        fill(&log, 2);
         let seen = if mode == Durability::EachAppend { 2 } else { 0 };
         assert_eq!(bounds(&log).len(), seen, "{mode:?}");
         assert_eq!(log.log_end_offset(), Offset(2));
@@ -104,8 +101,7 @@ fn synced_modes_hide_unsynced_records_from_readers_and_the_high_watermark() {
 
 #[test]
 fn a_duplicate_append_completes_when_the_original_is_durable() {
-    let (dir, _) = memory();
-    let (_logs, log) = dir.open_manually(&config(), Durability::OnFlush);
+    let (_logs, log) = memory().0.open_manually(&config(), Durability::OnFlush);
     let send = || {
         let result = log.append_as_leader(&mut produced(0, 1, 7, 0, 0).encode(), &request(0, NOW));
         result.expect("an append").expect("a batch")
@@ -125,12 +121,9 @@ fn a_duplicate_append_completes_when_the_original_is_durable() {
 #[test]
 fn rolled_segments_are_flushed_in_the_background() {
     for durability in [Durability::PageCache, Durability::Group(GroupCommit::default())] {
-        let (dir, _) = memory();
-        let (logs, log) = dir.open_manually(&config(), durability);
+        let (logs, log) = memory().0.open_manually(&config(), durability);
 
-        for _ in 0..8 {
-            append(&log);
-        }
+        fill(&log, 8);
         assert_eq!(log.recovery_point(), Offset(0));
 
         logs.run_after(0);

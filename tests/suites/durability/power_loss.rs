@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use redrive::Error;
 use redrive::durability::Durability;
@@ -11,10 +10,11 @@ use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::faults::{KILL, POWER_LOSS, Sweep};
 use redrive_tests::harness::handle::options;
-use redrive_tests::harness::log::{NOW, bounds, lead, producers, state};
+use redrive_tests::harness::log::{NOW, bounds, fill, lead, producers, state};
 
 use crate::support::{
-    CLEAN_SHUTDOWN, UNCLEAN_SHUTDOWN, after_power_losses, append, config, crash_storage, open, with_sequence,
+    CLEAN_SHUTDOWN, UNCLEAN_SHUTDOWN, after_power_losses, append, config, crash_storage, open, open_on_flush,
+    with_sequence,
 };
 
 #[test]
@@ -22,8 +22,7 @@ fn a_synced_segment_survives_power_loss_only_with_a_directory_sync() {
     // A rolled segment survives after its first sync.
     let write = || {
         let storage = crash_storage();
-        let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
-        log.set_durability(Durability::OnFlush).expect("set");
+        let log = open_on_flush(&storage);
         append(&log);
         log.roll(NOW).expect("rolled");
         append(&log);
@@ -32,7 +31,7 @@ fn a_synced_segment_survives_power_loss_only_with_a_directory_sync() {
         storage
     };
 
-    after_power_losses(write, |log, _| {
+    after_power_losses(write, |log| {
         assert_eq!(bounds(&log), [(0, 0), (1, 1)]);
         assert_eq!(log.segment_base_offsets(), [Offset(0), Offset(1)]);
     });
@@ -49,11 +48,9 @@ fn a_synced_segment_survives_power_loss_only_with_a_directory_sync() {
         storage
     };
 
-    let lost = AtomicUsize::new(0);
-    after_power_losses(write, |log, _| {
-        lost.fetch_add(usize::from(log.log_end_offset() == Offset(0)), Ordering::Relaxed);
-    });
-    assert!(lost.load(Ordering::Relaxed) > 0);
+    let mut lost = 0;
+    after_power_losses(write, |log| lost += usize::from(log.log_end_offset() == Offset(0)));
+    assert!(lost > 0);
 }
 
 fn open_root(storage: &CrashStorage) -> Result<LogManager, Error> {
@@ -72,9 +69,7 @@ fn a_crash_at_any_point_of_startup_loses_no_synced_record() {
             let storage = crash_storage();
             let root = open_root(&storage).expect("a root");
             let log = root.create(&partition(), None, config(), NOW).expect("a log");
-            for _ in 0..7 {
-                append(&log);
-            }
+            fill(&log, 7);
             log.sync().expect("synced");
             if is_clean {
                 root.close(1).expect("closed");
@@ -105,9 +100,7 @@ fn a_failed_startup_leaves_no_clean_shutdown_marker() {
     let storage = crash_storage();
     let root = open_root(&storage).expect("a root");
     let log = root.create(&partition(), None, config(), NOW).expect("a log");
-    for _ in 0..3 {
-        append(&log);
-    }
+    fill(&log, 3);
     drop((log, root));
     storage.kill();
 

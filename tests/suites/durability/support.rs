@@ -1,17 +1,14 @@
 //! Helpers for the durability tests.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redrive::Error;
 use redrive::durability::{Durability, GroupCommit};
-use redrive::internals::{LogState, recover_partition};
+use redrive::internals::LogState;
 use redrive::log::{Appended, Log, LogConfig, LogRecovery};
 use redrive::testing::{CrashStorage, MemoryStorage, Operation};
-use redrive::types::TopicPartition;
 use redrive_tests::harness::faults::disk_with;
-use redrive_tests::harness::log::{NOW, produced, range, request, state};
+use redrive_tests::harness::log::{Fixture, NOW, produced, range, request, state};
 use redrive_tests::logs::BatchSpec;
 
 // How the previous process ended, for `state`.
@@ -75,13 +72,12 @@ pub(crate) fn syncs(storage: &MemoryStorage, suffix: &str) -> usize {
 
 /// Checks the log after 64 different power losses. Each needs a new storage from `write`, because a recovery leaves nothing
 /// unsynced. A second power loss then checks what the recovery has left.
-pub(crate) fn after_power_losses(write: impl Fn() -> CrashStorage, check: impl Fn(Log, LogRecovery)) {
+pub(crate) fn after_power_losses(write: impl Fn() -> CrashStorage, mut check: impl FnMut(Log)) {
     for seed in 0..64 {
         let storage = write();
         for _ in 0..2 {
             storage.power_loss(seed);
-            let (log, recovery) = open(&storage, &state(UNCLEAN_SHUTDOWN));
-            check(log, recovery);
+            check(open(&storage, &state(UNCLEAN_SHUTDOWN)).0);
             storage.kill();
         }
     }
@@ -95,11 +91,13 @@ pub(crate) fn seeded_crash_storage(seed: u64) -> CrashStorage {
     disk_with("/log", seed)
 }
 
-fn try_open(storage: &CrashStorage, state: &LogState) -> Result<(Log, LogRecovery), Error> {
-    let partition = TopicPartition::new("t", 0);
-    recover_partition(Arc::new(storage.clone()), Path::new("/log/t-0"), partition, config(), state)
+pub(crate) fn open(storage: &CrashStorage, state: &LogState) -> (Log, LogRecovery) {
+    Fixture::on(Arc::new(storage.clone()), "/log/t-0").open_as(&config(), state)
 }
 
-pub(crate) fn open(storage: &CrashStorage, state: &LogState) -> (Log, LogRecovery) {
-    try_open(storage, state).expect("a log that opens")
+/// A new log whose appends are durable only after a sync.
+pub(crate) fn open_on_flush(storage: &CrashStorage) -> Log {
+    let (log, _) = open(storage, &state(CLEAN_SHUTDOWN));
+    log.set_durability(Durability::OnFlush).expect("set");
+    log
 }

@@ -24,8 +24,7 @@ impl Wake for WakeCount {
 
 #[test]
 fn a_polled_ticket_wakes_its_task_once_unless_it_was_dropped() {
-    let (dir, _) = memory();
-    let (_logs, log) = dir.open_in_logs(&config(), Durability::OnFlush);
+    let (_logs, log) = memory().0.open_in_logs(&config(), Durability::OnFlush);
     let first = append(&log).ticket;
     let second = append(&log).ticket;
     let count = Arc::new(WakeCount(AtomicUsize::new(0)));
@@ -49,8 +48,7 @@ fn a_polled_ticket_wakes_its_task_once_unless_it_was_dropped() {
 
 #[test]
 fn callbacks_run_once_and_in_order_even_if_one_panics() {
-    let (dir, _) = memory();
-    let (_logs, log) = dir.open_in_logs(&config(), Durability::OnFlush);
+    let (_logs, log) = memory().0.open_in_logs(&config(), Durability::OnFlush);
     let (sender, results) = mpsc::channel();
     for number in 0..4 {
         let sender = sender.clone();
@@ -75,8 +73,7 @@ fn callbacks_run_once_and_in_order_even_if_one_panics() {
 
 #[test]
 fn a_callback_may_raise_the_high_watermark_without_deadlock() {
-    let (dir, _) = memory();
-    let (_logs, log) = dir.open_in_logs(&config(), Durability::OnFlush);
+    let (_logs, log) = memory().0.open_in_logs(&config(), Durability::OnFlush);
     let raise = |appended: Appended| {
         let own = Arc::clone(&log);
         let end = appended.ticket.offset();
@@ -104,8 +101,7 @@ fn a_callback_may_raise_the_high_watermark_without_deadlock() {
 
 #[test]
 fn truncation_fails_the_tickets_above_it() {
-    let (dir, _) = memory();
-    let (_logs, log) = dir.open_in_logs(&config(), Durability::OnFlush);
+    let (_logs, log) = memory().0.open_in_logs(&config(), Durability::OnFlush);
     let appended: Vec<Appended> = (0..4).map(|_| append(&log)).collect();
 
     log.truncate_to(Offset(2), NOW).expect("truncated");

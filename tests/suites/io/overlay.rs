@@ -11,12 +11,13 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fs, io};
 
-use redrive::internals::{LogState, Overlay, read_full_at, recover_partition};
+use redrive::internals::{LogState, Overlay, read_full_at};
 use redrive::io::{EntryKind, FileSystem, Region, Storage, WritableFile};
 use redrive::log::{LogConfig, ReadUpTo};
 use redrive::testing::MemoryStorage;
-use redrive::types::{Offset, TopicPartition};
+use redrive::types::Offset;
 use redrive_tests::files::paths_below;
+use redrive_tests::harness::log::Fixture;
 use redrive_tests::logs::{BatchSpec, Rng};
 use redrive_tests::scale::{scaled, scratch_dir};
 
@@ -176,7 +177,7 @@ struct Pair<'a> {
     open: Vec<Handles>,
     /// Borrowed regions, with the bytes that they must keep.
     regions: Vec<(Region, Vec<u8>)>,
-    successes: Successes,
+    successes: &'a mut Successes,
 }
 
 impl Pair<'_> {
@@ -239,12 +240,8 @@ impl Pair<'_> {
     fn open_both(&mut self, operation: &'static str, name: &str, call: impl Fn(&Tree) -> Opened) {
         let mut files = Vec::new();
         self.compare(operation, name, |tree| call(tree).map(|file| files.push(file)));
-        if let [ours, theirs] = &files[..] {
-            self.open.push(Handles {
-                name: name.to_owned(),
-                ours: Arc::clone(ours),
-                theirs: Arc::clone(theirs),
-            });
+        if let Ok([ours, theirs]) = <[_; 2]>::try_from(files) {
+            self.open.push(Handles { name: name.to_owned(), ours, theirs });
         }
     }
 
@@ -322,8 +319,15 @@ impl Pair<'_> {
     }
 }
 
-/// Applies random operations to both storages. Returns how often each succeeded.
-fn run_random_steps(seed: u64, steps: usize, ours: &Tree, theirs: &Tree, reference: Reference) -> Successes {
+/// Applies random operations to both storages, and counts how often each succeeded.
+fn run_random_steps(
+    seed: u64,
+    steps: usize,
+    ours: &Tree,
+    theirs: &Tree,
+    reference: Reference,
+    successes: &mut Successes,
+) {
     let mut pair = Pair {
         rng: Rng::new(seed),
         ours,
@@ -331,13 +335,12 @@ fn run_random_steps(seed: u64, steps: usize, ours: &Tree, theirs: &Tree, referen
         reference,
         open: Vec::new(),
         regions: Vec::new(),
-        successes: BTreeMap::new(),
+        successes,
     };
     for _ in 0..steps {
         pair.step();
     }
     pair.check_contents();
-    pair.successes
 }
 
 /// Applies a random operation to both handles, and tells `count` whether it succeeded.
@@ -437,12 +440,6 @@ fn assert_all_seen(successes: &Successes) {
     }
 }
 
-fn add_successes(sum: &mut Successes, successes: Successes) {
-    for (step, times) in successes {
-        *sum.entry(step).or_insert(0) += times;
-    }
-}
-
 #[test]
 fn random_operations_match_the_in_memory_storage() {
     let filled = || {
@@ -463,7 +460,7 @@ fn random_operations_match_the_in_memory_storage() {
         let ours = Tree { storage: Arc::new(Overlay::new(Arc::new(base.clone()))), root: root.clone() };
         let theirs = Tree { storage: Arc::new(theirs), root: root.clone() };
         let reference = Reference::Memory { borrows_regions: seed % 2 == 0 };
-        add_successes(&mut sum, run_random_steps(seed, 150, &ours, &theirs, reference));
+        run_random_steps(seed, 150, &ours, &theirs, reference, &mut sum);
 
         // The storage below the overlay is unchanged.
         assert_eq!(base.operations(), []);
@@ -511,7 +508,7 @@ fn random_operations_match_the_file_system() {
         let ours = tree(Arc::new(Overlay::new(Arc::new(FileSystem))), below.path());
         let theirs = tree(Arc::new(FileSystem), copy.path());
 
-        add_successes(&mut sum, run_random_steps(seed, 200, &ours, &theirs, Reference::FileSystem));
+        run_random_steps(seed, 200, &ours, &theirs, Reference::FileSystem, &mut sum);
         assert!(snapshot(below.path()) == before, "seed {seed}");
     }
     assert_all_seen(&sum);
@@ -567,9 +564,7 @@ fn recovery_and_truncation_do_not_copy_the_log_into_memory() {
     let directory = Path::new("/logs/t-0");
     let open = |storage: Arc<dyn Storage>| {
         let state = LogState { now_ms: 1, ..LogState::default() };
-        let partition = TopicPartition::new("t", 0);
-        recover_partition(storage, directory, partition, LogConfig::default(), &state)
-            .expect("a log that opens")
+        Fixture::on(storage, directory).open_as(&LogConfig::default(), &state)
     };
 
     let batches: Vec<Vec<u8>> =
