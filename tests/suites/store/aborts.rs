@@ -2,21 +2,20 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use redrive::TransactionVersion::V2;
 use redrive::io::Storage;
 use redrive::testing::{CrashStorage, Operation};
-use redrive::{
-    Durability, GroupCommit, Store, StoreOptions, Topic, TopicConfig, TransactionVersion, block_on,
-};
+use redrive::{Durability, GroupCommit, Store, StoreOptions, Topic, TopicConfig, block_on};
 
-use super::hooked::{fail_if, hooked};
+use super::client::client_transaction;
+use super::hooked::failing_on_demand;
 use super::image::{kill, lose_power};
 use super::support::{
-    ABORT, DIR, Outcome, append_as_client, assert_verifies, batch, client_transaction, clock, eventually,
-    init, quiet, values, values_of,
+    ABORT, DIR, Outcome, append_as_client, assert_verifies, batch, clock, eventually, init, quiet, values,
+    values_of,
 };
 
 const ENTRY_BYTES: usize = 34;
@@ -53,17 +52,11 @@ fn the_abort_markers_of_many_partitions_share_a_few_syncs() -> Outcome {
     let client = init(&broker, b"client")?;
     for partition in 0..PARTITIONS {
         let mut batch = batch(client, "key", "aborted");
-        append_as_client(
-            &broker,
-            &orders.partition(partition)?,
-            &mut batch,
-            b"client",
-            TransactionVersion::V2,
-        )?;
+        append_as_client(&broker, &orders.partition(partition)?, &mut batch, b"client", V2)?;
     }
 
     let before = disk.operations();
-    block_on(broker.end_transaction(b"client", client, ABORT, TransactionVersion::V2))?;
+    block_on(broker.end_transaction(b"client", client, ABORT, V2))?;
     eventually(|| {
         (0..PARTITIONS).all(|partition| orders.offsets(partition).is_ok_and(|offsets| offsets.end == 2))
     });
@@ -122,15 +115,10 @@ fn a_power_loss_before_or_after_a_recovery_shows_no_aborted_record() -> Outcome 
 #[test]
 fn entries_whose_write_has_failed_hide_their_records_and_are_written_by_the_close() -> Outcome {
     let disk = CrashStorage::new(0);
-    let is_failing = Arc::new(AtomicBool::new(true));
-    let fails = Arc::clone(&is_failing);
-    let hook = move |call, path: &Path| {
-        fail_if(
-            call == "write_at" && path == transaction_index() && fails.load(Ordering::SeqCst),
-            ErrorKind::Other,
-        )
-    };
-    let (store, orders) = with_aborts(hooked(&disk, hook).clock(clock()))?;
+    let is_index_write = |call: &str, path: &Path| call == "write_at" && path == transaction_index();
+    let (options, is_failing) = failing_on_demand(&disk, ErrorKind::Other, is_index_write);
+    is_failing.store(true, Ordering::SeqCst);
+    let (store, orders) = with_aborts(options.clock(clock()))?;
     assert_eq!(values(&orders, 0), ["committed"]);
 
     is_failing.store(false, Ordering::SeqCst);

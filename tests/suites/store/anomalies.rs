@@ -5,7 +5,7 @@ use std::thread;
 
 use redrive::{Producer, StoreError, Table, TopicConfig, Transaction};
 
-use super::commit_waits::replicated;
+use super::replication::{lead, replicated};
 use super::shop::{Shop, assert_conflict};
 use super::support::{ABORT, DIR, Outcome, in_memory};
 
@@ -225,7 +225,7 @@ fn concurrent_commits_of_the_same_keys_have_one_winner_for_all_of_them() -> Outc
         let store = if is_replicated { in_memory().replicated() } else { in_memory() }.open(DIR)?;
         let table = store.topic("prices", TopicConfig::partitions(2))?.table()?;
         if is_replicated {
-            store.broker().partitions().iter().try_for_each(|partition| partition.become_leader(1))?;
+            lead(&store, 1)?;
         }
         let run = |commits: Vec<_>| {
             commits.into_iter().try_for_each(|commit| match is_replicated {
@@ -266,8 +266,7 @@ fn a_commit_whose_keys_may_have_moved_to_new_partitions_conflicts_and_wins_for_n
         let grow = |partitions| -> Outcome<Table> {
             let topic = store.topic("prices", TopicConfig::partitions(partitions).compacted())?;
             if is_replicated {
-                let all = store.broker().partitions();
-                all.iter().try_for_each(|partition| partition.become_leader(partitions))?;
+                lead(&store, partitions)?;
             }
             Ok(topic.table()?)
         };

@@ -10,7 +10,7 @@ use redrive::testing::{CrashFault, CrashStorage};
 use redrive_tests::scale::scratch_dir;
 
 use super::support::{
-    DAY_MS, DIR, Outcome, START_MS, STATE, clock, commit, eventually, in_memory, on, values,
+    DAY_MS, DIR, Outcome, START_MS, STATE, clock, commit, eventually, in_memory, on, open_files, values,
     with_clock_jumps, with_orders,
 };
 
@@ -276,11 +276,8 @@ fn many_partitions_stay_within_the_descriptor_limit() -> Outcome {
 
     let path = dir.path().canonicalize()?;
     eventually(|| {
-        let open = std::fs::read_dir("/proc/self/fd")
-            .expect("procfs")
-            .filter_map(|entry| entry.ok()?.path().read_link().ok());
         // One more is the lock file.
-        (2..=9).contains(&open.filter(|target| target.starts_with(&path)).count())
+        (2..=9).contains(&open_files().iter().filter(|file| file.starts_with(&path)).count())
     });
     Ok(())
 }

@@ -1,7 +1,8 @@
 //! Online backups.
 
 use std::fs;
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -9,19 +10,19 @@ use std::time::Duration;
 
 use redrive::Durability;
 use redrive::batch::BatchFrame;
-use redrive::coordinator::TransactionVersion;
 use redrive::io::Storage;
 use redrive::producer_state::{ProducerEntry, ProducerSnapshot};
 use redrive::store::{Store, StoreError, TopicConfig};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive_tests::scale::scaled;
 
-use super::hooked::hooked;
-use super::image::{capture, is_segment, kill, lose_power, restore};
+use super::client::Client;
+use super::hooked::{failing_on_demand, hooked};
+use super::image::{capture, is_journal, is_segment, kill, lose_power, restore};
 use super::layout::{IN_FIRST_RECORD, MARKER_BYTES};
 use super::support::{
-    DIR, Outcome, append_as_client, assert_verifies, batch, clock, commit, eager, eventually, init, on,
-    values, values_of, with_orders,
+    DIR, Outcome, assert_verifies, clock, commit, eager, eventually, flip_in_file, on, values, values_of,
+    with_orders,
 };
 
 #[test]
@@ -166,10 +167,7 @@ fn a_bad_target_or_a_corrupt_batch_fails_the_backup_but_not_the_store() -> Outco
     assert!(!data.join("new").exists());
 
     store.sync()?;
-    let segment = data.join("orders-0/00000000000000000000.log");
-    let mut bytes = fs::read(&segment)?;
-    bytes[IN_FIRST_RECORD] ^= 1;
-    fs::File::options().write(true).open(segment)?.write_all_at(&bytes, 0)?;
+    flip_in_file(&data.join("orders-0/00000000000000000000.log"), IN_FIRST_RECORD, 1)?;
 
     assert!(store.backup(&backup).is_err_and(|error| error.to_string().contains("orders-0")));
     assert!(eager().open(&backup).is_err());
@@ -342,18 +340,9 @@ fn a_topic_that_is_deleted_during_a_backup_is_whole_in_the_copy() -> Outcome {
 
 #[test]
 fn a_failed_sync_of_the_journal_in_a_backup_stops_the_store() -> Outcome {
-    let storage = CrashStorage::new(0);
-    let is_failing = Arc::new(AtomicBool::new(false));
-    let fails = Arc::clone(&is_failing);
-    let fail_sync = move |call, path: &Path| {
-        let is_journal = path.starts_with(DIR) && path.to_string_lossy().contains("redrive-journal");
-        if call == "sync_data" && is_journal && fails.load(Ordering::SeqCst) {
-            return Err(std::io::Error::other("a failed sync"));
-        }
-        Ok(())
-    };
-
-    let store = hooked(&storage, fail_sync).durability(Durability::PageCache).open(DIR)?;
+    let is_journal_sync = |call: &str, path: &Path| call == "sync_data" && is_journal(path);
+    let (options, is_failing) = failing_on_demand(&CrashStorage::new(0), ErrorKind::Other, is_journal_sync);
+    let store = options.durability(Durability::PageCache).open(DIR)?;
     is_failing.store(true, Ordering::SeqCst);
     assert!(store.backup("/backup").is_err());
     assert!(store.check().is_err());
@@ -458,10 +447,7 @@ fn a_backup_verifies_if_the_batches_of_an_open_transaction_were_deleted() -> Out
     let store = on(&storage).open(DIR)?;
     let orders = store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 120))?;
 
-    let broker = store.broker();
-    let partition = orders.partition(0)?;
-    let mut open = batch(init(&broker, b"client")?, "key", "open");
-    append_as_client(&broker, &partition, &mut open, b"client", TransactionVersion::V2)?;
+    Client::new(&store, "client")?.send("orders", &["key"], "open")?;
 
     for _ in 0..3 {
         orders.append(0, "key", "new")?;

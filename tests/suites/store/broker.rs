@@ -11,7 +11,7 @@ use redrive::durability::Durability;
 use redrive::internals::SteppedCoordinator;
 use redrive::log::ReadUpTo;
 use redrive::producer_state::Isolation::ReadCommitted;
-use redrive::store::{Partition, Store, StoreError, TopicConfig, block_on};
+use redrive::store::{Partition, StoreError, TopicConfig, block_on};
 use redrive::testing::CrashStorage;
 use redrive::types::Offset;
 use redrive_tests::thread_probe::ThreadProbe;
@@ -20,9 +20,10 @@ use super::protocol::{
     CORRUPT_MESSAGE, INVALID_CONFIG, INVALID_PRODUCER_EPOCH, INVALID_TXN_STATE, NO_ERROR, NOT_COORDINATOR,
     NOT_LEADER_OR_FOLLOWER, TRANSACTION_ABORTABLE, UNKNOWN_TOPIC_OR_PARTITION,
 };
+use super::replication::{acknowledge, lead, replicating};
 use super::support::{
-    COMMIT, DAY_MS, DIR, LOG_END, Outcome, append_as_client, batch, clock, commit, eager, eventually,
-    in_memory, init, on, poll_once, values, with_orders,
+    COMMIT, DAY_MS, DIR, Outcome, append_as_client, batch, clock, commit, eager, eventually, in_memory, init,
+    on, poll_once, values, with_orders,
 };
 
 // Indexes into the partitions of a store with `orders`, as `lead` returns them.
@@ -32,32 +33,6 @@ const STATE_0: usize = 2;
 
 fn code<T>(result: Result<T, StoreError>) -> i16 {
     result.err().map_or(NO_ERROR, |error| error.error_code())
-}
-
-/// Makes the store the leader of all its partitions, and returns them.
-fn lead(store: &Store, epoch: i32) -> Outcome<Vec<Partition>> {
-    let partitions = store.broker().partitions();
-    for partition in &partitions {
-        partition.become_leader(epoch)?;
-    }
-    Ok(partitions)
-}
-
-/// Acts as if the replicas had fetched the whole log.
-fn acknowledge(partition: &Partition) {
-    partition.set_high_watermark(LOG_END).expect("a replicated store");
-}
-
-/// Acknowledges everything while `work` runs.
-fn replicating<T: Send>(store: &Store, work: impl FnOnce() -> T + Send) -> T {
-    std::thread::scope(|scope| {
-        let thread = scope.spawn(work);
-        eventually(|| {
-            store.broker().partitions().iter().for_each(acknowledge);
-            thread.is_finished()
-        });
-        thread.join().expect("no panic")
-    })
 }
 
 #[test]

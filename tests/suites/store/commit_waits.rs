@@ -3,45 +3,32 @@
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
-use std::task::Poll;
 use std::thread;
 
 use redrive::coordinator::InitProducerIdRequest;
-use redrive::store::Store;
+use redrive::store::{Store, Topic, Transaction};
 use redrive::{PartitionSet, TopicConfig, TopicPartition, TransactionVersion};
 
+use super::replication::{acknowledge, acknowledge_all, lead, replicated, replicating};
 use super::support::{
     COMMIT, DIR, LARGE_COMMIT_BYTES, Outcome, append_as_client, batch, clock, eventually, in_memory,
     poll_once, values, with_orders,
 };
 
-/// Raises every high watermark to the end of its log, as followers would.
-fn replicate(store: &Store) {
-    for partition in store.broker().partitions() {
-        partition.set_high_watermark(partition.offsets().log_end_offset).expect("a leader");
-    }
-}
-
-/// Does so for all partitions but the first of `orders`.
+/// Acknowledges all partitions but the first of `orders`.
 fn replicate_others(store: &Store) {
     let stalled = TopicPartition::new("orders", 0);
-    for partition in store.broker().partitions().iter().filter(|one| *one.topic_partition() != stalled) {
-        partition.set_high_watermark(partition.offsets().log_end_offset).expect("a leader");
-    }
+    store.broker().partitions().iter().filter(|one| *one.topic_partition() != stalled).for_each(acknowledge);
 }
 
-/// Replicates until the call has ended.
-pub(super) fn replicated<F: Future>(store: &Store, call: F) -> F::Output {
-    let mut call = pin!(call);
-    let mut output = None;
+/// Commits the value `small` to partition 1 of `orders`, while partition 0 is not replicated.
+fn assert_commits_beside_the_stall(store: &Store, orders: &Topic, small: Transaction) {
+    let mut small = pin!(small.commit_async());
     eventually(|| {
-        replicate(store);
-        if let Poll::Ready(result) = poll_once(call.as_mut()) {
-            output = Some(result);
-        }
-        output.is_some()
+        replicate_others(store);
+        poll_once(small.as_mut()).is_ready()
     });
-    output.expect("the call has ended")
+    assert_eq!(values(orders, 1), ["small"]);
 }
 
 #[test]
@@ -53,9 +40,7 @@ fn a_commit_at_the_log_start_ends_although_a_transaction_with_deleted_records_is
     let options = in_memory().clock(clock()).set("transaction.state.log.num.partitions", 1).replicated();
     let (store, orders) = with_orders(options)?;
     let broker = store.broker();
-    for partition in broker.partitions() {
-        partition.become_leader(LEADER_EPOCH)?;
-    }
+    lead(&store, LEADER_EPOCH)?;
     let producer = replicated(&store, store.producer_async("own"))?;
 
     let client =
@@ -64,15 +49,7 @@ fn a_commit_at_the_log_start_ends_although_a_transaction_with_deleted_records_is
     replicated(&store, broker.add_partitions(CLIENT, client, &partitions, VERSION))?;
     let partition = broker.partition("orders", 0)?;
     let mut records = batch(client, "key", "deleted");
-    thread::scope(|scope| {
-        let append = scope.spawn(|| {
-            append_as_client(&broker, &partition, &mut records, CLIENT, VERSION).expect("an append")
-        });
-        eventually(|| {
-            replicate(&store);
-            append.is_finished()
-        });
-    });
+    replicating(&store, || append_as_client(&broker, &partition, &mut records, CLIENT, VERSION))?;
     orders.delete_records(0, 1)?;
 
     let mut transaction = producer.begin()?;
@@ -83,7 +60,7 @@ fn a_commit_at_the_log_start_ends_although_a_transaction_with_deleted_records_is
     assert!(values(&orders, 0).is_empty());
     replicated(&store, broker.end_transaction(CLIENT, client, COMMIT, VERSION))?;
     eventually(|| {
-        replicate(&store);
+        acknowledge_all(&store);
         values(&orders, 0) == ["own"]
     });
     Ok(())
@@ -93,7 +70,7 @@ fn a_commit_at_the_log_start_ends_although_a_transaction_with_deleted_records_is
 fn a_partition_that_is_not_replicated_holds_up_no_commit_in_the_other_partitions_of_its_topic() -> Outcome {
     let store = in_memory().clock(clock()).replicated().open(DIR)?;
     let orders = store.topic("orders", TopicConfig::partitions(2))?;
-    store.broker().partitions().iter().try_for_each(|partition| partition.become_leader(1))?;
+    lead(&store, 1)?;
     let stalled = orders.partition(0)?;
 
     // This is more than a store without replicas appends before it waits for an acknowledgement.
@@ -107,12 +84,7 @@ fn a_partition_that_is_not_replicated_holds_up_no_commit_in_the_other_partitions
         replicate_others(&store);
         stalled.offsets().log_end_offset.0 > 0
     });
-    let mut small = pin!(small.commit_async());
-    eventually(|| {
-        replicate_others(&store);
-        poll_once(small.as_mut()).is_ready()
-    });
-    assert_eq!(values(&orders, 1), ["small"]);
+    assert_commits_beside_the_stall(&store, &orders, small);
     Ok(replicated(&store, huge)?)
 }
 
@@ -129,7 +101,7 @@ fn an_append_that_is_not_replicated_holds_up_no_commit_in_the_other_partitions_o
     let store = in_memory().clock(clock()).replicated().on_append(pause_once).open(DIR)?;
     let orders = store.topic("orders", TopicConfig::partitions(2))?;
     let other = store.topic("other", TopicConfig::partitions(1))?;
-    store.broker().partitions().iter().try_for_each(|partition| partition.become_leader(1))?;
+    lead(&store, 1)?;
     let stalled = orders.partition(0)?;
     let mut paused = replicated(&store, store.producer_async("paused"))?.begin()?;
     paused.send(&other, 0, "key", "paused")?;
@@ -146,17 +118,8 @@ fn an_append_that_is_not_replicated_holds_up_no_commit_in_the_other_partitions_o
     eventually(|| stalled.offsets().log_end_offset.0 > 0);
     pause.1.wait();
 
-    let mut small = pin!(small.commit_async());
-    eventually(|| {
-        replicate_others(&store);
-        poll_once(small.as_mut()).is_ready()
-    });
-    assert_eq!(values(&orders, 1), ["small"]);
+    assert_commits_beside_the_stall(&store, &orders, small);
 
-    eventually(|| {
-        replicate(&store);
-        append.is_finished() && paused.is_finished()
-    });
-    append.join().expect("no panic")?;
-    Ok(paused.join().expect("no panic")?)
+    replicating(&store, || append.join().expect("no panic"))?;
+    Ok(replicating(&store, || paused.join().expect("no panic"))?)
 }

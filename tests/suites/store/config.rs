@@ -135,25 +135,6 @@ fn bad_settings_are_refused_and_not_stored() -> Outcome {
 }
 
 #[test]
-fn a_deleted_topic_can_be_created_again() -> Outcome {
-    let storage = CrashStorage::new(0);
-    let (store, old) = with_orders(on(&storage))?;
-    let producer = store.producer("p")?;
-    commit(&producer, &old, "old")?;
-
-    store.delete_topic("orders")?;
-    let new = store.create_topic("orders", TopicConfig::partitions(1))?;
-    assert!(matches!(commit(&producer, &old, "stale"), Err(StoreError::UnknownPartition(_))));
-    commit(&producer, &new, "new")?;
-
-    store.close()?;
-    assert_ne!(old.id(), new.id());
-    let (_store, reopened) = with_orders(on(&storage))?;
-    assert_eq!(values(&reopened, 0), ["new"]);
-    Ok(())
-}
-
-#[test]
 fn a_released_directory_keeps_everything_until_a_policy_is_set() -> Outcome {
     for name in ["clean", "sync-failed"] {
         let clock = clock();

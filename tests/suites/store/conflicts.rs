@@ -1,6 +1,6 @@
+//! `Transaction::get` and `expect_no_records_from`: what conflicts, and what does not.
 //!
 //! Most tests read `x` of a [`Shop`], make a [`Change`], and then try each of the [`COMMITS`].
-//! `Transaction::get` and `expect_no_records_from`: what conflicts, and what does not.
 
 use std::io::ErrorKind;
 use std::pin::pin;
@@ -11,10 +11,11 @@ use redrive::testing::CrashStorage;
 use redrive::{Offset, Result, StoreError, TableOptions, TopicConfig, Transaction, block_on};
 
 use super::hooked::hooked;
+use super::replication::{lead, replicating};
 use super::shop::{JournalSyncs, Shop, assert_conflict};
 use super::support::{
-    ABORT, COMMIT, DAY_MS, DIR, LARGE_COMMIT_BYTES, LOG_END, Outcome, START_MS, STATE, clock, eventually,
-    in_memory, init, poll_once, text, values, with_clock_jumps,
+    ABORT, COMMIT, DAY_MS, DIR, LARGE_COMMIT_BYTES, Outcome, START_MS, STATE, clock, eventually, in_memory,
+    init, poll_once, text, values, with_clock_jumps,
 };
 
 /// Something that happens between a transaction's read and its commit.
@@ -505,18 +506,8 @@ fn a_replicated_store_refuses_reads_in_a_transaction_and_snapshots_of_several_pa
     let stock = store.topic("stock", TopicConfig::partitions(2))?;
     let single = store.topic("single", TopicConfig::partitions(1))?;
 
-    let partitions = store.broker().partitions();
-    for partition in &partitions {
-        partition.become_leader(1)?;
-    }
-    let producer = std::thread::scope(|scope| {
-        let taking = scope.spawn(|| store.producer("clerk"));
-        eventually(|| {
-            partitions.iter().for_each(|partition| _ = partition.set_high_watermark(LOG_END));
-            taking.is_finished()
-        });
-        taking.join().expect("no panic")
-    })?;
+    lead(&store, 1)?;
+    let producer = replicating(&store, || store.producer("clerk"))?;
 
     let table = stock.table()?;
     let mut txn = producer.begin()?;

@@ -17,7 +17,7 @@ use redrive::{
 };
 use redrive_tests::harness;
 
-use super::hooked::hooked;
+use super::hooked::counting;
 use super::image::{Ending, capture};
 use super::support::{
     ABORT, DIR, Outcome, START_MS, assert_verifies, commit, eventually, in_memory, init, on, poll_once,
@@ -36,14 +36,8 @@ fn a_read_only_store_loads_its_positions_once() -> Outcome {
     txn.commit()?;
     store.close()?;
 
-    let calls = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&calls);
-    let count = move |_, path: &Path| {
-        counted.fetch_add(path.to_string_lossy().contains("__consumer_offsets").into(), Ordering::SeqCst);
-        Ok(())
-    };
-
-    let store = hooked(&disk, count).read_only().open(DIR)?;
+    let (options, calls) = counting(&disk, |_, path| path.to_string_lossy().contains("__consumer_offsets"));
+    let store = options.read_only().open(DIR)?;
     let orders = store.get_topic("orders").ok_or("no topic")?;
     assert_eq!(store.position("0", &orders, 0)?, Some(0));
 
@@ -180,14 +174,10 @@ fn cleaner_offsets_that_wait_for_their_file_survive_a_close_and_a_kill() -> Outc
 
 #[test]
 fn applying_a_topics_own_settings_calls_no_storage() -> Outcome {
-    let calls = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&calls);
     let test_thread = std::thread::current().id();
-    let count = move |_, _: &Path| {
-        counted.fetch_add((std::thread::current().id() == test_thread).into(), Ordering::SeqCst);
-        Ok(())
-    };
-    let store = hooked(&CrashStorage::new(0), count).open(DIR)?;
+    let (options, calls) =
+        counting(&CrashStorage::new(0), move |_, _| std::thread::current().id() == test_thread);
+    let store = options.open(DIR)?;
     let config = TopicConfig::partitions(20).compacted();
     store.topic("orders", config.clone())?;
 
@@ -201,16 +191,12 @@ fn applying_a_topics_own_settings_calls_no_storage() -> Outcome {
 #[test]
 fn a_long_poll_reads_only_the_partition_that_has_grown_until_it_has_enough() -> Outcome {
     const PARTITIONS: i32 = 20;
-    let reads = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&reads);
     let test_thread = std::thread::current().id();
-    let count = move |call, path: &Path| {
+    let (options, reads) = counting(&CrashStorage::new(0), move |call, path| {
         let is_idle = path.starts_with(Path::new(DIR).join("orders-0"));
-        let is_counted = call == "region" && is_idle && std::thread::current().id() == test_thread;
-        counted.fetch_add(is_counted.into(), Ordering::SeqCst);
-        Ok(())
-    };
-    let store = hooked(&CrashStorage::new(0), count).keep_open_transactions().open(DIR)?;
+        call == "region" && is_idle && std::thread::current().id() == test_thread
+    });
+    let store = options.keep_open_transactions().open(DIR)?;
     let orders = store.topic("orders", TopicConfig::partitions(PARTITIONS))?;
     orders.append(0, "key", "value")?;
     let batch_bytes = orders.partition(0)?.log().size() as usize;

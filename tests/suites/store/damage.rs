@@ -13,16 +13,17 @@ use redrive::store::Partition;
 use redrive::testing::{CrashStorage, Operation};
 use redrive::{Store, StoreOptions, TopicConfig, TransactionVersion, block_on};
 use redrive_tests::corpus::fixtures;
-use redrive_tests::harness::hooked::hooked;
 
-use super::hooked::fail_if;
-use super::image::{Ending, Image, capture, kill, lose_power, restore, restore_into, without_journal};
+use super::hooked::failing_on_demand;
+use super::image::{
+    Ending, Image, capture, is_journal, kill, lose_power, restore, restore_into, without_journal,
+};
 use super::journal::open_manager;
 use super::layout::{LEADER_EPOCH_AT, MARKER_BYTES, PRODUCER_ID_AT, WITNESS};
 use super::protocol::NO_BROKER_EPOCH;
 use super::support::{
-    ABORT, DIR, Outcome, START_MS, append_as_client, assert_verifies, batch, commit, eventually, init, quiet,
-    text, values, values_of,
+    ABORT, DIR, Outcome, START_MS, append_as_client, assert_verifies, batch, clock, commit, eventually, init,
+    quiet, text, values, values_of,
 };
 
 const LOG_STARTS: &str = "log-start-offset-checkpoint";
@@ -294,13 +295,8 @@ fn a_log_that_the_journal_does_not_list_keeps_only_a_cleaner_offset_that_its_seg
 #[test]
 fn a_checkpoint_that_is_retried_after_a_failed_journal_leaves_no_transaction_index_unchecked() -> Outcome {
     let storage = CrashStorage::new(0);
-    let is_failing = Arc::new(AtomicBool::new(false));
-    let fails = Arc::clone(&is_failing);
-    let failing = hooked(Arc::new(storage.clone()), move |_, path| {
-        let is_journal = path.to_string_lossy().contains("redrive-journal");
-        fail_if(is_journal && fails.load(Ordering::SeqCst), ErrorKind::Other)
-    });
-    let store = options(&storage).storage(failing).open(DIR)?;
+    let (failing, is_failing) = failing_on_demand(&storage, ErrorKind::Other, |_, path| is_journal(path));
+    let store = failing.clock(clock()).set("log.cleaner.threads", 0).open(DIR)?;
     let config = TopicConfig::partitions(1).set("retention.ms", -1).set("segment.ms", i64::MAX);
     let partition = store.topic("events", config)?.partition(0)?;
     abort(&store, &partition)?;

@@ -1,12 +1,11 @@
 //! Damage to a record under an open table gives the right answer or an error.
 
-use std::fs::{self, OpenOptions};
-use std::os::unix::fs::FileExt;
+use std::fs;
 
 use redrive::{Durability, Store, StoreError, Table, Topic};
 use redrive_tests::scale::scratch_dir;
 
-use super::support::{Outcome, text};
+use super::support::{Outcome, flip_in_file, text};
 use super::tables::{get, many, one_partition, show, write};
 
 /// Where the table has the key's latest record when that is damaged.
@@ -69,10 +68,9 @@ fn damage(place: Place, latest: &str, damaged: &str) -> Outcome {
     }
 
     let path = directory.path().join("stock-0/00000000000000000000.log");
-    let bytes = fs::read(&path)?;
-    let at =
-        bytes.windows(damaged.len()).rposition(|window| window == damaged.as_bytes()).ok_or("no text")?;
-    OpenOptions::new().write(true).open(&path)?.write_all_at(&[bytes[at] ^ 1], at as u64)?;
+    let is_damaged = |window: &[u8]| window == damaged.as_bytes();
+    let at = fs::read(&path)?.windows(damaged.len()).rposition(is_damaged).ok_or("no text")?;
+    flip_in_file(&path, at, 1)?;
 
     let case = format!("{place:?}, {latest}, {damaged}");
     assert!(check_reads(&store, &table, expected, &case)?, "{case}: the damage was not found");

@@ -1,36 +1,28 @@
 //! Records that a pass, retention or the deletion of a topic removes leave the store's files, and their space is freed.
 
-use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use redrive::io::{EntryKind, Storage};
 use redrive::store::{Store, Topic, TopicConfig};
 use redrive::testing::{CrashStorage, ManualClock};
 use redrive_tests::harness::faults::{IO_ERROR, Sweep};
 use redrive_tests::harness::stop_flag::SetOnDrop;
 
-use super::hooked::hooked;
+use super::hooked::counting;
+use super::image::capture;
 use super::support::{
     DAY_MS, DIR, LARGE_COMMIT_BYTES, Outcome, clock, commit, eventually, in_memory, on, values, values_of,
     with_clock_jumps,
 };
 
 const SECRET: &str = "a value that must go away";
+const NO_FILES: [PathBuf; 0] = [];
 
-/// The names of the files below `directory` that contain [`SECRET`].
-fn files_with_secret(disk: &CrashStorage, directory: &Path) -> Vec<String> {
-    let mut found = Vec::new();
-    for entry in disk.list(directory).expect("a directory") {
-        let path = directory.join(&entry.name);
-        if entry.kind == EntryKind::Directory {
-            found.extend(files_with_secret(disk, &path));
-        } else if String::from_utf8_lossy(&disk.content(&path).unwrap_or_default()).contains(SECRET) {
-            found.push(path.display().to_string());
-        }
-    }
-    found
+/// The files that contain [`SECRET`].
+fn files_with_secret(disk: &CrashStorage) -> Vec<PathBuf> {
+    let files = capture(disk).into_iter();
+    files.filter(|(_, bytes)| String::from_utf8_lossy(bytes).contains(SECRET)).map(|(path, _)| path).collect()
 }
 
 /// Removes the first record of a topic. One of the values that follow it has its key.
@@ -69,11 +61,11 @@ fn a_removed_record_is_in_no_file_after_a_close_or_remove_deleted() -> Outcome {
             commit(&producer, &topic, "new")?;
             commit(&producer, &kept, "kept")?;
             topic.table()?.checkpoint()?;
-            assert_eq!(files_with_secret(&disk, Path::new(DIR)).len(), 3);
+            assert_eq!(files_with_secret(&disk).len(), 3);
 
             remove(&store, &topic, &clock)?;
             end(&store)?;
-            assert_eq!(files_with_secret(&disk, Path::new(DIR)), [""; 0], "{name}");
+            assert_eq!(files_with_secret(&disk), NO_FILES, "{name}");
 
             // The other records no longer need the journal.
             disk.set_fault(disk.operations(), redrive::testing::CrashFault::Stop);
@@ -103,7 +95,7 @@ fn a_removed_record_is_not_on_the_disk_after_a_close_that_follows_a_failed_one()
         // After a failed sync, the page cache can have zeros that the disk lacks.
         on(&disk).open(DIR).unwrap().close().unwrap();
         disk.power_loss(case.seed);
-        assert_eq!(files_with_secret(&disk, Path::new(DIR)), [""; 0]);
+        assert_eq!(files_with_secret(&disk), NO_FILES);
         is_reached
     });
 }
@@ -143,12 +135,7 @@ fn compact_removes_all_that_was_superseded_although_commits_are_in_flight() -> O
 #[test]
 fn large_files_are_freed_in_steps_after_a_pass_retention_and_a_deletion() -> Outcome {
     for (name, policy, remove) in REMOVALS {
-        let steps = Arc::new(AtomicUsize::new(0));
-        let counted = Arc::clone(&steps);
-        let options = hooked(&CrashStorage::new(0), move |call, _| {
-            counted.fetch_add(usize::from(call == "shorten"), Ordering::Relaxed);
-            Ok(())
-        });
+        let (options, steps) = counting(&CrashStorage::new(0), |call, _| call == "shorten");
         let clock = clock();
         let store = with_clock_jumps(options, &clock).open(DIR)?;
         let config = TopicConfig::partitions(1).set("cleanup.policy", policy).set("retention.ms", DAY_MS);

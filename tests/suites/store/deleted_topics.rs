@@ -165,16 +165,24 @@ fn waits_that_start_before_or_during_a_deletion_end_with_it() -> Outcome {
 
 #[test]
 fn records_for_a_deleted_topic_fail_their_commit_and_leave_the_producer_usable() -> Outcome {
-    let (store, old) = with_orders(in_memory())?;
+    let storage = CrashStorage::new(0);
+    let (store, old) = with_orders(on(&storage))?;
     let producer = store.producer("p")?;
+    commit(&producer, &old, "old")?;
     let mut late = producer.begin()?;
     late.send(&old, 0, "key", "late")?;
 
     store.delete_topic("orders")?;
-    let new = store.topic("orders", TopicConfig::partitions(2))?;
+    let new = store.create_topic("orders", TopicConfig::partitions(1))?;
+    assert_ne!(old.id(), new.id());
 
     assert!(matches!(late.commit(), Err(StoreError::UnknownPartition(_))));
+    assert!(matches!(commit(&producer, &old, "stale"), Err(StoreError::UnknownPartition(_))));
     commit(&producer, &new, "new")?;
     assert_eq!(values(&new, 0), ["new"]);
+
+    store.close()?;
+    let (_store, reopened) = with_orders(on(&storage))?;
+    assert_eq!(values(&reopened, 0), ["new"]);
     Ok(())
 }

@@ -18,7 +18,7 @@ use redrive_tests::files::read_tree;
 use redrive_tests::scale::{scaled, scratch_dir};
 
 use super::hooked::{fail_if, hooked};
-use super::image::{Image, capture, is_segment, kill, lose_power, restore};
+use super::image::{Image, capture, is_segment, kill, lose_power, restore, take_from};
 use super::layout::WITNESS;
 use super::support::{
     DIR, Outcome, START_MS, assert_verifies, clock, commit, eventually, quiet, values_of, with_orders,
@@ -42,12 +42,6 @@ fn closed() -> Outcome<Image> {
     after_run(&Image::new(), |store| {
         Ok(commit(&store.producer("p")?, &store.topic("orders", TopicConfig::partitions(2))?, "first")?)
     })
-}
-
-/// Replaces a directory of `image` with that of `other`.
-fn take_from(image: &mut Image, other: &Image, directory: &str) {
-    image.retain(|path, _| !path.starts_with(directory));
-    image.extend(other.clone().into_iter().filter(|(path, _)| path.starts_with(directory)));
 }
 
 /// Returns the error of an open, which must change nothing.
@@ -167,20 +161,6 @@ fn a_store_whose_directory_is_replaced_stops_and_leaves_the_new_one_alone() -> O
     Ok(())
 }
 
-#[test]
-fn a_store_that_only_appends_notices_that_its_directory_is_gone() -> Outcome {
-    let parent = scratch_dir()?;
-    let path = parent.path().join("data");
-    let store = Store::open(&path)?;
-    let orders = store.topic("orders", TopicConfig::partitions(1))?;
-
-    fs::rename(&path, parent.path().join("aside"))?;
-    eventually(|| orders.append(0, "key", "value").is_err());
-    assert!(block_on(store.failed()).to_string().contains("directory was removed or replaced"));
-    assert!(!path.exists());
-    Ok(())
-}
-
 /// Does what `rm -rf DIRECTORY/*` does to a mount point: the directory and its `.lock` stay.
 fn empty(directory: &Path) -> io::Result<()> {
     // Renaming each entry away cannot fail if the store creates a file in it concurrently.
@@ -234,15 +214,19 @@ fn a_store_whose_volume_is_emptied_leaves_a_restored_backup_alone() -> Outcome {
 }
 
 #[test]
-fn a_store_that_only_appends_notices_that_its_volume_was_emptied() -> Outcome {
-    let parent = scratch_dir()?;
-    let volume = parent.path().join("volume");
-    let store = Store::open(&volume)?;
-    let orders = store.topic("orders", TopicConfig::partitions(1))?;
+fn a_store_that_only_appends_notices_that_its_directory_is_gone_or_emptied() -> Outcome {
+    for (is_moved, cause) in [(true, "directory was removed or replaced"), (false, "its files were deleted")]
+    {
+        let parent = scratch_dir()?;
+        let path = parent.path().join("data");
+        let store = Store::open(&path)?;
+        let orders = store.topic("orders", TopicConfig::partitions(1))?;
 
-    empty(&volume)?;
-    eventually(|| orders.append(0, "key", "value").is_err());
-    assert!(block_on(store.failed()).to_string().contains("its files were deleted"));
+        if is_moved { fs::rename(&path, parent.path().join("aside")) } else { empty(&path) }?;
+        eventually(|| orders.append(0, "key", "value").is_err());
+        assert!(block_on(store.failed()).to_string().contains(cause));
+        assert_eq!(path.exists(), !is_moved);
+    }
     Ok(())
 }
 

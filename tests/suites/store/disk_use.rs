@@ -4,12 +4,10 @@
 //! together, and each has a *share* of that.
 
 use std::ops::Range;
-use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use redrive::io::{EntryKind, Storage};
 use redrive::store::{Store, StoreOptions, Topic};
 use redrive::testing::CrashStorage;
 use redrive_tests::scale::scratch_dir;
@@ -17,23 +15,9 @@ use redrive_tests::scale::scratch_dir;
 use super::hooked::hooked;
 use super::layout::MARKER_BYTES;
 use super::support::{DIR, Outcome, START_MS, STATE, assert_verifies, clock, commit, eventually, on, values};
-use super::upkeep::{compacted, defaults};
+use super::upkeep::{compacted, defaults, log_bytes, sizes};
 
 const MB: u64 = 1_000_000;
-
-/// The sizes of the files of a topic's first partition whose names contain `part`.
-fn sizes(disk: &CrashStorage, topic: &str, part: &str) -> Vec<u64> {
-    let entries = disk.list(&Path::new(DIR).join(format!("{topic}-0"))).expect("a partition");
-    let sizes = entries.iter().filter_map(|entry| match entry.kind {
-        EntryKind::File { len } if entry.name.to_string_lossy().contains(part) => Some(len),
-        _ => None,
-    });
-    sizes.collect()
-}
-
-fn log_bytes(disk: &CrashStorage, topic: &str) -> u64 {
-    sizes(disk, topic, ".log").iter().sum()
-}
 
 /// Commits values of `len` bytes, or tombstones.
 fn write(store: &Store, topic: &Topic, keys: Range<u32>, len: Option<usize>) -> Outcome {

@@ -18,104 +18,46 @@ use super::protocol::{
     NOT_ENOUGH_REPLICAS, NOT_LEADER_OR_FOLLOWER, OFFSET_COMMIT, PRODUCE, PRODUCE_V9, PRODUCE_V11,
     TRANSACTION_ABORTABLE, TXN_OFFSET_COMMIT,
 };
-use super::support::{COMMIT, LOG_END, Outcome, START_MS, STATE, eventually, in_memory, init, with_orders};
-
-/// The error code that one version of a request gets.
-struct Answer {
-    version: i16,
-    gets: i16,
-}
+use super::replication::lead;
+use super::support::{
+    COMMIT, LOG_END, Outcome, START_MS, STATE, eventually, eventually_some, in_memory, init, with_orders,
+};
 
 /// The rules that a single healthy Kafka broker cannot show. The server's tests compare the others with Kafka.
 #[test]
 fn a_code_that_a_client_does_not_expect_is_replaced() {
-    // Each case has the code that the store gives, and then the code that each of two request versions gets.
-    let check = |case: &str, api_key, code, answers: [Answer; 2]| {
-        for Answer { version, gets } in answers {
-            assert_eq!(error_code_for(code, api_key, version), gets, "{case}, version {version}");
+    let check = |case: &str, api_key, code, versions: &[i16], expected| {
+        for &version in versions {
+            assert_eq!(error_code_for(code, api_key, version), expected, "{case}, version {version}");
         }
     };
 
-    check(
-        "Produce during a load",
-        PRODUCE,
-        COORDINATOR_LOAD_IN_PROGRESS,
-        [Answer { version: 3, gets: NOT_ENOUGH_REPLICAS }, Answer { version: 12, gets: NOT_ENOUGH_REPLICAS }],
-    );
-    check(
-        "Produce without a coordinator",
-        PRODUCE,
-        COORDINATOR_NOT_AVAILABLE,
-        [Answer { version: 3, gets: NOT_ENOUGH_REPLICAS }, Answer { version: 12, gets: NOT_ENOUGH_REPLICAS }],
-    );
-    check(
-        "Produce on a deposed coordinator",
-        PRODUCE,
-        NOT_COORDINATOR,
-        [
-            Answer { version: 3, gets: NOT_LEADER_OR_FOLLOWER },
-            Answer { version: 12, gets: NOT_LEADER_OR_FOLLOWER },
-        ],
-    );
-    check(
-        "Produce while the id is busy",
-        PRODUCE,
-        CONCURRENT_TRANSACTIONS,
-        [
-            Answer { version: 11, gets: NOT_ENOUGH_REPLICAS },
-            Answer { version: 12, gets: CONCURRENT_TRANSACTIONS },
-        ],
-    );
+    // Each case has the code that the store gives, some versions of the request, and the code that those get.
+    for (case, code, versions, expected) in [
+        ("during a load", COORDINATOR_LOAD_IN_PROGRESS, &[3, 12][..], NOT_ENOUGH_REPLICAS),
+        ("without a coordinator", COORDINATOR_NOT_AVAILABLE, &[3, 12], NOT_ENOUGH_REPLICAS),
+        ("on a deposed coordinator", NOT_COORDINATOR, &[3, 12], NOT_LEADER_OR_FOLLOWER),
+        ("while the id is busy", CONCURRENT_TRANSACTIONS, &[11], NOT_ENOUGH_REPLICAS),
+        ("while the id is busy", CONCURRENT_TRANSACTIONS, &[12], CONCURRENT_TRANSACTIONS),
+        ("on a failed disk", KAFKA_STORAGE_ERROR, &[3], NOT_LEADER_OR_FOLLOWER),
+        ("on a failed disk", KAFKA_STORAGE_ERROR, &[4], KAFKA_STORAGE_ERROR),
+    ] {
+        check(&format!("Produce {case}"), PRODUCE, code, versions, expected);
+    }
 
-    check(
-        "Produce on a failed disk",
-        PRODUCE,
-        KAFKA_STORAGE_ERROR,
-        [
-            Answer { version: 3, gets: NOT_LEADER_OR_FOLLOWER },
-            Answer { version: 4, gets: KAFKA_STORAGE_ERROR },
-        ],
-    );
-    check(
-        "Fetch on a failed disk",
-        FETCH,
-        KAFKA_STORAGE_ERROR,
-        [
-            Answer { version: 5, gets: NOT_LEADER_OR_FOLLOWER },
-            Answer { version: 6, gets: KAFKA_STORAGE_ERROR },
-        ],
-    );
-    check(
-        "OffsetCommit on a failed disk",
-        OFFSET_COMMIT,
-        KAFKA_STORAGE_ERROR,
-        [Answer { version: 2, gets: NOT_COORDINATOR }, Answer { version: 9, gets: NOT_COORDINATOR }],
-    );
+    check("Fetch on a failed disk", FETCH, KAFKA_STORAGE_ERROR, &[5], NOT_LEADER_OR_FOLLOWER);
+    check("Fetch on a failed disk", FETCH, KAFKA_STORAGE_ERROR, &[6], KAFKA_STORAGE_ERROR);
+    check("OffsetCommit on a failed disk", OFFSET_COMMIT, KAFKA_STORAGE_ERROR, &[2, 9], NOT_COORDINATOR);
 
-    check(
-        "TxnOffsetCommit during a load",
-        TXN_OFFSET_COMMIT,
-        COORDINATOR_LOAD_IN_PROGRESS,
-        [
-            Answer { version: 1, gets: COORDINATOR_NOT_AVAILABLE },
-            Answer { version: 2, gets: COORDINATOR_LOAD_IN_PROGRESS },
-        ],
-    );
-    check(
-        "TxnOffsetCommit while the id is busy",
-        TXN_OFFSET_COMMIT,
-        CONCURRENT_TRANSACTIONS,
-        [
-            Answer { version: 0, gets: COORDINATOR_NOT_AVAILABLE },
-            Answer { version: 5, gets: COORDINATOR_NOT_AVAILABLE },
-        ],
-    );
-    check(
-        "TxnOffsetCommit for an unknown group",
-        TXN_OFFSET_COMMIT,
-        GROUP_ID_NOT_FOUND,
-        [Answer { version: 5, gets: ILLEGAL_GENERATION }, Answer { version: 6, gets: GROUP_ID_NOT_FOUND }],
-    );
+    for (case, code, versions, expected) in [
+        ("during a load", COORDINATOR_LOAD_IN_PROGRESS, &[1][..], COORDINATOR_NOT_AVAILABLE),
+        ("during a load", COORDINATOR_LOAD_IN_PROGRESS, &[2], COORDINATOR_LOAD_IN_PROGRESS),
+        ("while the id is busy", CONCURRENT_TRANSACTIONS, &[0, 5], COORDINATOR_NOT_AVAILABLE),
+        ("for an unknown group", GROUP_ID_NOT_FOUND, &[5], ILLEGAL_GENERATION),
+        ("for an unknown group", GROUP_ID_NOT_FOUND, &[6], GROUP_ID_NOT_FOUND),
+    ] {
+        check(&format!("TxnOffsetCommit {case}"), TXN_OFFSET_COMMIT, code, versions, expected);
+    }
 
     let abortable = CoordinatorError::TransactionAbortable;
     for (version, expected) in [(PRODUCE_V9, INVALID_TXN_STATE), (PRODUCE_V11, TRANSACTION_ABORTABLE)] {
@@ -156,14 +98,10 @@ fn errors_become_io_errors_of_a_fitting_kind_that_keep_the_original() -> Outcome
     Ok(())
 }
 
-fn lead(store: &Store) -> Outcome {
-    Ok(store.broker().partitions().iter().try_for_each(|partition| partition.become_leader(0))?)
-}
-
 #[test]
 fn a_producer_of_a_store_whose_high_watermarks_stand_still_learns_that() -> Outcome {
     let (store, _) = with_orders(in_memory().replicated().set("request.timeout.ms", 100))?;
-    lead(&store)?;
+    lead(&store, 0)?;
 
     let error = store.producer("billing").expect_err("nothing is replicated");
     assert_eq!(
@@ -178,26 +116,17 @@ fn a_producer_of_a_store_whose_high_watermarks_stand_still_learns_that() -> Outc
 #[test]
 fn a_request_that_waits_for_an_unreplicated_marker_names_the_markers_partition() -> Outcome {
     let (store, _) = with_orders(in_memory().replicated().set("redrive.hold.max.ms", 20))?;
-    lead(&store)?;
+    lead(&store, 0)?;
     let broker = store.broker();
     let state = broker.partition(STATE, 0)?;
     let is_done = AtomicBool::new(false);
 
     let requests = || {
         let version = TransactionVersion::V0;
-        let mut producer = None;
-        eventually(|| {
-            producer = init(&broker, b"billing").ok();
-            producer.is_some()
-        });
-        let producer = producer.expect("a producer");
+        let producer = eventually_some(|| init(&broker, b"billing").ok());
 
-        block_on(broker.add_partitions(
-            b"billing",
-            producer,
-            &PartitionSet::from_iter([("orders", 1)]),
-            version,
-        ))?;
+        let partitions = PartitionSet::from_iter([("orders", 1)]);
+        block_on(broker.add_partitions(b"billing", producer, &partitions, version))?;
         block_on(broker.end_transaction(b"billing", producer, COMMIT, version))?;
 
         // The marker is written but never replicated, so the id stays busy.

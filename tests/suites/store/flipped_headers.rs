@@ -15,9 +15,10 @@ use redrive::types::TopicPartition;
 use redrive::{Isolation, Offset};
 use redrive_tests::scale::scaled;
 
+use super::client::client_transaction;
 use super::image::{Image, capture, is_segment, restore};
 use super::layout::{HEADER_BYTES, LAST_OFFSET_DELTA_AT, LEADER_EPOCH_AT, LENGTH_AT};
-use super::support::{ABORT, DIR, Outcome, client_transaction, on};
+use super::support::{ABORT, DIR, Outcome, on};
 
 const PARTITION: &str = "events-0";
 const HEADER_BITS: usize = HEADER_BYTES * 8;

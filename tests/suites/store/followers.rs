@@ -51,6 +51,14 @@ impl Replica {
         Ok(Self { storage, clock: clock.clone(), store, partition: topic.partition(0)?, topic })
     }
 
+    /// Opens the closed store again.
+    fn reopen(&mut self) -> Outcome {
+        self.store = options(&self.storage).clock(self.clock.clone()).open(DIR)?;
+        self.topic = self.store.get_topic("orders").ok_or("no topic")?;
+        self.partition = self.topic.partition(0)?;
+        Ok(())
+    }
+
     /// Appends one batch. A word is a record's key and value, or with a leading minus that key's tombstone.
     fn append(&self, words: &str) -> Outcome {
         let mut batch = BatchBuilder::new(Offset(0));
@@ -168,9 +176,7 @@ fn a_diverged_follower_without_leader_epochs_truncates() -> Outcome {
         if has_lost_file {
             old.store.close()?;
             old.storage.remove_file(format!("{DIR}/orders-0/leader-epoch-checkpoint").as_ref())?;
-            old.store = options(&old.storage).clock(old.clock.clone()).open(DIR)?;
-            old.topic = old.store.get_topic("orders").ok_or("no topic")?;
-            old.partition = old.topic.partition(0)?;
+            old.reopen()?;
             assert_eq!(old.partition.next_fetch(1)?.last_fetched_epoch, 0, "the open rebuilds the epochs");
         } else {
             // A follower of an earlier release sends no epoch. It keeps only what is below its high watermark.
@@ -405,16 +411,22 @@ fn two_runs_from_one_backup_issue_different_producer_ids() -> Outcome {
     Ok(())
 }
 
+/// A leader with several segments, and a follower that has them all.
+fn caught_up() -> Outcome<[Replica; 2]> {
+    let [leader, follower] = replicas();
+    leader.partition.become_leader(1)?;
+    for number in 0..50 {
+        leader.commit(&format!("key-{number}"))?;
+    }
+    follower.follow(&leader)?;
+    Ok([leader, follower])
+}
+
 #[test]
 fn a_follower_that_has_lost_a_segment_is_refused_until_it_gives_up_the_later_ones_and_fetches_them() -> Outcome
 {
     for lost_number in [0, 1] {
-        let [leader, mut follower] = replicas();
-        leader.partition.become_leader(1)?;
-        for number in 0..50 {
-            leader.commit(&format!("key-{number}"))?;
-        }
-        follower.follow(&leader)?;
+        let [leader, mut follower] = caught_up()?;
         let lost = follower.partition.log().segment_base_offsets()[lost_number];
         follower.store.close()?;
         for extension in ["log", "index", "timeindex"] {
@@ -428,10 +440,8 @@ fn a_follower_that_has_lost_a_segment_is_refused_until_it_gives_up_the_later_one
             "{error}"
         );
 
-        options.clone().accept_data_loss().open(DIR)?.close()?;
-        follower.store = options.open(DIR)?;
-        follower.topic = follower.store.get_topic("orders").ok_or("no topic")?;
-        follower.partition = follower.topic.partition(0)?;
+        options.accept_data_loss().open(DIR)?.close()?;
+        follower.reopen()?;
         let offsets = follower.partition.offsets();
         assert_eq!((offsets.log_start_offset, offsets.log_end_offset), (Offset(0), lost));
 
@@ -444,12 +454,7 @@ fn a_follower_that_has_lost_a_segment_is_refused_until_it_gives_up_the_later_one
 
 #[test]
 fn a_follower_whose_recovery_would_cut_a_sealed_segment_is_refused_until_its_end_is_deleted() -> Outcome {
-    let [leader, mut follower] = replicas();
-    leader.partition.become_leader(1)?;
-    for number in 0..50 {
-        leader.commit(&format!("key-{number}"))?;
-    }
-    follower.follow(&leader)?;
+    let [leader, mut follower] = caught_up()?;
     let bases = follower.partition.log().segment_base_offsets();
     follower.store.close()?;
     let path = |base: Offset, extension| format!("{DIR}/orders-0/{:020}.{extension}", base.0);
@@ -459,15 +464,13 @@ fn a_follower_whose_recovery_would_cut_a_sealed_segment_is_refused_until_its_end
     follower.storage.remove_file(path(bases[1], "index").as_ref())?;
 
     let options = options(&follower.storage).clock(follower.clock.clone());
-    let error = options.clone().open(DIR).err().ok_or("the replica opens")?.to_string();
+    let error = options.open(DIR).err().ok_or("the replica opens")?.to_string();
     assert!(error.contains("cannot fetch the middle of a log"), "{error}");
 
     for base in &bases[1..] {
         follower.storage.remove_file(path(*base, "log").as_ref())?;
     }
-    follower.store = options.open(DIR)?;
-    follower.topic = follower.store.get_topic("orders").ok_or("no topic")?;
-    follower.partition = follower.topic.partition(0)?;
+    follower.reopen()?;
     follower.follow(&leader)?;
     assert_eq!(follower.words(), leader.words());
     Ok(())

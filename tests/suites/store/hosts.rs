@@ -76,8 +76,13 @@ fn use_everything(directory: &Path) -> Outcome {
         store.close()?;
     }
 
-    assert_eq!(redrive::replay(&path)?.threads(TWO).run()?.maps().count(), 1);
-    let report = Verify::open(Arc::new(FileSystem), [&path])?.run(&AtomicBool::new(false), &mut |_| {})?;
+    assert_tools_read(&path)
+}
+
+/// Reads a closed store as the tools do.
+fn assert_tools_read(path: &Path) -> Outcome {
+    assert_eq!(redrive::replay(path)?.threads(TWO).run()?.maps().count(), 1);
+    let report = Verify::open(Arc::new(FileSystem), [path])?.run(&AtomicBool::new(false), &mut |_| {})?;
     assert_eq!(report.errors(), 0);
     Ok(())
 }
@@ -157,10 +162,7 @@ fn every_parallel_step_runs_on_the_calling_thread_if_no_thread_can_start() -> Ou
     store.backup(directory.path().join("backup"))?;
     store.close()?;
 
-    assert_eq!(redrive::replay(&path)?.threads(TWO).run()?.maps().count(), 1);
-    let report = Verify::open(Arc::new(FileSystem), [&path])?.run(&AtomicBool::new(false), &mut |_| {})?;
-    assert_eq!(report.errors(), 0);
-    Ok(())
+    assert_tools_read(&path)
 }
 
 #[test]

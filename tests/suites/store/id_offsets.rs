@@ -20,7 +20,7 @@ use redrive::transaction_log::TransactionState;
 use redrive_tests::corpus::fixtures;
 use redrive_tests::harness::log::{cleanable_from, with_map_for};
 
-use super::hooked::hooked;
+use super::hooked::{counting, hooked};
 use super::image::{Image, capture, restore, without_journal};
 use super::layout::BASE_OFFSET_LOW_BYTE;
 use super::support::{DAY_MS, DIR, Outcome, STATE, eventually, init, on};
@@ -190,16 +190,11 @@ fn a_restart_finds_every_id_and_open_transaction_without_reading_the_whole_log()
 #[test]
 fn a_close_ends_a_throttled_step() -> Outcome {
     let disk = CrashStorage::new(0);
-    let has_begun = Arc::new(AtomicBool::new(false));
-    let begins = Arc::clone(&has_begun);
-    let options = hooked(&disk, move |_, _| {
-        begins.fetch_or(thread::current().name() == Some("redrive-runs"), Ordering::SeqCst);
-        Ok(())
-    });
+    let (options, calls) = counting(&disk, |_, _| thread::current().name() == Some("redrive-runs"));
 
     let store = small_steps(options).set("redrive.checkpoint.io.max.bytes.per.second", 1).open(DIR)?;
     use_ids(&store, 0..1200)?;
-    eventually(|| has_begun.load(Ordering::SeqCst));
+    eventually(|| calls.load(Ordering::SeqCst) > 0);
 
     store.close()?;
     assert_eq!(disk.content(Path::new(DIR).join(FILE)), None);

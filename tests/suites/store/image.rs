@@ -29,6 +29,12 @@ pub(super) fn capture(storage: &CrashStorage) -> Image {
     image
 }
 
+/// The number of partition directories that wait for their removal.
+pub(super) fn deleted_partitions(storage: &CrashStorage) -> usize {
+    let entries = storage.list(Path::new(DIR)).expect("a directory");
+    entries.iter().filter(|entry| entry.name.to_string_lossy().ends_with("-delete")).count()
+}
+
 /// Returns a new storage with the files, none of them synced.
 pub(super) fn restore(image: &Image) -> CrashStorage {
     let storage = CrashStorage::new(0);
@@ -85,12 +91,19 @@ fn stop_without_writing(storage: &CrashStorage, store: &Store) {
     drop(store.close());
 }
 
+/// The path is either absolute, or below the store's directory.
 pub(super) fn is_journal(path: &Path) -> bool {
-    path.to_string_lossy().starts_with("redrive-journal-")
+    path.strip_prefix(DIR).unwrap_or(path).to_string_lossy().starts_with("redrive-journal-")
 }
 
 pub(super) fn is_segment(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "log")
+}
+
+/// Replaces a directory of `image` with that of `other`.
+pub(super) fn take_from(image: &mut Image, other: &Image, directory: &str) {
+    image.retain(|path, _| !path.starts_with(directory));
+    image.extend(other.clone().into_iter().filter(|(path, _)| path.starts_with(directory)));
 }
 
 /// The files as a release without a journal leaves them.

@@ -7,17 +7,16 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 
-use redrive::internals::{LogState, recover_partition};
-use redrive::log::LogConfig;
 use redrive::testing::{CrashFault, CrashStorage};
-use redrive::types::TopicPartition;
 use redrive::{Store, StoreOptions, Topic, TopicConfig, block_on};
 use redrive_tests::scale::scaled;
 
-use super::hooked::hooked;
-use super::image::{Ending, Image, capture, kill, lose_power, restore};
+use super::hooked::{fail_if, hooked};
+use super::image::{Ending, Image, capture, is_journal, kill, lose_power, restore};
 use super::layout::WITNESS_NAME;
-use super::support::{DAY_MS, DIR, Outcome, STATE, clock, commit, eventually, on, values_of, with_orders};
+use super::support::{
+    DAY_MS, DIR, Outcome, STATE, clock, commit, eventually, on, open_elsewhere, values_of, with_orders,
+};
 
 const EMFILE: i32 = 24;
 
@@ -49,9 +48,9 @@ fn records_that_survive_their_interrupted_deletion_keep_their_leader_epoch() -> 
     Ok(())
 }
 
-#[test]
-fn a_segment_that_is_lost_after_a_crash_in_a_compaction_swap_is_refused() -> Outcome {
-    let mut swaps = 0;
+/// The files that a kill leaves at each operation of a swap, with the number of that operation in the pass.
+fn killed_in_a_swap() -> Outcome<Vec<(usize, Image)>> {
+    let mut images = Vec::new();
     for at in 0.. {
         let storage = CrashStorage::new(0);
         let (store, orders) = with_small_segments(&storage)?;
@@ -60,27 +59,32 @@ fn a_segment_that_is_lost_after_a_crash_in_a_compaction_swap_is_refused() -> Out
         let is_compacted = orders.compact().is_ok();
         kill(&storage, &store);
 
-        let mut image = capture(&storage);
+        let image = capture(&storage);
         if image.contains_key(Path::new("orders-0/00000000000000000000.log.swap")) {
-            let whole = restore(&image);
-            let store = on(&whole).open(DIR)?;
-            let mut kept = values_of(&store, "orders", 0)?;
-            // Recovery may undo the swap.
-            kept.dedup();
-            assert_eq!(kept, ["a", "b", "c", "d", "e", "f"], "operation {at}");
-
-            // The segment with `d` and `e`, and its indexes.
-            let lost = Path::new("orders-0/00000000000000000004.log");
-            assert!(image.contains_key(lost));
-            image.retain(|path, _| path.with_extension("log") != lost);
-            assert!(on(&restore(&image)).open(DIR).is_err(), "operation {at}");
-            swaps += 1;
+            images.push((at, image));
         }
         if is_compacted {
             break;
         }
     }
-    assert!(swaps > 3, "only {swaps} crashes were in the swap");
+    assert!(images.len() > 3, "only {} crashes were in the swap", images.len());
+    Ok(images)
+}
+
+#[test]
+fn a_segment_that_is_lost_after_a_crash_in_a_compaction_swap_is_refused() -> Outcome {
+    for (at, mut image) in killed_in_a_swap()? {
+        let mut kept = values_of(&on(&restore(&image)).open(DIR)?, "orders", 0)?;
+        // Recovery may undo the swap.
+        kept.dedup();
+        assert_eq!(kept, ["a", "b", "c", "d", "e", "f"], "operation {at}");
+
+        // The segment with `d` and `e`, and its indexes.
+        let lost = Path::new("orders-0/00000000000000000004.log");
+        assert!(image.contains_key(lost));
+        image.retain(|path, _| path.with_extension("log") != lost);
+        assert!(on(&restore(&image)).open(DIR).is_err(), "operation {at}");
+    }
     Ok(())
 }
 
@@ -158,10 +162,7 @@ fn an_error_in_looking_for_the_witness_file_fails_the_open() -> Outcome {
     with_orders(on(&storage))?.0.close()?;
 
     let fail_witness = |call, path: &Path| {
-        if call == "open" && path.ends_with(WITNESS_NAME) {
-            return Err(io::Error::other("a failed lookup"));
-        }
-        Ok(())
+        fail_if(call == "open" && path.ends_with(WITNESS_NAME), io::Error::other("a failed lookup"))
     };
 
     let error = hooked(&storage, fail_witness).open(DIR).expect_err("the checks cannot be chosen");
@@ -200,12 +201,8 @@ fn interrupt_open(image: &Image, at: usize, fault: CrashFault) -> Option<Image> 
 /// Opens a directory up to the start of its new journal, by which time the logs are recovered.
 fn open_until_journal(image: &Image) -> Image {
     let storage = restore(image);
-    let fail_journal = |call, path: &Path| {
-        if call == "rename" && path.to_string_lossy().contains("redrive-journal") {
-            return Err(io::Error::other("no new journal"));
-        }
-        Ok(())
-    };
+    let fail_journal =
+        |call, path: &Path| fail_if(call == "rename" && is_journal(path), io::Error::other("no new journal"));
 
     let error = hooked(&storage, fail_journal).open(DIR).expect_err("the journal cannot start");
     assert!(error.to_string().contains("no new journal"), "{error}");
@@ -258,23 +255,11 @@ fn a_compacted_segment_that_is_lost_after_an_interrupted_open_is_refused() -> Ou
 #[test]
 fn a_swap_that_an_interrupted_open_has_completed_is_not_taken_for_a_loss() -> Outcome {
     let mut witnesses = Vec::new();
-    for at in 0.. {
-        let storage = CrashStorage::new(0);
-        let (store, orders) = with_small_segments(&storage)?;
-
-        storage.set_fault(storage.operations() + at, CrashFault::Stop);
-        if orders.compact().is_ok() {
-            break;
-        }
-        kill(&storage, &store);
-
-        let image = capture(&storage);
-        if image.contains_key(Path::new("orders-0/00000000000000000000.log.swap")) {
-            // The second open no longer sees the swap.
-            let left = open_until_journal(&open_until_journal(&image));
-            witnesses.extend(left.get(Path::new(OPENING_WITNESS)).cloned());
-            assert_opens_only_whole(left, &format!("operation {at}"))?;
-        }
+    for (at, image) in killed_in_a_swap()? {
+        // The second open no longer sees the swap.
+        let left = open_until_journal(&open_until_journal(&image));
+        witnesses.extend(left.get(Path::new(OPENING_WITNESS)).cloned());
+        assert_opens_only_whole(left, &format!("operation {at}"))?;
     }
 
     // Six batches of 70 bytes are left. This is also the fixture of the file's format.
@@ -292,12 +277,8 @@ fn another_program_may_compact_a_log_after_an_interrupted_open() -> Outcome {
     // As if its cleaner had removed all records of that segment.
     let storage = restore(&without_third_segment(open_until_journal(&capture(&storage))));
     // The other program opens the logs, which deletes their witness files.
-    for partition in [STATE, "orders"].map(|topic| TopicPartition::new(topic, 0)) {
-        let path = Path::new(DIR).join(partition.to_string());
-        let config = LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
-        recover_partition(Arc::new(storage.clone()), &path, partition, config, &LogState::default())?
-            .0
-            .close()?;
+    for topic in [STATE, "orders"] {
+        open_elsewhere(&storage, topic, None)?;
     }
 
     let store = without_cleaner(&storage).open(DIR)?;

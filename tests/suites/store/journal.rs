@@ -20,13 +20,15 @@ use redrive::{Durability, Offset, Store, StoreError, Topic, TopicConfig, TopicPa
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::scale::scaled;
 
+use super::hooked::failing_on_demand;
 use super::image::{
-    Ending, Image, capture, is_journal, is_segment, kill, lose_power, restore, without_journal,
+    Ending, Image, capture, is_journal, is_segment, kill, lose_power, restore, take_from, without_journal,
 };
 use super::layout::{MARKER_BYTES, WITNESS_NAME, batch_positions};
 use super::protocol::NO_BROKER_EPOCH;
 use super::support::{
-    DIR, LARGE_COMMIT_BYTES, Outcome, STATE, commit, open_elsewhere, quiet, text, values_of, with_orders,
+    DIR, LARGE_COMMIT_BYTES, Outcome, STATE, clock, commit, open_elsewhere, quiet, text, values_of,
+    with_orders,
 };
 
 const FIRST_SEGMENT: &str = "00000000000000000000.log";
@@ -261,16 +263,20 @@ fn a_backup_that_is_copied_over_a_newer_directory_is_refused() -> Outcome {
     Ok(())
 }
 
-#[test]
-fn a_closed_directory_with_a_partition_from_a_later_run_is_refused() -> Outcome {
-    let mut image = closed(5)?;
+/// Commits these numbers in a later run, and copies only `orders-0` of that run over the earlier files.
+fn with_later_partition(mut image: Image, numbers: std::ops::Range<usize>) -> Outcome<Image> {
     let storage = restore(&image);
     let (store, orders) = with_orders(quiet(&storage))?;
-    commit_numbers(&store, &orders, 5..9)?;
+    commit_numbers(&store, &orders, numbers)?;
     store.close()?;
 
     image.extend(capture(&storage).into_iter().filter(|(path, _)| path.starts_with("orders-0")));
-    assert_refused(&image, "orders-0")
+    Ok(image)
+}
+
+#[test]
+fn a_closed_directory_with_a_partition_from_a_later_run_is_refused() -> Outcome {
+    assert_refused(&with_later_partition(closed(5)?, 5..9)?, "orders-0")
 }
 
 /// A directory that was closed after a commit had panicked. The commit's batch has bypassed the journal, so it follows
@@ -297,14 +303,7 @@ fn a_directory_that_was_closed_in_a_large_commit_opens_without_that_commit() -> 
 
 #[test]
 fn a_later_commit_behind_a_batch_that_bypassed_the_closed_journal_is_refused() -> Outcome {
-    let mut image = closed_in_a_large_commit()?;
-    let storage = restore(&image);
-    let (store, orders) = with_orders(quiet(&storage))?;
-    commit_numbers(&store, &orders, 0..2)?;
-    store.close()?;
-
-    image.extend(capture(&storage).into_iter().filter(|(path, _)| path.starts_with("orders-0")));
-    assert_refused(&image, "orders-0")
+    assert_refused(&with_later_partition(closed_in_a_large_commit()?, 0..2)?, "orders-0")
 }
 
 #[test]
@@ -323,8 +322,7 @@ fn a_closed_directory_opens_after_another_program_compacted_a_partition() -> Out
     store.get_topic("prices").ok_or("no topic")?.compact()?;
     store.close()?;
 
-    image.retain(|path, _| !path.starts_with("prices-0"));
-    image.extend(capture(&storage).into_iter().filter(|(path, _)| path.starts_with("prices-0")));
+    take_from(&mut image, &capture(&storage), "prices-0");
     let store = quiet(&restore(&image)).open(DIR)?;
     assert_eq!(values_of(&store, "prices", 0)?, ["new"]);
     Ok(())
@@ -406,18 +404,9 @@ fn verify_reports_a_journal_that_cannot_be_read() -> Outcome {
 
 #[test]
 fn check_fails_after_the_journal_could_not_store_a_log_start_offset() -> Outcome {
-    let disk = CrashStorage::new(0);
-    let broken = Arc::new(AtomicBool::new(false));
-    let is_broken = Arc::clone(&broken);
-    let storage = hooked(Arc::new(disk.clone()), move |call, path: &Path| {
-        let writes_journal = call == "write_at" && path.strip_prefix(DIR).is_ok_and(is_journal);
-        if writes_journal && is_broken.load(Ordering::SeqCst) {
-            return Err(io::Error::other("a bad sector"));
-        }
-        Ok(())
-    });
-
-    let (store, orders) = with_orders(quiet(&disk).storage(storage))?;
+    let writes_journal = |call: &str, path: &Path| call == "write_at" && is_journal(path);
+    let (options, broken) = failing_on_demand(&CrashStorage::new(0), io::ErrorKind::Other, writes_journal);
+    let (store, orders) = with_orders(options.clock(clock()))?;
     commit_numbers(&store, &orders, 0..4)?;
     // The first deletion flushes the log, so that the second writes only its log start offset.
     orders.delete_records(0, 2)?;
@@ -426,7 +415,7 @@ fn check_fails_after_the_journal_could_not_store_a_log_start_offset() -> Outcome
     broken.store(true, Ordering::SeqCst);
     assert!(orders.delete_records(0, 4).is_err());
     broken.store(false, Ordering::SeqCst);
-    assert!(store.check().is_err_and(|error| error.to_string().contains("a bad sector")));
+    assert!(store.check().is_err_and(|error| error.to_string().contains("an injected error")));
     Ok(())
 }
 

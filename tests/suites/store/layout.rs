@@ -16,8 +16,6 @@ pub(super) const LENGTH_AT: usize = 8;
 /// The batch's length counts the bytes from here on.
 pub(super) const LEADER_EPOCH_AT: usize = 12;
 pub(super) const CRC_AT: usize = 17;
-/// The CRC covers the bytes from here on.
-pub(super) const ATTRIBUTES_AT: usize = 21;
 pub(super) const LAST_OFFSET_DELTA_AT: usize = 23;
 pub(super) const PRODUCER_ID_AT: usize = 43;
 pub(super) const HEADER_BYTES: usize = 61;

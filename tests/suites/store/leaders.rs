@@ -5,7 +5,6 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
 use redrive::TransactionVersion::{V0, V2};
-use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::coordinator::{MarkerResponse, MarkerSender, PartitionLeader};
 use redrive::internals::StateManagerSteps;
 use redrive::{
@@ -14,6 +13,7 @@ use redrive::{
     Topic, TopicConfig, TopicPartition, block_on,
 };
 
+use super::client::marker;
 use super::protocol::{
     CONCURRENT_TRANSACTIONS, COORDINATOR_NOT_AVAILABLE, FENCED_LEADER_EPOCH, INVALID_PRODUCER_ID_MAPPING,
     NO_ERROR, PRODUCE_V12, REQUEST_TIMED_OUT, UNKNOWN_TOPIC_OR_PARTITION,
@@ -47,20 +47,9 @@ fn replicate(partition: &Partition) -> Outcome {
     Ok(partition.set_high_watermark(LOG_END)?)
 }
 
-/// A commit marker without a transaction version, for partitions of `orders`.
-fn commit_marker(producer: ProducerIdAndEpoch, partitions: &[i32]) -> EndedTransaction {
-    let ProducerIdAndEpoch { producer_id, producer_epoch } = producer;
-    let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
-    EndedTransaction {
-        marker: TransactionMarker { producer_id, producer_epoch, end },
-        transaction_version: 0,
-        partitions: partitions.iter().map(|number| TopicPartition::new("orders", *number)).collect(),
-    }
-}
-
-/// Sends a [`commit_marker`], and returns the codes of its partitions.
+/// Sends a commit marker to partitions of `orders`, and returns their codes.
 fn write_commit(broker: &Broker, producer: ProducerIdAndEpoch, partitions: &[i32]) -> Vec<i16> {
-    block_on(broker.write_markers(&[commit_marker(producer, partitions)])).remove(0)
+    block_on(broker.write_markers(&[marker(producer, COMMIT, "orders", partitions)])).remove(0)
 }
 
 #[test]
@@ -88,13 +77,8 @@ fn a_repetition_is_appended_only_if_it_invalidates_a_guard() -> Outcome {
     for (is_guard_v2, copies) in [(true, 1), (false, 2)] {
         let (store, _, [partition, _]) = leader(in_memory())?;
         assert_eq!(write_commit(&store.broker(), PRODUCER, &[0]), [REQUEST_TIMED_OUT]);
-        partition.log().start_verification(
-            PRODUCER.producer_id,
-            0,
-            PRODUCER.producer_epoch,
-            is_guard_v2,
-            0,
-        )?;
+        let ProducerIdAndEpoch { producer_id, producer_epoch } = PRODUCER;
+        partition.log().start_verification(producer_id, 0, producer_epoch, is_guard_v2, 0)?;
         for _ in 0..2 {
             assert_eq!(write_commit(&store.broker(), PRODUCER, &[0]), [REQUEST_TIMED_OUT]);
         }
@@ -108,7 +92,7 @@ fn a_request_waits_for_its_repetitions_only_if_it_has_no_new_marker() -> Outcome
     let clock = clock();
     let (store, _, [stalled, healthy]) = leader(in_memory().clock(clock.clone()))?;
     let broker = store.broker();
-    let only_stalled = [commit_marker(PRODUCER, &[0])];
+    let only_stalled = [marker(PRODUCER, COMMIT, "orders", &[0])];
     for _first_copy_and_repetition in 0..2 {
         let mut request = pin!(broker.write_markers(&only_stalled));
         assert!(poll_once(request.as_mut()).is_pending());
@@ -118,7 +102,7 @@ fn a_request_waits_for_its_repetitions_only_if_it_has_no_new_marker() -> Outcome
     assert_eq!(store.metrics().marker_append.count(), 0, "no marker is acknowledged");
 
     // The clock stands still, so only the new marker's acknowledgement can end the wait.
-    let both = [commit_marker(PRODUCER, &[0, 1])];
+    let both = [marker(PRODUCER, COMMIT, "orders", &[0, 1])];
     let mut request = pin!(broker.write_markers(&both));
     assert!(poll_once(request.as_mut()).is_pending());
     replicate(&healthy)?;

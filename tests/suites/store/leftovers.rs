@@ -1,7 +1,7 @@
 //! The large files that a store holds open while it starts. The simulation's disk has none.
 
-use std::fs::{self, File};
-use std::path::Path;
+use std::fs::File;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,7 +12,7 @@ use redrive_tests::harness::hooked::hooked;
 use redrive_tests::isolation::ran_in_child;
 use redrive_tests::scale::scratch_dir;
 
-use super::support::{Outcome, eventually, values_of};
+use super::support::{Outcome, eventually, open_files, values_of};
 
 /// Creates `leftover`, and opens the store so that it holds that file. By default a store does so only with gigabytes of
 /// free disk space, so this tries other thresholds if necessary.
@@ -51,11 +51,8 @@ fn the_space_of_a_large_deleted_segment_is_freed_while_the_store_runs() -> Outco
     let store = open_holding(dir.path(), &leftover)?;
     assert!(!leftover.exists());
 
-    eventually(|| {
-        let descriptors = fs::read_dir("/proc/self/fd").expect("procfs").flatten();
-        let mut files = descriptors.filter_map(|descriptor| descriptor.path().read_link().ok());
-        !files.any(|file| file.to_string_lossy().starts_with(&*leftover.to_string_lossy()))
-    });
+    let is_leftover = |file: &PathBuf| file.to_string_lossy().starts_with(&*leftover.to_string_lossy());
+    eventually(|| !open_files().iter().any(is_leftover));
     assert_eq!(values_of(&store, "orders", 0)?, ["kept"]);
     Ok(())
 }

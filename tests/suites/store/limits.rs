@@ -18,7 +18,7 @@ use redrive::{Clock, Logs, LogsOptions, NewRecord, Offset, SystemClock};
 use redrive_tests::harness::hooked::{Hooks, hooked, with_hooks};
 use redrive_tests::harness::log::fill;
 
-use super::support::{DIR, Outcome, commit, eager, eventually, values};
+use super::support::{DIR, Outcome, commit, eager, eventually, open_files, values};
 
 const BLOCK: u64 = 4096;
 const CHILD: &str = "REDRIVE_LIMITED_CHILD";
@@ -372,8 +372,8 @@ fn logs_reopen_more_partitions_than_there_are_descriptors_and_a_closed_store_kee
     commit(&store.producer("p")?, &orders, "value")?;
     assert_eq!(values(&orders, 0).len(), 1);
     store.close()?;
-    let open = fs::read_dir("/proc/self/fd")?.flatten().flat_map(|entry| entry.path().read_link());
-    assert_eq!(Vec::from_iter(open.filter(|path| path.starts_with(&dir))), Vec::<std::path::PathBuf>::new());
+    let open = Vec::from_iter(open_files().into_iter().filter(|path| path.starts_with(&dir)));
+    assert!(open.is_empty(), "{open:?}");
     let maps = fs::read_to_string("/proc/self/maps")?;
     assert!(!maps.contains(&*dir.path().to_string_lossy()), "{maps}");
     Ok(())
@@ -394,8 +394,7 @@ fn several_handles_share_half_of_the_descriptors() -> Outcome {
     let store = Store::open(dir.path().join("store"))?;
     store.topic("orders", TopicConfig::partitions(70))?;
 
-    let open =
-        Vec::from_iter(fs::read_dir("/proc/self/fd")?.flatten().flat_map(|entry| entry.path().read_link()));
+    let open = open_files();
     let open_in = |name| open.iter().filter(|path| path.starts_with(dir.path().join(name))).count();
     assert!(open.len() <= 64 + 24, "{open:?}");
     assert!(["first", "second", "store"].map(open_in).iter().all(|count| *count >= 15), "{open:?}");

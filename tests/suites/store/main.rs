@@ -5,10 +5,12 @@
 
 // Helpers without tests.
 mod bank;
+mod client;
 mod hooked;
 mod image;
 mod layout;
 mod protocol;
+mod replication;
 mod shop;
 mod support;
 

@@ -13,6 +13,7 @@ use redrive_tests::scale::scaled;
 use serde_json::Value;
 
 use self::Answer::{Absent, Committed, Unstable};
+use super::client::wait_for_completion;
 use super::protocol::{
     COORDINATOR_NOT_AVAILABLE, INVALID_COMMIT_OFFSET_SIZE, INVALID_PRODUCER_EPOCH, OFFSET_COMMIT,
     TRANSACTION_ABORTABLE,
@@ -83,9 +84,7 @@ impl Committer {
         if self.version == V2 {
             self.producer = next;
         }
-        eventually(|| {
-            block_on(broker.describe_transaction(self.id)).is_ok_and(|it| !it.state().is_pending_completion())
-        });
+        wait_for_completion(broker, self.id);
         Ok(())
     }
 }

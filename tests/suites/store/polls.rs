@@ -2,26 +2,26 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex};
 use std::thread;
 
 use futures_util::future::join_all;
-use redrive::batch::{BatchBuilder, EndTransactionMarker, TransactionMarker};
+use redrive::batch::BatchBuilder;
 use redrive::offsets_log::OffsetCommit;
 use redrive::store::{Ack, ProduceParams, ProducePartition};
 use redrive::testing::CrashStorage;
 use redrive::types::ProducerId;
 use redrive::{
-    Broker, Durability, EndedTransaction, InitProducerIdRequest, NewRecord, Offset, Store, StoreError,
+    Broker, Durability, InitProducerIdRequest, NewRecord, Offset, ProducerIdAndEpoch, Store, StoreError,
     StoreOptions, TopicConfig, TopicPartition, TransactionVersion,
 };
 
-use super::hooked::{fail_if, hooked};
+use super::client::marker;
+use super::hooked::{failing_on_demand, hooked};
 use super::image::{kill, lose_power};
 use super::support::{
-    COMMIT, DIR, Outcome, START_MS, assert_verifies, batch, clock, eventually, plain_batch, quiet,
+    ABORT, COMMIT, DIR, Outcome, START_MS, assert_verifies, batch, clock, eventually, plain_batch, quiet,
 };
 
 const PARTITIONS: i32 = 20;
@@ -173,12 +173,7 @@ const SYNCING_REQUESTS: [(&str, Request); 7] = [
         Ok(())
     }),
     ("markers", |broker| {
-        let end = EndTransactionMarker { committed: false, coordinator_epoch: 0 };
-        let abort = |number| EndedTransaction {
-            marker: TransactionMarker { producer_id: ProducerId(number), producer_epoch: 0, end },
-            transaction_version: 0,
-            partitions: vec![TopicPartition::new("orders", 0), TopicPartition::new("orders", 1)],
-        };
+        let abort = |number| marker(ProducerIdAndEpoch::first(ProducerId(number)), ABORT, "orders", &[0, 1]);
         for first in [0, 500, 1000] {
             let aborts = Vec::from_iter((first..first + 500).map(abort));
             assert_eq!(block_on(broker.write_markers(&aborts)), vec![[0, 0]; 500]);
@@ -254,12 +249,9 @@ fn a_close_answers_the_appends_that_wait_for_a_thread() -> Outcome {
 
 #[test]
 fn a_failure_answers_the_appends_that_wait_for_a_thread() -> Outcome {
-    let is_failing = Arc::new(AtomicBool::new(false));
-    let fails = Arc::clone(&is_failing);
-    let hook = move |call: &str, _: &Path| {
-        fail_if(call.starts_with("sync_") && fails.load(SeqCst), ErrorKind::Other)
-    };
-    let store = open_with_orders(hooked(&CrashStorage::new(0), hook).clock(clock()))?;
+    let (options, is_failing) =
+        failing_on_demand(&CrashStorage::new(0), ErrorKind::Other, |call, _| call.starts_with("sync_"));
+    let store = open_with_orders(options.clock(clock()))?;
     let (broker, batches) = (store.broker(), batches_in_sequence(24)?);
 
     is_failing.store(true, SeqCst);

@@ -8,9 +8,10 @@ use redrive::internals::SteppedCoordinator;
 use redrive::transaction_log::TransactionState;
 use redrive::{Clock, CoordinatorError, Durability, Offset, ReadUpTo, StoreError, TopicConfig, block_on};
 
+use super::replication::{acknowledge, acknowledge_all, lead, replicating};
 use super::support::{
-    DAY_MS, DIR, LOG_END, Outcome, START_MS, clock, commit, eventually, in_memory, init, values,
-    with_clock_jumps, with_orders,
+    DAY_MS, DIR, Outcome, START_MS, clock, commit, eventually, in_memory, init, values, with_clock_jumps,
+    with_orders,
 };
 
 /// Bytes that no codec can compress.
@@ -70,11 +71,8 @@ fn a_replicated_commit_that_times_out_is_aborted_and_its_producer_continues() ->
     let clock = clock();
     let (store, orders) =
         with_orders(in_memory().replicated().durability(Durability::PageCache).clock(clock.clone()))?;
-    let partitions = store.broker().partitions();
+    let partitions = lead(&store, 1)?;
     let [_, orders_1, state] = &partitions[..] else { panic!("{partitions:?}") };
-    for partition in &partitions {
-        partition.become_leader(1)?;
-    }
 
     std::thread::scope(|scope| {
         let committing = scope.spawn(|| {
@@ -103,9 +101,7 @@ fn a_replicated_commit_that_times_out_is_aborted_and_its_producer_continues() ->
             }
 
             let replicated = if has_marker { &partitions[..] } else { std::slice::from_ref(state) };
-            for partition in replicated {
-                let _ = partition.set_high_watermark(LOG_END);
-            }
+            replicated.iter().for_each(acknowledge);
             committing.is_finished()
         });
         committing.join().expect("no panic")
@@ -291,11 +287,7 @@ fn a_commit_that_times_out_and_then_finds_a_newer_producer_is_not_reported_as_un
     let clock = Arc::new(Stopping::default());
     let (store, orders) =
         with_orders(in_memory().replicated().durability(Durability::PageCache).clock(clock.clone()))?;
-    let partitions = store.broker().partitions();
-    for partition in &partitions {
-        partition.become_leader(1)?;
-    }
-    let replicate = || partitions.iter().for_each(|partition| _ = partition.set_high_watermark(LOG_END));
+    let partitions = lead(&store, 1)?;
     let describe = || store.broker().coordinator().describe("", b"p").ok();
 
     let result = std::thread::scope(|scope| -> Outcome<_> {
@@ -327,15 +319,12 @@ fn a_commit_that_times_out_and_then_finds_a_newer_producer_is_not_reported_as_un
         // The newer producer takes the id at once, but returns only after the commit.
         let newer = scope.spawn(|| store.producer("p"));
         eventually(|| {
-            replicate();
+            acknowledge_all(&store);
             describe().is_some_and(|id| id.state() == TransactionState::Empty)
         });
         clock.stops.store(false, Ordering::SeqCst);
-        eventually(|| {
-            replicate();
-            committing.is_finished() && newer.is_finished()
-        });
-        Ok(committing.join().expect("no panic"))
+        replicating(&store, || drop(newer.join().expect("no panic")));
+        Ok(replicating(&store, || committing.join().expect("no panic")))
     })?;
 
     assert_eq!(values(&orders, 1), ["once"]);

@@ -1,8 +1,6 @@
 //! The fast paths of `read_committed` and `Table::iter`, against the simple loop and against what was written.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use redrive::batch::{BatchBuilder, BatchFrame, Compression, EndTransactionMarker, NewRecord};
@@ -14,7 +12,7 @@ use redrive_tests::logs::Rng;
 use redrive_tests::scale::{scaled, scratch_dir};
 
 use super::layout::{HEADER_BYTES, LEADER_EPOCH_AT};
-use super::support::{DIR, Outcome, in_memory};
+use super::support::{DIR, Outcome, flip_in_file, in_memory};
 
 const PRODUCERS: usize = 4;
 
@@ -169,12 +167,9 @@ fn a_large_commit_is_stored_as_small_batches_with_consecutive_sequences() -> Out
     Ok(())
 }
 
-/// Changes one byte of the first segment, which an open store sees through its mapping.
+/// Changes one byte of the first segment.
 fn flip(dir: &Path, position: u64, bits: u8) -> Outcome {
-    let file = File::options().read(true).write(true).open(dir.join("events-0/00000000000000000000.log"))?;
-    let mut byte = [0];
-    file.read_exact_at(&mut byte, position)?;
-    Ok(file.write_all_at(&[byte[0] ^ bits], position)?)
+    flip_in_file(&dir.join("events-0/00000000000000000000.log"), position as usize, bits)
 }
 
 /// Opens a follower whose topic has batches of so many records.

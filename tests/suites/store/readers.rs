@@ -7,9 +7,9 @@ use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::store::{Record, StoreError, TopicConfig, block_on};
 use redrive::testing::CrashStorage;
 use redrive::{Isolation, Offset};
+use redrive_tests::logs::reseal;
 
 use super::image::lose_power;
-use super::layout::{ATTRIBUTES_AT, CRC_AT};
 use super::protocol::OFFSET_OUT_OF_RANGE;
 use super::support::{
     DIR, Outcome, STATE, commit, eventually, in_memory, on, poll_once, spawn_until_blocked, text, values,
@@ -72,8 +72,7 @@ fn a_malformed_record_ends_the_iterator_after_the_records_before_it() -> Outcome
 
     // The last record claims one header, under a valid CRC.
     *batch.last_mut().ok_or("no byte")? = 2;
-    let crc = crc32c::crc32c(&batch[ATTRIBUTES_AT..]);
-    batch[CRC_AT..ATTRIBUTES_AT].copy_from_slice(&crc.to_be_bytes());
+    reseal(&mut batch);
 
     let partition = orders.partition(0)?;
     partition.append_as_follower(&batch)?;

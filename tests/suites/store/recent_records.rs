@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 
-use redrive::coordinator::{PartitionSet, TransactionVersion};
-use redrive::{Error, Store, StoreError, Topic, block_on};
+use redrive::{Error, Store, StoreError, Topic};
 use redrive_tests::logs::Rng;
 
-use super::support::{ABORT, COMMIT, Outcome, append_as_client, batch_of_keys, eventually, in_memory, init};
+use super::client::Client;
+use super::support::{ABORT, COMMIT, Outcome, eventually_some, in_memory};
 use super::tables::{get, one_partition, with_stock, write};
 
 /// Has a broker's client write a key, calls `while_open`, and then aborts its transaction.
@@ -23,25 +23,11 @@ fn write_as_client(
     is_committed: bool,
     while_open: impl FnOnce() -> Outcome,
 ) -> Outcome {
-    let broker = store.broker();
-    let version = TransactionVersion::V2;
-    let mut producer = None;
     // The previous transaction may still be completing.
-    eventually(|| {
-        producer = init(&broker, b"client").ok();
-        producer.is_some()
-    });
-    let producer = producer.ok_or("no producer")?;
-
-    block_on(broker.add_partitions(b"client", producer, &PartitionSet::from_iter([("stock", 0)]), version))?;
-    let partition = stock.partition(0)?;
-    let mut batch = batch_of_keys(producer, keys, "from the client");
-    append_as_client(&broker, &partition, &mut batch, b"client", version)?;
+    let mut client = eventually_some(|| Client::new(store, "client").ok());
+    client.send(stock.name(), keys, "from the client")?;
     while_open()?;
-
-    block_on(broker.end_transaction(b"client", producer, is_committed, version))?;
-    eventually(|| partition.offsets().last_stable_offset == partition.offsets().log_end_offset);
-    Ok(())
+    client.end(is_committed)
 }
 
 #[derive(Clone, Copy)]

@@ -7,27 +7,24 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use redrive::TransactionVersion::{self, V1, V2};
+use redrive::TransactionVersion::{V1, V2};
 use redrive::batch::{BatchBuilder, BatchFrame, NewRecord};
 use redrive::internals::{Overlay, SalvageReport, StoreFileKind, can_salvage, salvage};
 use redrive::io::Storage;
 use redrive::log_dir::LogDir;
-use redrive::store::{Store, StoreError, StoreOptions, TopicConfig, block_on};
+use redrive::store::{Store, StoreError, StoreOptions, TopicConfig};
 use redrive::testing::CrashStorage;
-use redrive::{Clock, Offset, PartitionSet, ProducerIdAndEpoch, SystemClock, TopicPartition};
-use redrive_tests::harness::client::transactional_batch;
+use redrive::{Offset, TopicPartition};
 use redrive_tests::harness::faults::{FULL_DISK, IO_ERROR, KILL, POWER_LOSS, Sweep};
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::{scaled, seeds};
 
+use super::client::Client;
 use super::image::{Ending, Image, capture, is_segment, restore, without_journal};
 use super::layout::{
     BASE_OFFSET_LOW_BYTE, CRC_AT, HEADER_BYTES, IN_FIRST_RECORD, LENGTH_AT, batch_positions,
 };
-use super::support::{
-    ABORT, COMMIT, DIR, Outcome, STATE, append_as_client, assert_verifies, eventually, init, on, text,
-    values, values_of,
-};
+use super::support::{ABORT, COMMIT, DIR, Outcome, STATE, assert_verifies, on, text, values, values_of};
 
 const TOPICS: [&str; 2] = ["events", "table"];
 const EVENTS: &str = "events-0/00000000000000000000.log";
@@ -50,60 +47,6 @@ fn new_store(segment_bytes: u64, compression: &str) -> Outcome<(CrashStorage, St
     Ok((disk, store))
 }
 
-/// A transactional producer that uses the broker's calls, so that its aborted records reach the logs.
-struct Client {
-    store: Store,
-    id: &'static [u8],
-    version: TransactionVersion,
-    producer: ProducerIdAndEpoch,
-    sequences: BTreeMap<&'static str, i32>,
-}
-
-impl Client {
-    fn new(store: &Store, id: &'static str, version: TransactionVersion) -> Outcome<Self> {
-        let id = id.as_bytes();
-        Ok(Self {
-            store: store.clone(),
-            id,
-            version,
-            producer: init(&store.broker(), id)?,
-            sequences: BTreeMap::new(),
-        })
-    }
-
-    fn send(&mut self, topic: &'static str, key: &str, value: &str) -> Outcome {
-        let broker = self.store.broker();
-        block_on(broker.add_partitions(
-            self.id,
-            self.producer,
-            &PartitionSet::from_iter([(topic, 0)]),
-            self.version,
-        ))?;
-
-        let sequence = self.sequences.entry(topic).or_default();
-        let mut batch = transactional_batch(self.producer, *sequence, SystemClock.now_ms(), &[key], value);
-        *sequence += 1;
-
-        append_as_client(&broker, &broker.partition(topic, 0)?, &mut batch, self.id, self.version)?;
-        Ok(())
-    }
-
-    fn end(&mut self, commits: bool) -> Outcome {
-        let broker = self.store.broker();
-        let next = block_on(broker.end_transaction(self.id, self.producer, commits, self.version))?;
-        if self.version == V2 {
-            self.producer = next;
-            self.sequences.clear();
-        }
-
-        eventually(|| {
-            block_on(broker.describe_transaction(self.id))
-                .is_ok_and(|found| !found.state().is_pending_completion())
-        });
-        Ok(())
-    }
-}
-
 /// Interleaved transactions of both versions, with a compaction halfway and open transactions at the end.
 fn history(seed: u64, rounds: u64, ending: Ending) -> Outcome<Image> {
     let mut random = Rng::new(seed);
@@ -111,8 +54,8 @@ fn history(seed: u64, rounds: u64, ending: Ending) -> Outcome<Image> {
     let events = store.get_topic("events").ok_or("no topic")?;
     let table = store.get_topic("table").ok_or("no topic")?;
     let producer = store.producer("own")?;
-    let mut clients =
-        [Client::new(&store, "old", V1)?, Client::new(&store, "older", V1)?, Client::new(&store, "new", V2)?];
+    let client = |id, version| Client::on_system_clock(&store, id, version);
+    let mut clients = [client("old", V1)?, client("older", V1)?, client("new", V2)?];
 
     for round in 0..rounds {
         let mut txn = producer.begin()?;
@@ -123,13 +66,10 @@ fn history(seed: u64, rounds: u64, ending: Ending) -> Outcome<Image> {
         txn.commit()?;
 
         for client in &mut clients {
-            client.send(
-                TOPICS[random.below(2) as usize],
-                &random.below(40).to_string(),
-                &format!("client {round}"),
-            )?;
+            let topic = TOPICS[random.below(2) as usize];
+            client.send(topic, &[random.below(40).to_string()], &format!("client {round}"))?;
             if random.once_in(2) && round + 1 < rounds {
-                client.end(random.once_in(2))?;
+                client.complete(random.once_in(2))?;
             }
         }
 
@@ -411,11 +351,11 @@ fn a_transaction_that_has_lost_its_marker_is_committed_only_with_proof() -> Outc
         ("the next commit of the same epoch proves nothing", V1, ABORT, Decision::Kept, &["second"]),
     ] {
         let (disk, store) = new_store(1 << 20, "producer")?;
-        let mut client = Client::new(&store, "id", version)?;
-        client.send("events", "key", "first")?;
-        client.end(commits)?;
-        client.send("events", "key", "second")?;
-        client.end(COMMIT)?;
+        let mut client = Client::on_system_clock(&store, "id", version)?;
+        client.send("events", &["key"], "first")?;
+        client.complete(commits)?;
+        client.send("events", &["key"], "second")?;
+        client.complete(COMMIT)?;
         if decision == Decision::Compacted {
             store.get_topic(STATE).ok_or("no topic")?.compact()?;
         }
@@ -435,10 +375,10 @@ fn a_transaction_that_has_lost_its_marker_is_committed_only_with_proof() -> Outc
 #[test]
 fn an_earlier_decision_that_returns_does_not_commit_an_open_transaction() -> Outcome {
     let (disk, store) = new_store(1 << 20, "producer")?;
-    let mut client = Client::new(&store, "id", V1)?;
-    client.send("events", "key", "committed")?;
-    client.end(COMMIT)?;
-    client.send("events", "key", "open")?;
+    let mut client = Client::on_system_clock(&store, "id", V1)?;
+    client.send("events", &["key"], "committed")?;
+    client.complete(COMMIT)?;
+    client.send("events", &["key"], "open")?;
     store.close()?;
 
     let mut image = capture(&disk);

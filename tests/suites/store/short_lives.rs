@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Barrier, Mutex};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 
 use redrive::TopicPartition;
 use redrive::internals::{OpenOptions, open_like_kafka};
@@ -16,7 +16,8 @@ use redrive::log::LogConfig;
 use redrive::store::{StoreOptions, TopicConfig};
 use redrive::testing::{CrashStorage, Operation};
 
-use super::hooked::hooked;
+use super::hooked::{counting, fail_if, hooked};
+use super::image::deleted_partitions;
 use super::support::{DIR, Outcome, assert_verifies, clock, quiet, values};
 
 const CLEAN_SHUTDOWN: &str = "/data/store/.kafka_cleanshutdown";
@@ -191,30 +192,6 @@ fn a_power_loss_after_each_short_life_keeps_the_records_and_the_producers() -> O
     Ok(())
 }
 
-/// Each partition's sync returns only once the other's has started.
-#[test]
-fn a_close_syncs_its_partitions_in_parallel() -> Outcome {
-    let disk = CrashStorage::new(0);
-    let both = Barrier::new(2);
-    let syncs = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&syncs);
-    let meet = move |call, path: &Path| {
-        let is_topic = path.starts_with("/data/store/t0-0") || path.starts_with("/data/store/t1-0");
-        if call == "sync_data"
-            && is_topic
-            && path.extension().is_some_and(|kind| kind == "log" || kind == "timeindex")
-        {
-            both.wait();
-            counted.fetch_add(1, Ordering::Relaxed);
-        }
-        Ok(())
-    };
-
-    write_and_close(hooked(&disk, meet).set("num.recovery.threads.per.data.dir", 3), 2, "value")?;
-    assert!(syncs.load(Ordering::Relaxed) >= 2, "no two syncs have met");
-    Ok(())
-}
-
 /// Leaves a crashed store whose deleted topic has 20 `-delete` directories.
 fn crash_after_deletion() -> Outcome<CrashStorage> {
     let disk = CrashStorage::new(0);
@@ -234,11 +211,6 @@ fn crash_after_deletion() -> Outcome<CrashStorage> {
     Ok(disk)
 }
 
-fn deleted_directories(disk: &CrashStorage) -> Outcome<usize> {
-    let entries = disk.list(Path::new(DIR))?;
-    Ok(entries.iter().filter(|entry| entry.name.to_string_lossy().ends_with("-delete")).count())
-}
-
 fn is_deleted(path: &Path) -> bool {
     path.to_string_lossy().contains("-delete")
 }
@@ -246,20 +218,12 @@ fn is_deleted(path: &Path) -> bool {
 #[test]
 fn a_restart_removes_deleted_partitions_without_recovering_them() -> Outcome {
     let disk = crash_after_deletion()?;
-    assert_eq!(deleted_directories(&disk)?, 20);
+    assert_eq!(deleted_partitions(&disk), 20);
 
-    let opened = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&opened);
-    let count = move |call, path: &Path| {
-        if call == "open_writable" && is_deleted(path) {
-            counted.fetch_add(1, Ordering::SeqCst);
-        }
-        Ok(())
-    };
-
-    hooked(&disk, count).clock(clock()).replicated().open(DIR)?.close()?;
+    let (options, opened) = counting(&disk, |call, path| call == "open_writable" && is_deleted(path));
+    options.clock(clock()).replicated().open(DIR)?.close()?;
     assert_eq!(opened.load(Ordering::SeqCst), 0);
-    assert_eq!(deleted_directories(&disk)?, 0);
+    assert_eq!(deleted_partitions(&disk), 0);
     assert!(disk.content(CLEAN_SHUTDOWN).is_some());
     Ok(())
 }
@@ -273,15 +237,15 @@ fn deleted_partitions_that_stay_are_recovered_before_a_shutdown_is_marked_clean(
         disk.create_dir(Path::new("/data/store/foreign-0"))?;
         disk.create_file(Path::new("/data/store/foreign-0/00000000000000000000.log"))?;
 
-        let fail = move |call, path: &Path| match call {
-            "open_writable" if is_deleted(path) && !can_recover => {
-                Err(io::ErrorKind::PermissionDenied.into())
-            }
-            _ => Ok(()),
+        let fail = move |call, path: &Path| {
+            fail_if(
+                call == "open_writable" && is_deleted(path) && !can_recover,
+                io::ErrorKind::PermissionDenied,
+            )
         };
         hooked(&disk, fail).clock(clock()).replicated().open(DIR)?.close()?;
 
-        assert_eq!(deleted_directories(&disk)?, 20);
+        assert_eq!(deleted_partitions(&disk), 20);
         let mut recovered = syncs(&disk.trace());
         recovered.retain(|path, _| is_deleted(path) && path.extension().is_some_and(|kind| kind == "log"));
         assert_eq!(recovered.len(), if can_recover { 20 } else { 0 });

@@ -1,13 +1,15 @@
 //! Helpers for the `Store` tests.
 
-use std::path::Path;
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::task::{Context, Poll, Waker};
 
 use redrive::batch::{BatchBuilder, NewRecord};
-use redrive::coordinator::{InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, TransactionVersion};
+use redrive::coordinator::{InitProducerIdRequest, ProducerIdAndEpoch, TransactionVersion};
 use redrive::internals::verify::Verify;
 use redrive::internals::{LogState, recover_partition};
 use redrive::log::{LeaderRequest, LogConfig};
@@ -16,7 +18,6 @@ use redrive::store::{
 };
 use redrive::testing::{CrashStorage, ManualClock};
 use redrive::types::{Offset, TopicPartition};
-use redrive::{Clock, SystemClock};
 use redrive_tests::harness::client::transactional_batch;
 pub(super) use redrive_tests::thread_probe::{eventually, spawn_until_blocked};
 
@@ -109,6 +110,30 @@ pub(super) fn values_of(store: &Store, name: &str, partition: i32) -> Outcome<Ve
     Ok(values(&topic, partition))
 }
 
+/// Waits until `attempt` gives a value.
+pub(super) fn eventually_some<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
+    let mut found = None;
+    eventually(|| {
+        found = attempt();
+        found.is_some()
+    });
+    found.expect("a value")
+}
+
+/// The files that this process has open.
+pub(super) fn open_files() -> Vec<PathBuf> {
+    let descriptors = fs::read_dir("/proc/self/fd").expect("procfs").flatten();
+    descriptors.filter_map(|descriptor| descriptor.path().read_link().ok()).collect()
+}
+
+/// Flips bits of one byte of a real file in place, so that an open store sees the change through its mapping.
+pub(super) fn flip_in_file(path: &Path, position: usize, bits: u8) -> Outcome {
+    let file = fs::File::options().read(true).write(true).open(path)?;
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, position as u64)?;
+    Ok(file.write_all_at(&[byte[0] ^ bits], position as u64)?)
+}
+
 /// Runs a future until it has to wait.
 pub(super) fn poll_once<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
     future.poll(&mut Context::from_waker(Waker::noop()))
@@ -128,12 +153,7 @@ pub(super) fn plain_batch(value: &str) -> Outcome<Vec<u8>> {
 
 /// A transaction's first batch.
 pub(super) fn batch(producer: ProducerIdAndEpoch, key: &str, value: &str) -> Vec<u8> {
-    batch_of_keys(producer, &[key], value)
-}
-
-/// The same with a record for each key.
-pub(super) fn batch_of_keys(producer: ProducerIdAndEpoch, keys: &[&str], value: &str) -> Vec<u8> {
-    transactional_batch(producer, 0, 1, keys, value)
+    transactional_batch(producer, 0, 1, &[key], value)
 }
 
 /// Opens one log as a broker or an older release does, and appends a record if there is a value.
@@ -173,42 +193,4 @@ pub(super) fn assert_verifies(storage: &CrashStorage, path: &str) -> Outcome {
         0 => Ok(()),
         _ => Err(format!("{path}: {:?}", Vec::from_iter(report.all_findings())).into()),
     }
-}
-
-/// Writes a transaction to partition 0 as a broker's client does, whose batches a store does not divide.
-/// Each of `batches` lists the keys of one batch. Returns once the marker is written.
-pub(super) fn client_transaction(
-    store: &Store,
-    topic: &Topic,
-    batches: &[Vec<String>],
-    value: &str,
-    commits: bool,
-) -> Outcome {
-    let broker = store.broker();
-    let producer = init(&broker, b"client")?;
-    let version = TransactionVersion::V2;
-    let partitions = PartitionSet::from_iter([(topic.name(), 0)]);
-    block_on(broker.add_partitions(b"client", producer, &partitions, version))?;
-
-    let partition = topic.partition(0)?;
-    let timestamp = SystemClock.now_ms();
-    let mut sequence = 0;
-    for keys in batches {
-        let mut batch = BatchBuilder::new(Offset(0));
-        batch.producer(producer.producer_id, producer.producer_epoch, sequence).transactional();
-        for key in keys {
-            batch.push(&NewRecord {
-                timestamp,
-                key: Some(key.as_bytes()),
-                value: Some(value.as_bytes()),
-                headers: &[],
-            })?;
-            sequence += 1;
-        }
-        append_as_client(&broker, &partition, &mut batch.build()?, b"client", version)?;
-    }
-
-    block_on(broker.end_transaction(b"client", producer, commits, version))?;
-    eventually(|| partition.offsets().last_stable_offset == partition.offsets().log_end_offset);
-    Ok(())
 }

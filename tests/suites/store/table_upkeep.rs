@@ -4,70 +4,25 @@
 //! A key has *moved* if added partitions have changed its default partition.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use redrive::coordinator::{PartitionSet, ProducerIdAndEpoch, TransactionVersion};
 use redrive::io::Storage;
 use redrive::testing::CrashStorage;
-use redrive::{Store, TableOptions, Topic, TopicConfig, block_on};
+use redrive::{Store, TableOptions, TopicConfig};
 use redrive_tests::corpus::fixtures;
-use redrive_tests::harness::client::transactional_batch;
 use redrive_tests::logs::Rng;
 
+use super::client::{Client, client_transaction};
 use super::hooked::hooked;
 use super::image::{capture, lose_power, restore, without_journal};
 use super::support::{
-    ABORT, COMMIT, DAY_MS, DIR, Outcome, append_as_client, assert_verifies, client_transaction, clock, eager,
-    eventually, in_memory, init, on, with_clock_jumps,
+    ABORT, COMMIT, DAY_MS, DIR, Outcome, assert_verifies, clock, eager, eventually, flip_in_file, in_memory,
+    on, with_clock_jumps,
 };
 use super::tables::{contents, get, many, one_partition, show, with_stock, write};
 
 const ADDITION: &str = "/data/store/stock-1/redrive-partitions-added";
-
-/// A broker client's transaction in partition 0, with a batch for each record.
-struct OpenTransaction {
-    id: Vec<u8>,
-    producer: ProducerIdAndEpoch,
-    sequence: i32,
-}
-
-impl OpenTransaction {
-    fn begin(store: &Store, id: &str) -> Outcome<Self> {
-        let producer = init(&store.broker(), id.as_bytes())?;
-        let partitions = PartitionSet::from_iter([("stock", 0)]);
-        block_on(store.broker().add_partitions(
-            id.as_bytes(),
-            producer,
-            &partitions,
-            TransactionVersion::V2,
-        ))?;
-        Ok(Self { id: id.into(), producer, sequence: 0 })
-    }
-
-    fn send(&mut self, store: &Store, stock: &Topic, key: &str, value: &str) -> Outcome {
-        let mut batch = transactional_batch(self.producer, self.sequence, 1, &[key], value);
-        self.sequence += 1;
-
-        append_as_client(
-            &store.broker(),
-            &stock.partition(0)?,
-            &mut batch,
-            &self.id,
-            TransactionVersion::V2,
-        )?;
-        Ok(())
-    }
-
-    fn end(self, store: &Store, stock: &Topic, commits: bool) -> Outcome {
-        let partition = stock.partition(0)?;
-        let marker = partition.offsets().log_end_offset;
-        block_on(store.broker().end_transaction(&self.id, self.producer, commits, TransactionVersion::V2))?;
-        eventually(|| partition.offsets().high_watermark > marker);
-        Ok(())
-    }
-}
 
 #[test]
 fn interleaved_transactions_show_whole_and_hide_no_returned_commit() -> Outcome {
@@ -78,16 +33,16 @@ fn interleaved_transactions_show_whole_and_hide_no_returned_commit() -> Outcome 
         let (store, stock) = with_stock(in_memory().clock(clock()), one_partition().set("retention.ms", -1))?;
         let table = stock.table()?;
 
-        let mut a = OpenTransaction::begin(&store, "a")?;
-        let mut b = OpenTransaction::begin(&store, "b")?;
-        a.send(&store, &stock, "a1", "A")?;
+        let mut a = Client::new(&store, "a")?;
+        let mut b = Client::new(&store, "b")?;
+        a.send("stock", &["a1"], "A")?;
         write(&store, &stock, 0, "c=C")?;
-        b.send(&store, &stock, "b", "B")?;
-        b.send(&store, &stock, "both", "B")?;
-        a.send(&store, &stock, "both", "A")?;
+        b.send("stock", &["b"], "B")?;
+        b.send("stock", &["both"], "B")?;
+        a.send("stock", &["both"], "A")?;
         stock.partition(0)?.log().roll(0)?;
-        a.send(&store, &stock, "a2", "A")?;
-        a.end(&store, &stock, commits)?;
+        a.send("stock", &["a2"], "A")?;
+        a.end(commits)?;
 
         let snapshot = table.snapshot(0)?;
         assert_eq!(show(snapshot.iter())?.join(" "), during);
@@ -102,7 +57,7 @@ fn interleaved_transactions_show_whole_and_hide_no_returned_commit() -> Outcome 
             assert_eq!(contents(table)?, during);
         }
 
-        b.end(&store, &stock, COMMIT)?;
+        b.end(COMMIT)?;
         for table in [&table, &loaded, &resumed] {
             assert_eq!(contents(table)?, after);
         }
@@ -126,22 +81,22 @@ fn random_interleavings_show_the_commits_that_began_before_the_first_open_transa
     let mut random = Rng::new(3);
 
     // A transaction is named by the step of its first record.
-    let mut open: [Option<(u32, OpenTransaction)>; 3] = [None, None, None];
+    let mut open: [Option<(u32, Client)>; 3] = [None, None, None];
     let mut committed = Vec::new();
     let mut records = Vec::new();
     for step in 0..250 {
         let number = random.below(3) as usize;
-        if let Some((first, transaction)) = open[number].take_if(|_| random.once_in(3)) {
+        if let Some((first, mut client)) = open[number].take_if(|_| random.once_in(3)) {
             let commits = !random.once_in(4);
-            transaction.end(&store, &stock, commits)?;
+            client.end(commits)?;
             committed.extend(commits.then_some(first));
         } else {
-            let (first, transaction) = match &mut open[number] {
+            let (first, client) = match &mut open[number] {
                 Some(begun) => begun,
-                empty => empty.insert((step, OpenTransaction::begin(&store, &number.to_string())?)),
+                empty => empty.insert((step, Client::new(&store, &number.to_string())?)),
             };
             let key = random.below(20).to_string();
-            transaction.send(&store, &stock, &key, &step.to_string())?;
+            client.send("stock", &[&key], &step.to_string())?;
             records.push(Sent { transaction: *first, key, step });
         }
 
@@ -474,8 +429,8 @@ fn updates_of_existing_keys_do_not_fail_reads_within_a_limit_that_a_new_load_fit
 #[test]
 fn a_moved_key_stays_deleted_if_an_open_transaction_hid_its_value_when_the_tombstone_expired() -> Outcome {
     let (store, stock) = with_stock(in_memory(), one_partition().compacted().set("delete.retention.ms", 0))?;
-    let mut open = OpenTransaction::begin(&store, "open")?;
-    open.send(&store, &stock, "aborted", "1")?;
+    let mut open = Client::new(&store, "open")?;
+    open.send("stock", &["aborted"], "1")?;
     write(&store, &stock, 0, "abc=old")?;
 
     store.topic("stock", TopicConfig::partitions(2))?;
@@ -485,7 +440,7 @@ fn a_moved_key_stays_deleted_if_an_open_transaction_hid_its_value_when_the_tombs
         stock.compact()?;
     }
 
-    open.end(&store, &stock, ABORT)?;
+    open.end(ABORT)?;
     assert_eq!(contents(&stock.table()?)?, "other=1");
     Ok(())
 }
@@ -554,9 +509,7 @@ fn a_record_is_checked_on_each_read_with_its_header_but_without_the_rest_of_its_
         table.checkpoint()?;
         assert_eq!(table.record("second")?.map(|record| record.offset()), Some(1));
 
-        let segment = directory.path().join("stock-0/00000000000000000000.log");
-        let damaged = !std::fs::read(&segment)?[position];
-        std::fs::File::options().write(true).open(segment)?.write_all_at(&[damaged], position as u64)?;
+        flip_in_file(&directory.path().join("stock-0/00000000000000000000.log"), position, 0xff)?;
         match table.record("second") {
             Ok(record) => {
                 assert!(is_readable, "{what}");

@@ -7,17 +7,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use redrive::batch::{BatchBuilder, NewRecord};
-use redrive::coordinator::{PartitionSet, TransactionVersion};
 use redrive::store::{Record, StoreOptions};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::{Error, Offset, Store, StoreError, Table, TableOptions, Topic, TopicConfig, block_on};
 use redrive_tests::logs::Rng;
 
+use super::client::Client;
 use super::hooked::hooked;
 use super::image::{capture, kill, lose_power, restore};
 use super::support::{
-    ABORT, COMMIT, DAY_MS, DIR, Outcome, START_MS, append_as_client, assert_verifies, batch, clock,
-    eventually, in_memory, init, on, text, with_clock_jumps,
+    ABORT, COMMIT, DAY_MS, DIR, Outcome, START_MS, assert_verifies, clock, eventually, in_memory, on,
+    open_files, text, with_clock_jumps,
 };
 
 const CHECKPOINT: &str = "/data/store/stock-0/redrive-table-checkpoint";
@@ -126,25 +126,14 @@ fn open_and_aborted_transactions_never_show() -> Outcome {
         let table = stock.table()?;
         write(&store, &stock, 0, "a=1")?;
 
-        let broker = store.broker();
-        let version = TransactionVersion::V2;
-        let producer = init(&broker, b"client")?;
-        block_on(broker.add_partitions(
-            b"client",
-            producer,
-            &PartitionSet::from_iter([("stock", 0)]),
-            version,
-        ))?;
-        let partition = stock.partition(0)?;
-        let mut batch = batch(producer, "a", "pending");
-        append_as_client(&broker, &partition, &mut batch, b"client", version)?;
+        let mut client = Client::new(&store, "client")?;
+        client.send("stock", &["a"], "pending")?;
 
         write(&store, &stock, 0, "b=2")?;
         assert_eq!(contents(&table)?, "a=1");
         assert_eq!(table.snapshot(0)?.offset(), 2);
 
-        block_on(broker.end_transaction(b"client", producer, commits, version))?;
-        eventually(|| partition.offsets().last_stable_offset == partition.offsets().log_end_offset);
+        client.end(commits)?;
         assert_eq!(contents(&table)?, expected);
     }
     Ok(())
@@ -249,9 +238,7 @@ fn a_table_of_an_emptied_partition_has_every_record_of_the_next_segment() -> Out
 
 /// The files below a directory that this process has open or mapped although they are deleted.
 fn pinned_files(directory: &Path) -> usize {
-    let links = std::fs::read_dir("/proc/self/fd").expect("a list of descriptors");
-    let links = links.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
-    let mut names = Vec::from_iter(links.map(|path| path.to_string_lossy().into_owned()));
+    let mut names = Vec::from_iter(open_files().iter().map(|path| path.to_string_lossy().into_owned()));
     names.extend(std::fs::read_to_string("/proc/self/maps").expect("a list").lines().map(str::to_owned));
 
     let directory = directory.to_string_lossy();

@@ -13,8 +13,8 @@ use redrive::testing::{CrashFault, CrashStorage};
 use redrive_tests::harness::faults::{Case, Ending, FULL_DISK, IO_ERROR, KILL, POWER_LOSS, Sweep};
 use redrive_tests::scale::scaled;
 
-use super::hooked::{fail_if, hooked};
-use super::image::{capture, kill, lose_power, restore};
+use super::hooked::{fail_if, failing_on_demand, hooked};
+use super::image::{capture, deleted_partitions, is_journal, kill, lose_power, restore};
 use super::layout::WITNESS;
 use super::support::{
     DAY_MS, DIR, Outcome, assert_verifies, clock, commit, eventually, open_elsewhere, quiet, values,
@@ -285,13 +285,11 @@ fn a_new_directory_is_durable_although_its_first_sync_failed() -> Outcome {
 fn a_directory_that_cannot_be_removed_yet_does_not_fail_the_deletion() -> Outcome {
     let disk = CrashStorage::new(0);
     let clock = clock();
-    let is_open = Arc::new(AtomicBool::new(true));
-    let has_open_files = Arc::clone(&is_open);
-    let nfs = move |call, _: &Path| {
-        fail_if(call == "remove_dir" && has_open_files.load(Ordering::SeqCst), ErrorKind::DirectoryNotEmpty)
-    };
+    let (nfs, is_open) =
+        failing_on_demand(&disk, ErrorKind::DirectoryNotEmpty, |call, _| call == "remove_dir");
+    is_open.store(true, Ordering::SeqCst);
 
-    let store = prepare(hooked(&disk, nfs).clock(clock.clone()))?;
+    let store = prepare(nfs.clock(clock.clone()))?;
     delete(&store)?;
 
     let orders = store.create_topic("orders", TopicConfig::partitions(1).set("retention.ms", 1))?;
@@ -307,8 +305,7 @@ fn a_directory_that_cannot_be_removed_yet_does_not_fail_the_deletion() -> Outcom
     is_open.store(false, Ordering::SeqCst);
     eventually(|| {
         clock.advance(DAY_MS);
-        let entries = disk.list(Path::new(DIR)).expect("a directory");
-        !entries.iter().any(|entry| entry.name.to_string_lossy().ends_with("-delete"))
+        deleted_partitions(&disk) == 0
     });
     Ok(store.close()?)
 }
@@ -488,16 +485,12 @@ fn a_clean_shutdown_leaves_no_partition_of_a_deleted_topic() -> Outcome {
     let disk = CrashStorage::new(0);
     let store = quiet(&disk).replicated().open(DIR)?;
     store.topic("orders", TopicConfig::partitions(1).set("preallocate", true).set("segment.bytes", 1000))?;
-    let deleted_partitions = || {
-        let entries = disk.list(Path::new(DIR)).expect("a directory");
-        entries.iter().filter(|entry| entry.name.to_string_lossy().ends_with("-delete")).count()
-    };
 
     delete(&store)?;
-    assert_eq!(deleted_partitions(), 1);
+    assert_eq!(deleted_partitions(&disk), 1);
 
     store.close()?;
-    assert_eq!(deleted_partitions(), 0);
+    assert_eq!(deleted_partitions(&disk), 0);
     assert_verifies(&disk, DIR)
 }
 
@@ -591,14 +584,10 @@ fn a_reconfiguration_does_not_recover_a_log_that_has_failed_in_a_swap() -> Outco
 #[test]
 fn a_deletion_after_the_journal_has_failed_does_not_hide_a_lost_compacted_segment() -> Outcome {
     let disk = CrashStorage::new(0);
-    let is_full = Arc::new(AtomicBool::new(false));
-    let is_journal_full = Arc::clone(&is_full);
-    let hook = move |call, path: &Path| {
-        let is_journal_write = call == "write_at" && path.to_string_lossy().contains("redrive-journal");
-        fail_if(is_journal_write && is_journal_full.load(Ordering::Relaxed), ErrorKind::StorageFull)
-    };
+    let is_journal_write = |call: &str, path: &Path| call == "write_at" && is_journal(path);
+    let (options, is_full) = failing_on_demand(&disk, ErrorKind::StorageFull, is_journal_write);
 
-    let store = prepare(hooked(&disk, hook).clock(clock()))?;
+    let store = prepare(options.clock(clock()))?;
     let table = store.topic("table", TopicConfig::partitions(1).compacted())?;
     let producer = store.producer("p")?;
     for value in ["a", "b"] {

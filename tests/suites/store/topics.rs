@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redrive::batch::NewRecord;
-use redrive::coordinator::{PartitionSet, TransactionVersion};
-use redrive::store::{Store, StoreError, Topic, TopicConfig, block_on};
+use redrive::store::{Store, StoreError, Topic, TopicConfig};
 use redrive::testing::CrashStorage;
 
+use super::client::Client;
 use super::image::lose_power;
 use super::protocol::OFFSET_OUT_OF_RANGE;
 use super::support::{
-    ABORT, DAY_MS, DIR, Outcome, STATE, append_as_client, batch, clock, commit, eventually, in_memory, init,
-    on, values, with_clock_jumps, with_orders,
+    ABORT, DAY_MS, DIR, Outcome, STATE, clock, commit, eventually, in_memory, on, values, with_clock_jumps,
+    with_orders,
 };
 
 fn segments(topic: &Topic) -> usize {
@@ -21,17 +21,9 @@ fn segments(topic: &Topic) -> usize {
 
 /// Writes a record with timestamp 1 to partition 0 of `orders`, and aborts it.
 fn abort(store: &Store) -> Outcome {
-    let broker = store.broker();
-    let version = TransactionVersion::V2;
-    let producer = init(&broker, b"aborts")?;
-    block_on(broker.add_partitions(b"aborts", producer, &PartitionSet::from_iter([("orders", 0)]), version))?;
-
-    let partition = broker.partition("orders", 0)?;
-    let mut batch = batch(producer, "key", "aborted");
-    append_as_client(&broker, &partition, &mut batch, b"aborts", version)?;
-    block_on(broker.end_transaction(b"aborts", producer, ABORT, version))?;
-    eventually(|| partition.offsets().last_stable_offset == partition.offsets().log_end_offset);
-    Ok(())
+    let mut client = Client::new(store, "aborts")?;
+    client.send("orders", &["key"], "aborted")?;
+    client.end(ABORT)
 }
 
 #[test]

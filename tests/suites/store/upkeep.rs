@@ -15,12 +15,11 @@ use redrive_tests::corpus::fixtures;
 use redrive_tests::isolation::ran_in_child;
 use redrive_tests::scale::scratch_dir;
 
+use super::client::client_transaction;
 use super::hooked::{fail_if, hooked};
 use super::image::{capture, is_segment, kill, restore};
 use super::layout::HEADER_BYTES;
-use super::support::{
-    COMMIT, DAY_MS, DIR, Outcome, assert_verifies, client_transaction, clock, eventually, on, values_of,
-};
+use super::support::{COMMIT, DAY_MS, DIR, Outcome, assert_verifies, clock, eventually, on, values_of};
 
 const MB: u64 = 1_000_000;
 const ESTIMATE: &str = "redrive-cleaner-estimate";
@@ -38,14 +37,19 @@ fn file(name: &str) -> PathBuf {
     Path::new(DIR).join("t-0").join(name)
 }
 
-/// The size of the segment files of `t-0`, including those that are deleted but not removed.
-fn log_bytes(disk: &CrashStorage) -> u64 {
-    let entries = disk.list(&file("")).expect("a partition");
-    let size = |entry: &redrive::io::Entry| match entry.kind {
-        EntryKind::File { len } if entry.name.to_string_lossy().contains(".log") => len,
-        _ => 0,
-    };
-    entries.iter().map(size).sum()
+/// The sizes of the files of a topic's first partition whose names contain `part`.
+pub(super) fn sizes(disk: &CrashStorage, topic: &str, part: &str) -> Vec<u64> {
+    let entries = disk.list(&Path::new(DIR).join(format!("{topic}-0"))).expect("a partition");
+    let sizes = entries.iter().filter_map(|entry| match entry.kind {
+        EntryKind::File { len } if entry.name.to_string_lossy().contains(part) => Some(len),
+        _ => None,
+    });
+    sizes.collect()
+}
+
+/// The size of that partition's segment files, including those that are deleted but not removed.
+pub(super) fn log_bytes(disk: &CrashStorage, topic: &str) -> u64 {
+    sizes(disk, topic, ".log").iter().sum()
 }
 
 /// Commits keys of 200 bytes, with values of `len` bytes or as tombstones.
@@ -99,7 +103,7 @@ fn short_runs_that_close_keep_the_disk_bounded() -> Outcome {
             let store = defaults(&disk).open(DIR)?;
             write(&store, &store.topic("t", config.clone())?, 0..10, Some(100_000))?;
             store.close()?;
-            assert!(log_bytes(&disk) < bytes_max, "{} bytes after run {run}", log_bytes(&disk));
+            assert!(log_bytes(&disk, "t") < bytes_max, "{} bytes after run {run}", log_bytes(&disk, "t"));
         }
         assert_verifies(&disk, DIR)?;
     }
@@ -212,7 +216,7 @@ fn a_throttle_does_not_hold_up_a_close_that_catches_up() -> Outcome {
         }
         store.close()?;
     }
-    assert!(log_bytes(&disk) < 25 * MB, "{} bytes", log_bytes(&disk));
+    assert!(log_bytes(&disk, "t") < 25 * MB, "{} bytes", log_bytes(&disk, "t"));
     Ok(())
 }
 
@@ -225,7 +229,7 @@ fn short_runs_that_are_killed_keep_the_disk_bounded() -> Outcome {
         assert_eq!(topic.table()?.len()?, if run == 0 { 0 } else { 10 });
         write(&store, &topic, 0..10, Some(200_000))?;
         kill(&disk, &store);
-        assert!(log_bytes(&disk) < 32 * MB, "{} bytes after run {run}", log_bytes(&disk));
+        assert!(log_bytes(&disk, "t") < 32 * MB, "{} bytes after run {run}", log_bytes(&disk, "t"));
     }
     Ok(())
 }
@@ -296,13 +300,13 @@ fn expired_tombstones_are_removed_without_any_write_and_after_a_restart() -> Out
         // The first pass gives them a horizon, and the second removes them.
         for bytes_max in [2 * MB, MB / 100] {
             eventually(|| store.metrics().cleaner_backlog_bytes == 0);
-            assert!(log_bytes(&disk) > bytes_max);
+            assert!(log_bytes(&disk, "t") > bytes_max);
             if restarts {
                 store.close()?;
                 store = open()?;
             }
             clock.advance(DAY_MS);
-            eventually(|| log_bytes(&disk) < bytes_max);
+            eventually(|| log_bytes(&disk, "t") < bytes_max);
         }
         assert_eq!(values_of(&store, "t", 0)?, ["vvvvvvvv"]);
     }
@@ -320,7 +324,7 @@ fn delete_records_frees_whole_segments_without_waiting_for_the_retention_check()
                 topic.append(0, format!("{round} {key}"), vec![0; 600_000])?;
             }
             topic.delete_records(0, 4 * round + 3)?;
-            eventually(|| log_bytes(&disk) < MB);
+            eventually(|| log_bytes(&disk, "t") < MB);
         }
     }
     Ok(())

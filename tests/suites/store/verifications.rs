@@ -7,7 +7,6 @@ use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 
 use redrive::TransactionVersion::{V0, V2};
-use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::coordinator::{Authorizer, MarkerResponse, MarkerSender, PartitionLeader, ProducerIds};
 use redrive::{
     Broker, EndedTransaction, PartitionSet, ProduceParams, ProducePartition, ProducerId, ProducerIdAndEpoch,
@@ -15,6 +14,7 @@ use redrive::{
     VerificationSender, block_on,
 };
 
+use super::client::marker;
 use super::protocol::{
     CLUSTER_AUTHORIZATION_FAILED, CONCURRENT_TRANSACTIONS, COORDINATOR_LOAD_IN_PROGRESS,
     COORDINATOR_NOT_AVAILABLE, INVALID_PRODUCER_EPOCH, INVALID_PRODUCER_ID_MAPPING, INVALID_TXN_STATE,
@@ -22,7 +22,7 @@ use super::protocol::{
     PRODUCE_V9, PRODUCE_V11, PRODUCE_V12, PRODUCER_FENCED, TOPIC_AUTHORIZATION_FAILED, TRANSACTION_ABORTABLE,
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED, TXN_OFFSET_COMMIT, UNKNOWN_SERVER_ERROR,
 };
-use super::support::{DIR, Outcome, STATE, batch, in_memory, init, poll_once, with_orders};
+use super::support::{ABORT, DIR, Outcome, STATE, batch, in_memory, init, poll_once, with_orders};
 
 const ID: &[u8] = b"billing";
 const TXN_OFFSET_COMMIT_V5: i16 = 5;
@@ -157,11 +157,8 @@ impl Pair {
     }
 
     fn write_abort_marker(&self, topic: &str, coordinator_epoch: i32) {
-        let ProducerIdAndEpoch { producer_id, producer_epoch } = self.producer;
-        let end = EndTransactionMarker { committed: false, coordinator_epoch };
-        let marker = TransactionMarker { producer_id, producer_epoch, end };
-        let partitions = vec![TopicPartition::new(topic, 0)];
-        let ended = [EndedTransaction { marker, transaction_version: 0, partitions }];
+        let mut ended = [marker(self.producer, ABORT, topic, &[0])];
+        ended[0].marker.end.coordinator_epoch = coordinator_epoch;
         let partition = self.leader.partition(topic, 0).expect("a partition");
         let end_before = partition.offsets().log_end_offset;
 

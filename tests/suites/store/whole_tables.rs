@@ -7,10 +7,10 @@ use std::task::Poll;
 use std::thread;
 
 use redrive::TransactionVersion::V2;
-use redrive::batch::{EndTransactionMarker, TransactionMarker};
-use redrive::{EndedTransaction, Result, StoreError, TopicPartition, block_on};
+use redrive::{EndedTransaction, ProducerIdAndEpoch, Result, StoreError, TopicPartition, block_on};
 use redrive_tests::scale::scaled;
 
+use super::client::marker;
 use super::protocol::NO_ERROR;
 use super::shop::{JournalSyncs, Shop};
 use super::support::{
@@ -144,13 +144,8 @@ fn markers_whose_request_is_dropped_are_shown_in_all_partitions_at_once() -> Out
             append_as_client(&broker, &shop.stock.partition(number)?, &mut records, &id, V2)?;
         }
 
-        let marker = TransactionMarker {
-            producer_id: producer.producer_id,
-            producer_epoch: producer.producer_epoch + 1,
-            end: EndTransactionMarker { committed: true, coordinator_epoch: 0 },
-        };
-        let partitions = vec![TopicPartition::new("stock", 0), TopicPartition::new("stock", 1)];
-        let ended = [EndedTransaction { marker, transaction_version: 2, partitions }];
+        let bumped = ProducerIdAndEpoch { producer_epoch: producer.producer_epoch + 1, ..producer };
+        let ended = [EndedTransaction { transaction_version: 2, ..marker(bumped, COMMIT, "stock", &[0, 1]) }];
 
         let before = shop.table.len()?;
         let mut request = Box::pin(broker.write_markers(&ended));
