@@ -10,22 +10,20 @@ use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
 use redrive::internals::{Election, StateManagerSteps};
 use redrive::log::{LeaderRequest, ReadUpTo};
 use redrive::producer_state::Isolation;
-use redrive::transaction_log::{TransactionState, ValueVersion, encode_key};
+use redrive::transaction_log::TransactionState;
 use redrive::types::Offset;
 
 use crate::harness::NOW;
 use crate::harness::broker::Broker;
-use crate::harness::topic::value;
+use crate::harness::topic::{key_bytes, value, value_bytes};
 
 /// Half the size of the test's only key.
 const LOW_LIMIT: usize = 1000;
 
 #[test]
 fn a_batch_over_the_limit_is_unsupported_until_the_limit_is_raised() {
-    let mut key = Vec::new();
-    let mut bytes = Vec::new();
-    encode_key(&[b'a'; 2000], &mut key).unwrap();
-    value(TransactionState::Empty, &[]).encode(ValueVersion::V1, &mut bytes).unwrap();
+    let key = key_bytes(&"a".repeat(2000));
+    let bytes = value_bytes(&value(TransactionState::Empty, &[]));
 
     for codec in Compression::ALL.into_iter().skip(1) {
         let broker = Broker::new(1);

@@ -21,7 +21,7 @@ use redrive::transaction_log::TransactionState::{
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::thread_probe::spawn_until_blocked;
 
-use crate::harness::topic::{ManagerFixture, Topic, append_and_acknowledge, init, value};
+use crate::harness::topic::{ManagerFixture, Topic, append_and_acknowledge, init, send_init, value};
 use crate::harness::{Answer, COMMIT, NOW};
 
 #[test]
@@ -87,24 +87,6 @@ fn a_load_serves_the_last_record_of_each_id_until_resignation() {
 }
 
 #[test]
-fn a_partition_deleted_during_its_load_is_not_served() {
-    let fixture = ManagerFixture::new();
-    let load = fixture.start_load(0, 0);
-    fixture.manager.resign(0, None);
-    assert!(load.run().expect("no error").is_none());
-    assert_eq!(fixture.error(0), Some(CoordinatorError::NotCoordinator));
-}
-
-#[test]
-fn a_partition_resigned_during_its_load_is_not_served() {
-    let fixture = ManagerFixture::new();
-    let load = fixture.start_load(0, 0);
-    fixture.manager.resign(0, Some(1));
-    assert!(load.run().expect("no error").is_none());
-    assert_eq!(fixture.error(0), Some(CoordinatorError::NotCoordinator));
-}
-
-#[test]
 fn a_resignation_without_a_newer_epoch_is_ignored() {
     let fixture = ManagerFixture::new();
     let load = fixture.start_load(0, 5);
@@ -137,7 +119,7 @@ fn concurrent_requests_for_a_new_id_create_it_once() {
     let fixture = ManagerFixture::new();
     let shard = fixture.load(0, 0);
     let id = fixture.id(0);
-    let ask = || init(&shard, &id, ProducerIdAndEpoch::NONE);
+    let ask = || init(&shard, &id);
     let asked = thread::scope(|scope| {
         let threads = [(); 2].map(|()| scope.spawn(ask));
         threads.map(|thread| thread.join().expect("no panic"))
@@ -172,7 +154,7 @@ fn elections_of_another_partition_do_not_disturb_a_transaction() {
             }
         });
 
-        let receiver = init(&shard(), &id, ProducerIdAndEpoch::NONE);
+        let receiver = init(&shard(), &id);
         append_and_acknowledge(&fixture, &shard(), 0);
         let producer = receiver.recv().expect("an answer").expect("a producer");
         let partitions: PartitionSet = [("orders", 1)].into_iter().collect();
@@ -240,7 +222,7 @@ fn a_loaded_rotation_fences_the_previous_producer_id() {
     fixture.write_value(0, &fixture.id(0), &rotated, 0);
 
     let old = ProducerIdAndEpoch { producer_id: ProducerId(10), producer_epoch: 32766 };
-    let receiver = init(&fixture.load(0, 0), &fixture.id(0), old);
+    let receiver = send_init(&fixture.load(0, 0), &fixture.id(0), old, NOW);
     assert_eq!(receiver.recv().expect("an answer"), Err(CoordinatorError::ProducerFenced));
 }
 
@@ -316,7 +298,7 @@ fn a_load_waits_until_the_previous_shard_has_resigned() {
         let resume = resume;
 
         // The request holds the old shard's lock, so the resignation cannot finish.
-        scope.spawn(|| drop(init(&before, "a", ProducerIdAndEpoch::NONE)));
+        scope.spawn(|| drop(init(&before, "a")));
         asked.recv().expect("a producer id request");
         scope.spawn(|| manager.resign(0, None));
         while manager.shard(Some(b"a")).is_ok() {
@@ -339,10 +321,12 @@ fn only_the_newest_election_or_resignation_during_a_load_takes_effect() {
     fixture.manager.resign(0, Some(6));
     assert!(load.run().expect("a load").is_some());
 
+    // The partition moves to another broker, or is deleted.
     for epoch in [Some(9), None] {
         let load = fixture.start_load(0, 8);
         fixture.manager.resign(0, epoch);
         assert!(load.run().expect("no error").is_none());
+        assert_eq!(fixture.error(0), Some(CoordinatorError::NotCoordinator));
         assert!(fixture.manager.served().is_empty());
         assert!(fixture.manager.windows().open.is_empty());
     }

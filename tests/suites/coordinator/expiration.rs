@@ -11,17 +11,17 @@ use redrive::coordinator::{
     Clock, CoordinatorError, CoordinatorObserver, InitProducerIdRequest, TransactionVersion,
 };
 use redrive::internals::{CoordinatorRecord, PendingAnswer, Services, StateManagerSteps};
-use redrive::log::{Log, LogConfig};
+use redrive::log::Log;
 use redrive::producer_state::ProducerStateManager;
+use redrive::transaction_log::TransactionMetadata;
 use redrive::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Empty, Ongoing, PrepareAbort, PrepareCommit,
 };
-use redrive::transaction_log::{TransactionMetadata, ValueVersion, encode_key};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, RecordSpec, TRANSACTIONAL};
 
 use crate::harness::broker::{Broker, init_and_poll, producer, serving, set_max_message_bytes};
-use crate::harness::topic::value;
+use crate::harness::topic::{key_bytes, value, value_bytes};
 use crate::harness::{
     ANY_RECORD_FITS, COMMIT, CONCURRENT, DAY_MS, EXPIRATION_MS, IDLE_VALUES, IdleValues, LOADED_ID,
     NO_RECORD_FITS, NOW, TRANSACTION_TIMEOUT_MS, V2,
@@ -61,12 +61,9 @@ fn tombstones(broker: &Broker, partition: i32) -> Vec<(usize, Vec<String>)> {
 fn each_expired_id_gets_one_tombstone_within_the_batch_size_limit() {
     for idle_values in IDLE_VALUES {
         let (broker, ids) = loaded(2, 500, idle_values);
-        for log in &broker.logs {
-            log.set_config(LogConfig { max_message_bytes: 512, ..log.config() }).expect("a valid setting");
-        }
+        (0..2).for_each(|partition| set_max_message_bytes(&broker, partition, 512));
 
-        broker.clock.advance(EXPIRATION_MS);
-        broker.coordinator.run_maintenance();
+        broker.maintain_after(EXPIRATION_MS);
         broker.poll();
 
         for (partition, ids) in ids.iter().enumerate() {
@@ -80,8 +77,7 @@ fn each_expired_id_gets_one_tombstone_within_the_batch_size_limit() {
 
         // A second check writes nothing.
         let end = broker.logs[0].log_end_offset();
-        broker.clock.advance(EXPIRATION_MS);
-        broker.coordinator.run_maintenance();
+        broker.maintain_after(EXPIRATION_MS);
         assert_eq!(broker.logs[0].log_end_offset(), end);
     }
 }
@@ -90,23 +86,19 @@ fn each_expired_id_gets_one_tombstone_within_the_batch_size_limit() {
 fn ids_are_unchanged_while_no_tombstone_fits_and_expire_later() {
     for idle_values in IDLE_VALUES {
         let (broker, ids) = loaded(1, 20, idle_values);
-        let log = &broker.logs[0];
-        let config = broker.logs[0].config();
-        log.set_config(LogConfig { max_message_bytes: NO_RECORD_FITS, ..config }).expect("a valid setting");
+        set_max_message_bytes(&broker, 0, NO_RECORD_FITS);
 
-        broker.clock.advance(EXPIRATION_MS);
-        broker.coordinator.run_maintenance();
+        broker.maintain_after(EXPIRATION_MS);
         assert_eq!(tombstones(&broker, 0), []);
         assert_eq!(broker.cluster.events.lock().expect("no panic").len(), 1);
         let is_as_before = |id: &String| {
-            let transaction = broker.transaction(id).expect("a known id");
+            let transaction = broker.known(id);
             (transaction.state(), transaction.pending_state()) == (CompleteCommit, None)
         };
         assert!(ids[0].iter().all(is_as_before));
 
-        log.set_config(config).expect("a valid setting");
-        broker.clock.advance(DAY_MS);
-        broker.coordinator.run_maintenance();
+        set_max_message_bytes(&broker, 0, ANY_RECORD_FITS);
+        broker.maintain_after(DAY_MS);
         broker.poll();
         assert!(ids[0].iter().all(|id| broker.state(id).is_none()));
     }
@@ -115,17 +107,12 @@ fn ids_are_unchanged_while_no_tombstone_fits_and_expire_later() {
 #[test]
 fn an_id_too_long_for_a_batch_does_not_block_the_expiration_of_others() {
     for idle_values in IDLE_VALUES {
-        let broker = Broker::unelected(1);
         let long = "x".repeat(1000);
         let ids = ["a", "b", &long, "c", "d"];
-        for id in ids {
-            broker.write_value(0, id, &value(Empty, &[]), 0);
-        }
-        broker.elect(0, 0);
+        let broker = serving(&ids.map(|id| (id, value(Empty, &[]))), V2);
         broker.place(ids, idle_values);
 
-        let log = &broker.logs[0];
-        log.set_config(LogConfig { max_message_bytes: 500, ..log.config() }).expect("a valid setting");
+        set_max_message_bytes(&broker, 0, 500);
         let now_ms = NOW + EXPIRATION_MS;
         assert!(broker.shard("a").remove_expired(now_ms).is_err());
         broker.poll();
@@ -156,8 +143,7 @@ fn a_closed_log_is_reported_and_other_partitions_still_expire() {
     let (broker, ids) = loaded(2, 3, IdleValues::InLog);
     broker.logs[1].close().expect("a log");
 
-    broker.clock.advance(EXPIRATION_MS);
-    broker.coordinator.run_maintenance();
+    broker.maintain_after(EXPIRATION_MS);
     broker.poll();
     assert!(ids[0].iter().all(|id| broker.state(id).is_none()));
     assert_eq!(tombstones(&broker, 0).len(), 1);
@@ -175,8 +161,7 @@ fn a_failover_before_the_tombstone_is_acknowledged_still_removes_the_id() {
         let old = broker.shard(id);
 
         broker.cluster.stall_replication();
-        broker.clock.advance(EXPIRATION_MS);
-        broker.coordinator.run_maintenance();
+        broker.maintain_after(EXPIRATION_MS);
         broker.poll();
         let answer = broker.init(id);
         assert_eq!(answer.try_recv(), Ok(Err(CoordinatorError::ConcurrentTransactions)));
@@ -188,9 +173,7 @@ fn a_failover_before_the_tombstone_is_acknowledged_still_removes_the_id() {
         old.acknowledge(i64::MAX);
         assert_eq!(broker.state(id), None);
 
-        let answer = broker.init(id);
-        broker.poll();
-        assert_eq!(answer.try_recv().expect("an answer").expect("a producer").producer_epoch, 0);
+        assert_eq!(init_and_poll(&broker, id).expect("a producer").producer_epoch, 0);
     }
 }
 
@@ -199,17 +182,14 @@ fn a_truncated_tombstone_leaves_the_id_usable() {
     let (broker, ids) = loaded(1, 3, IdleValues::InLog);
     let end = broker.logs[0].log_end_offset();
     broker.cluster.stall_replication();
-    broker.clock.advance(EXPIRATION_MS);
-    broker.coordinator.run_maintenance();
+    broker.maintain_after(EXPIRATION_MS);
     assert!(broker.logs[0].log_end_offset() > end);
 
     let _ = broker.shard("a").truncate_to(end, 0).expect("a log");
     broker.cluster.resume_replication();
     for id in &ids[0] {
         assert_eq!(broker.state(id), Some(CompleteCommit));
-        let answer = broker.init(id);
-        broker.poll();
-        assert!(answer.try_recv().expect("an answer").is_ok());
+        assert!(init_and_poll(&broker, id).is_ok());
     }
 }
 
@@ -234,8 +214,7 @@ fn an_id_used_just_before_its_expiration_gets_no_tombstone() {
     broker.clock.advance(EXPIRATION_MS - 1);
     broker.begin(id, &[1], TransactionVersion::V2);
 
-    broker.clock.advance(1);
-    broker.coordinator.run_maintenance();
+    broker.maintain_after(1);
     broker.poll();
     assert_eq!([0, 1, 2].map(|number| broker.state(&ids[0][number])), [Some(Ongoing), None, None]);
 
@@ -280,17 +259,9 @@ fn an_id_that_is_evicted_soon_after_a_change_keeps_its_last_epoch() {
     let shard = broker.shard(&ids[0][0]);
     for (id, version) in ids[0].iter().zip([TransactionVersion::V2, TransactionVersion::V1]) {
         let producer = broker.begin(id, &[0], version);
-        shard.end_transaction(
-            id.as_bytes(),
-            producer,
-            COMMIT,
-            version,
-            broker.clock.now_ms(),
-            Box::new(|_| {}),
-        );
+        drop(broker.end(id, producer, COMMIT, version));
         broker.poll();
-        broker.cluster.request().written();
-        broker.poll();
+        broker.write_markers();
     }
 
     // Only transaction version 2 bumps the epoch with a commit, and so has a last epoch.
@@ -340,8 +311,7 @@ fn idle_ids_survive_compaction_and_replaced_segments_are_released() {
         assert_eq!(broker.state(&ids[1]), Some(CompleteCommit), "{idle_values:?}");
 
         // Maintenance releases the replaced segment.
-        broker.clock.advance(DAY_MS);
-        broker.coordinator.run_maintenance();
+        broker.maintain_after(DAY_MS);
         assert!(first.upgrade().is_none(), "{idle_values:?}");
         assert!(ids.iter().all(|id| broker.state(id) == Some(CompleteCommit)), "{idle_values:?}");
     }
@@ -351,8 +321,7 @@ fn idle_ids_survive_compaction_and_replaced_segments_are_released() {
 #[test]
 fn an_expired_id_does_not_return_after_compaction_and_an_election() {
     let (broker, ids) = loaded(1, 3, IdleValues::InLog);
-    broker.clock.advance(EXPIRATION_MS);
-    broker.coordinator.run_maintenance();
+    broker.maintain_after(EXPIRATION_MS);
     broker.poll();
 
     // The first pass sets the tombstones' delete horizon, and the second removes them.
@@ -369,14 +338,8 @@ fn an_expired_id_does_not_return_after_compaction_and_an_election() {
 #[test]
 fn expired_ids_eventually_use_no_memory() {
     let broker = Broker::unelected(1);
-    let mut keys = Vec::new();
-    let mut bytes = Vec::new();
-    for number in 0..100_000 {
-        let mut key = Vec::new();
-        encode_key(format!("id-{number}").as_bytes(), &mut key).expect("a key");
-        keys.push(key);
-    }
-    value(CompleteCommit, &[]).encode(ValueVersion::V1, &mut bytes).expect("a value");
+    let keys = Vec::from_iter((0..100_000).map(|number| key_bytes(&format!("id-{number}"))));
+    let bytes = value_bytes(&value(CompleteCommit, &[]));
     let record = |key| CoordinatorRecord { timestamp_ms: NOW, key, value: Some(&bytes) };
     let records = keys.iter().map(|key| record(&key[..]));
     broker.logs[0].append_as_coordinator(records, 0, NOW).expect("an append");
@@ -395,8 +358,7 @@ fn expired_ids_eventually_use_no_memory() {
     assert_eq!(shard.describe(b"id-0"), Ok(None));
 
     // Ids whose tombstones were replicated in time have already been evicted.
-    broker.clock.advance(DAY_MS);
-    broker.coordinator.run_maintenance();
+    broker.maintain_after(DAY_MS);
     assert_eq!(shard.decoded(), 0);
     assert_eq!(shard.removed(), 0);
     assert_eq!(shard.describe(b"id-0"), Ok(None));
@@ -416,16 +378,13 @@ fn an_id_stays_usable_after_its_tombstone_or_abort_cannot_be_written() {
     assert_eq!([broker.state("a"), broker.state("b")], [Some(Empty), None]);
 
     // The same holds for an abort.
-    let answer = broker.add("a", producer(LOADED_ID, 2), &[1], V2);
-    broker.poll();
-    assert!(answer.try_recv().expect("an answer").is_ok());
+    assert!(broker.answer(broker.add("a", producer(LOADED_ID, 2), &[1], V2)).is_ok());
     set_max_message_bytes(&broker, 0, NO_RECORD_FITS);
     assert_eq!(init_and_poll(&broker, "a"), Err(CoordinatorError::RecordTooLarge));
 
     set_max_message_bytes(&broker, 0, ANY_RECORD_FITS);
     assert_eq!(init_and_poll(&broker, "a"), CONCURRENT);
-    broker.cluster.request().written();
-    broker.poll();
+    broker.write_markers();
 
     // The abort took epoch 3.
     assert_eq!(init_and_poll(&broker, "a"), Ok(producer(LOADED_ID, 4)));
@@ -453,7 +412,7 @@ fn an_id_that_never_got_an_epoch_expires_with_the_others() {
     let broker = serving(&[("b", value(Empty, &[]))], V2);
     set_max_message_bytes(&broker, 0, NO_RECORD_FITS);
     assert_eq!(init_and_poll(&broker, "a"), Err(CoordinatorError::RecordTooLarge));
-    assert_eq!(broker.transaction("a").expect("a known id").producer().producer_epoch, -1);
+    assert_eq!(broker.known("a").producer().producer_epoch, -1);
 
     set_max_message_bytes(&broker, 0, ANY_RECORD_FITS);
     assert_eq!(broker.shard("a").remove_expired(NOW + 8 * DAY_MS).expect("a log"), 2);
@@ -549,8 +508,7 @@ fn a_panicking_observer_does_not_stop_expiration_in_other_partitions() {
 
     // No tombstone fits.
     set_max_message_bytes(&broker, 0, NO_RECORD_FITS);
-    broker.clock.advance(EXPIRATION_MS);
-    broker.coordinator.run_maintenance();
+    broker.maintain_after(EXPIRATION_MS);
     broker.poll();
     assert_eq!([0, 1].map(|partition| broker.state(&broker.id(partition)).is_some()), [true, false]);
 }

@@ -17,12 +17,11 @@ fn a_new_instance_aborts_the_open_transaction_before_it_gets_an_epoch() {
     let open = TransactionMetadata { producer_epoch: 5, ..value(Ongoing, &[1]) };
     let broker = serving(&[("a", open)], V2);
     assert_eq!(init_and_poll(&broker, "a"), CONCURRENT);
-    let epoch = || broker.transaction("a").expect("a known id").producer().producer_epoch;
+    let epoch = || broker.known("a").producer().producer_epoch;
     assert_eq!(broker.state("a"), Some(PrepareAbort));
     assert_eq!(epoch(), 6);
 
-    broker.cluster.request().written();
-    broker.poll();
+    broker.write_markers();
     assert_eq!(broker.state("a"), Some(CompleteAbort));
     assert_eq!(epoch(), 6);
     assert_eq!(init_and_poll(&broker, "a"), Ok(producer(LOADED_ID, 7)));
@@ -35,7 +34,7 @@ fn no_request_runs_between_a_fence_and_its_abort() {
         let broker = Broker::new(1);
         let old = broker.begin("a", &[1], V2);
         let fence = broker.init("a");
-        let pending = broker.transaction("a").expect("a known id").pending_state();
+        let pending = broker.known("a").pending_state();
         assert_eq!(pending, Some(PrepareAbort));
         assert_eq!(broker.end("a", old, committed, V2).try_recv(), Ok(CONCURRENT));
 
@@ -65,11 +64,7 @@ fn a_fence_that_fails_repeatedly_bumps_the_epoch_once() {
         set_max_message_bytes(&broker, 0, NO_RECORD_FITS);
         for _ in 0..5 {
             assert_eq!(init_and_poll(&broker, "a"), Err(CoordinatorError::RecordTooLarge));
-            assert_eq!(
-                broker.transaction("a").expect("a known id").producer(),
-                producer(LOADED_ID, cached),
-                "{level:?}"
-            );
+            assert_eq!(broker.known("a").producer(), producer(LOADED_ID, cached), "{level:?}");
         }
 
         set_max_message_bytes(&broker, 0, ANY_RECORD_FITS);
@@ -79,11 +74,7 @@ fn a_fence_that_fails_repeatedly_bumps_the_epoch_once() {
 
         // The log has the same epoch.
         broker.elect(0, 1);
-        assert_eq!(
-            broker.transaction("a").expect("a known id").producer(),
-            producer(LOADED_ID, 6),
-            "{level:?}"
-        );
+        assert_eq!(broker.known("a").producer(), producer(LOADED_ID, 6), "{level:?}");
     }
 }
 
@@ -108,20 +99,13 @@ fn the_producer_id_rotates_at_epoch_32766_and_not_before() {
 fn a_delayed_end_txn_does_not_affect_the_next_transaction() {
     let open = TransactionMetadata { producer_epoch: 3, ..value(Ongoing, &[1]) };
     let broker = serving(&[("a", open)], V2);
-    let end = |epoch, committed| {
-        let answer = broker.end("a", producer(LOADED_ID, epoch), committed, V2);
-        broker.poll();
-        answer.try_recv().expect("an answer")
-    };
+    let end = |epoch, committed| broker.answer(broker.end("a", producer(LOADED_ID, epoch), committed, V2));
 
     assert_eq!(end(3, COMMIT), Ok(producer(LOADED_ID, 4)));
     assert_eq!([end(3, COMMIT), end(3, ABORT)], [CONCURRENT; 2]);
 
-    broker.cluster.request().written();
-    broker.poll();
-    let answer = broker.add("a", producer(LOADED_ID, 4), &[1], V2);
-    broker.poll();
-    assert!(answer.try_recv().expect("an answer").is_ok());
+    broker.write_markers();
+    assert!(broker.answer(broker.add("a", producer(LOADED_ID, 4), &[1], V2)).is_ok());
 
     // An abort from the previous transaction's epoch arrives late.
     assert_eq!(end(3, ABORT), Err(CoordinatorError::ProducerFenced));
@@ -133,11 +117,7 @@ fn a_delayed_end_txn_does_not_affect_the_next_transaction() {
 #[test]
 fn an_init_producer_id_retry_is_fenced_after_a_failover() {
     let broker = Broker::new(1);
-    let ask = |producer: ProducerIdAndEpoch| {
-        let answer = broker.init_again("a", producer);
-        broker.poll();
-        answer.try_recv().expect("an answer")
-    };
+    let ask = |producer: ProducerIdAndEpoch| broker.answer(broker.init_again("a", producer));
 
     let first = ask(ProducerIdAndEpoch::NONE).expect("a producer");
     let second = ask(first).expect("a producer");
@@ -149,39 +129,26 @@ fn an_init_producer_id_retry_is_fenced_after_a_failover() {
     assert!(ask(second).is_ok());
 }
 
-// ---- error codes for older clients ----
-
-const INIT_PRODUCER_ID: i16 = 22;
-const ADD_PARTITIONS_TO_TXN: i16 = 24;
-const ADD_OFFSETS_TO_TXN: i16 = 25;
-const END_TXN: i16 = 26;
-
-/// Checks an API's last version without PRODUCER_FENCED and its first version with it.
-fn check_fenced(api_key: i16, without: i16, with: i16) {
-    let error = CoordinatorError::ProducerFenced;
-    assert_eq!(
-        [without, with].map(|version| error.error_code_for(api_key, version)),
-        [INVALID_PRODUCER_EPOCH, PRODUCER_FENCED]
-    );
-    let other = CoordinatorError::InvalidProducerIdMapping;
-    assert_eq!(
-        [without, with].map(|version| other.error_code_for(api_key, version)),
-        [INVALID_PRODUCER_ID_MAPPING; 2]
-    );
-}
-
 #[test]
-fn init_producer_id_reports_producer_fenced_from_version_4() {
-    check_fenced(INIT_PRODUCER_ID, 3, 4);
-}
-
-#[test]
-fn add_partitions_and_add_offsets_report_producer_fenced_from_version_2() {
-    check_fenced(ADD_PARTITIONS_TO_TXN, 1, 2);
-    check_fenced(ADD_OFFSETS_TO_TXN, 1, 2);
-}
-
-#[test]
-fn end_txn_reports_producer_fenced_from_version_2() {
-    check_fenced(END_TXN, 1, 2);
+fn producer_fenced_is_reported_only_to_clients_that_know_it() {
+    // Each API has its key, and its first version with PRODUCER_FENCED.
+    for (api, key, first) in [
+        ("InitProducerId", 22, 4),
+        ("AddPartitionsToTxn", 24, 2),
+        ("AddOffsetsToTxn", 25, 2),
+        ("EndTxn", 26, 2),
+    ] {
+        let codes =
+            |error: CoordinatorError| [first - 1, first].map(|version| error.error_code_for(key, version));
+        assert_eq!(
+            codes(CoordinatorError::ProducerFenced),
+            [INVALID_PRODUCER_EPOCH, PRODUCER_FENCED],
+            "{api}"
+        );
+        assert_eq!(
+            codes(CoordinatorError::InvalidProducerIdMapping),
+            [INVALID_PRODUCER_ID_MAPPING; 2],
+            "{api}"
+        );
+    }
 }

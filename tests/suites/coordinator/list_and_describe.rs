@@ -15,8 +15,8 @@ use redrive::transaction_log::TransactionState::{
 use redrive::transaction_log::{TopicPartitions, TransactionMetadata};
 use redrive::types::ProducerId;
 
-use crate::harness::broker::{Broker, orders};
-use crate::harness::topic::{ManagerFixture, value};
+use crate::harness::broker::Broker;
+use crate::harness::topic::value;
 use crate::harness::{DAY_MS, IDLE_VALUES, IdleValues, LOADED_ID, NOW, TRANSACTION_TIMEOUT_MS};
 
 fn served(values: &[(&str, TransactionMetadata)], idle_values: IdleValues) -> Broker {
@@ -40,9 +40,10 @@ fn served_by(
 }
 
 #[test]
-fn describing_an_empty_id_is_invalid() {
+fn describing_an_empty_id_is_invalid_and_an_unknown_one_is_not_found() {
     let broker = Broker::new(1);
     assert_eq!(broker.coordinator.describe("", b""), Err(CoordinatorError::InvalidRequest));
+    assert_eq!(broker.coordinator.describe("", b"a"), Err(CoordinatorError::TransactionalIdNotFound));
 }
 
 #[test]
@@ -51,12 +52,6 @@ fn an_id_stored_as_dead_is_not_found() {
         let broker = served(&[("a", value(Dead, &[]))], idle_values);
         assert_eq!(broker.coordinator.describe("", b"a"), Err(CoordinatorError::TransactionalIdNotFound));
     }
-}
-
-#[test]
-fn an_unknown_id_is_not_found() {
-    let broker = Broker::new(1);
-    assert_eq!(broker.coordinator.describe("", b"a"), Err(CoordinatorError::TransactionalIdNotFound));
 }
 
 #[test]
@@ -97,27 +92,15 @@ fn describe_returns_the_producer_state_timeout_start_and_partitions() {
 }
 
 #[test]
-fn a_prepared_transaction_shows_only_the_partitions_that_still_need_markers() {
-    let broker = Broker::new(1);
-    broker.cluster.set_leader(2, PartitionLeader::Broker(2));
-    let _ = broker.begin_and_commit("a", &[1, 2]);
-    broker.poll();
-
-    let [first, _second] = broker.cluster.requests().try_into().expect("two requests");
-    first.written();
-    broker.poll();
-    let found = broker.coordinator.describe("", b"a").expect("a known id");
-    assert_eq!(found.state(), PrepareCommit);
-    assert_eq!(found.partitions(), &orders(&[2]));
-}
-
-#[test]
 fn listing_fails_during_a_load_and_a_partial_listing_names_the_missing_partition() {
     let list = |broker: &Broker| broker.coordinator.list("", &TransactionFilter::default());
     let broker = Broker::unelected(2);
+    broker.write(0, Ongoing, &[1]);
     assert_eq!(list(&broker), Err(CoordinatorError::CoordinatorLoadInProgress), "no election is known");
 
     broker.elect(0, 0);
+    assert_eq!(list(&broker), Err(CoordinatorError::CoordinatorLoadInProgress), "more elections may follow");
+
     assert!(broker.coordinator.become_leader(broker.election(1, 0)).expect("a partition"));
     broker.coordinator.states().elections_known();
     assert_eq!(list(&broker), Err(CoordinatorError::CoordinatorLoadInProgress));
@@ -125,33 +108,7 @@ fn listing_fails_during_a_load_and_a_partial_listing_names_the_missing_partition
     assert_eq!(known.missing.into_keys().collect::<Vec<_>>(), [1]);
 
     assert_eq!(broker.coordinator.load_next(), Some(1));
-    assert!(list(&broker).is_ok_and(|listing| listing.missing.is_empty()));
-}
-
-#[test]
-fn describe_fails_for_a_partition_that_is_loading_or_led_elsewhere() {
-    let fixture = ManagerFixture::new();
-    let _load = fixture.start_load(0, 0);
-    let describe = |partition: i32| {
-        let id = fixture.id(partition);
-        fixture.manager.shard(Some(id.as_bytes()))?.describe(id.as_bytes())
-    };
-    assert_eq!(describe(0), Err(CoordinatorError::CoordinatorLoadInProgress));
-    assert_eq!(describe(1), Err(CoordinatorError::NotCoordinator));
-}
-
-#[test]
-fn listing_reports_a_load_in_progress_until_all_elections_are_known() {
-    let broker = Broker::unelected(1);
-    broker.write(0, Ongoing, &[1]);
-    let list = || broker.coordinator.list("", &TransactionFilter::default());
-    let loading = Err(CoordinatorError::CoordinatorLoadInProgress);
-    assert_eq!(list(), loading);
-
-    broker.elect(0, 0);
-    assert_eq!(list(), loading, "more elections may follow");
-    broker.coordinator.states().elections_known();
-    assert_eq!(list().expect("a list").transactions.len(), 1);
+    assert!(list(&broker).is_ok_and(|listing| listing.missing.is_empty() && listing.transactions.len() == 1));
 }
 
 // ---- filters ----

@@ -142,13 +142,6 @@ fn a_stuck_load_reports_its_progress_and_blocks_no_other_load() {
     assert!(open().is_empty());
 }
 
-/// Corrupts a superseded record, which only a full replay would notice.
-fn damage(fixture: &ManagerFixture) {
-    let mut bytes = fixture.memory.content(SEGMENT).expect("a segment");
-    bytes[70] ^= 1;
-    fixture.memory.write(SEGMENT, bytes);
-}
-
 #[test]
 fn a_newer_epoch_reuses_the_previous_load_unless_the_log_was_truncated() {
     let fixture = ManagerFixture::new();
@@ -159,7 +152,7 @@ fn a_newer_epoch_reuses_the_previous_load_unless_the_log_was_truncated() {
     assert_eq!(epoch(&fixture.load(0, 0)), 0);
 
     // From here on, a load succeeds only if it does not read the log again.
-    damage(&fixture);
+    fixture.damage_first_record();
     assert_eq!(epoch(&fixture.load(0, 1)), 1);
 
     // An election during a load is merged into that load.
@@ -418,9 +411,7 @@ fn a_log_that_fails_while_served_is_unavailable_until_it_is_reopened() {
     let producer = broker.begin(&id, &[0], TransactionVersion::V2);
 
     broker.memory.refuse_from(broker.memory.operations().len(), ErrorKind::StorageFull);
-    let answer = broker.end(&id, producer, COMMIT, TransactionVersion::V2);
-    broker.poll();
-    answer.try_recv().expect("an answer").expect_err("a failed append");
+    broker.answer(broker.end(&id, producer, COMMIT, TransactionVersion::V2)).expect_err("a failed append");
     let ask = |broker: &Broker| broker.coordinator.shard("", Some(id.as_bytes())).err();
     assert_eq!(ask(&broker), Some(CoordinatorError::CoordinatorNotAvailable));
     let refused = broker.coordinator.states().refused();

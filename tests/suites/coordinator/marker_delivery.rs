@@ -10,7 +10,9 @@ use redrive::transaction_log::TransactionState::{
 };
 use redrive::transaction_log::{TopicPartitions, TransactionMetadata};
 
-use crate::harness::broker::{Broker, Request, orders, producer, serving, set_max_message_bytes};
+use crate::harness::broker::{
+    Broker, Request, init_and_poll, orders, producer, serving, set_max_message_bytes,
+};
 use crate::harness::topic::value;
 use crate::harness::{ABORT, COMMIT, CONCURRENT, LOADED_ID, MAX_BACKOFF_MS, NO_RECORD_FITS, NOW, V0, V2};
 
@@ -22,20 +24,27 @@ pub(crate) fn completions(broker: &Broker, id: &str) -> Vec<i32> {
 
 /// Returns a broker and an id with a prepared commit on these partitions.
 pub(crate) fn decided(partitions: &[i32]) -> (Broker, String) {
+    decided_with_leaders(partitions, &[])
+}
+
+/// Like [`decided`], but some partitions have another leader than broker 1.
+pub(crate) fn decided_with_leaders(
+    partitions: &[i32],
+    leaders: &[(i32, PartitionLeader)],
+) -> (Broker, String) {
     let broker = Broker::new(1);
+    for &(partition, leader) in leaders {
+        broker.cluster.set_leader(partition, leader);
+    }
     let id = broker.id(0);
-    let answer = broker.begin_and_commit(&id, partitions);
-    broker.poll();
-    assert!(answer.try_recv().expect("an answer").is_ok());
+    assert!(broker.answer(broker.begin_and_commit(&id, partitions)).is_ok());
     (broker, id)
 }
 
 #[test]
 fn end_txn_returns_once_prepared_and_the_id_is_free_right_after_the_last_marker() {
     let broker = Broker::new(1);
-    let answer = broker.begin_and_commit("a", &[1]);
-    broker.poll();
-    let producer = answer.try_recv().expect("an answer").expect("a prepared transaction");
+    let producer = broker.answer(broker.begin_and_commit("a", &[1])).expect("a prepared transaction");
     let request = broker.cluster.request();
     assert_eq!(broker.state("a"), Some(PrepareCommit));
     assert_eq!(broker.add("a", producer, &[2], V2).try_recv(), Ok(CONCURRENT));
@@ -44,9 +53,7 @@ fn end_txn_returns_once_prepared_and_the_id_is_free_right_after_the_last_marker(
     request.written();
     broker.poll();
     assert_eq!(broker.state("a"), Some(CompleteCommit));
-    let answer = broker.add("a", producer, &[2], V2);
-    broker.poll();
-    assert!(answer.try_recv().expect("an answer").is_ok());
+    assert!(broker.answer(broker.add("a", producer, &[2], V2)).is_ok());
 }
 
 #[test]
@@ -78,81 +85,43 @@ fn an_open_transaction_sends_no_markers() {
 
 #[test]
 fn a_deleted_partition_gets_no_marker() {
-    let broker = Broker::new(1);
-    broker.cluster.set_leader(1, PartitionLeader::Deleted);
-    let id = broker.id(0);
-    let _ = broker.begin_and_commit(&id, &[1, 2]);
-    broker.poll();
+    let (broker, id) = decided_with_leaders(&[1, 2], &[(1, PartitionLeader::Deleted)]);
 
-    assert_eq!(*broker.transaction(&id).expect("a known id").partitions(), orders(&[2]));
-    let request = broker.cluster.request();
-    assert_eq!(request.partitions(), [[2]]);
-    request.written();
-    broker.poll();
+    assert_eq!(*broker.known(&id).partitions(), orders(&[2]));
+    assert_eq!(broker.write_markers().partitions, [[2]]);
     assert_eq!(broker.state(&id), Some(CompleteCommit));
 }
 
 #[test]
 fn a_transaction_whose_partitions_are_all_deleted_completes_without_requests() {
-    let broker = Broker::new(1);
-    broker.cluster.set_leader(1, PartitionLeader::Deleted);
-    let id = broker.id(0);
-    let _ = broker.begin_and_commit(&id, &[1]);
-    broker.poll();
+    let (broker, id) = decided_with_leaders(&[1], &[(1, PartitionLeader::Deleted)]);
     assert_eq!(broker.state(&id), Some(CompleteCommit));
     assert_eq!(broker.coordinator.markers().stats().requests, 0);
 }
 
 #[test]
-fn an_unknown_leader_delays_only_its_own_partition() {
-    let broker = Broker::new(1);
-    broker.cluster.set_leader(1, PartitionLeader::Unknown);
-    let id = broker.id(0);
-    let _ = broker.begin_and_commit(&id, &[1, 2]);
-    broker.poll();
-
-    let request = broker.cluster.request();
-    assert_eq!(request.partitions(), [[2]]);
-    request.written();
-    broker.poll();
-    assert_eq!(broker.state(&id), Some(PrepareCommit));
-    assert_eq!(broker.coordinator.markers().stats().delayed, 1);
+fn markers_wait_indefinitely_for_a_leader_and_delay_no_other_partition() {
+    let (broker, id) = decided_with_leaders(&[1, 2], &[(1, PartitionLeader::Unknown)]);
+    assert_eq!(broker.write_markers().partitions, [[2]]);
+    for _ in 0..1000 {
+        assert_eq!(broker.state(&id), Some(PrepareCommit));
+        assert_eq!(broker.coordinator.markers().stats().delayed, 1);
+        broker.poll_after(MAX_BACKOFF_MS);
+    }
 
     broker.cluster.set_leader(1, PartitionLeader::Broker(3));
     broker.poll_after(MAX_BACKOFF_MS);
-    let request = broker.cluster.request();
-    assert_eq!(request.broker, 3);
-    assert_eq!(request.partitions(), [[1]]);
-    request.written();
-    broker.poll();
+    let sent = broker.write_markers();
+    assert_eq!(sent.broker, 3);
+    assert_eq!(sent.partitions, [[1]]);
     assert_eq!(broker.state(&id), Some(CompleteCommit));
     assert_eq!(broker.coordinator.markers().stats().delayed, 0);
-}
-
-#[test]
-fn markers_wait_indefinitely_for_a_leader() {
-    let broker = Broker::new(1);
-    broker.cluster.set_leader(1, PartitionLeader::Unknown);
-    let id = broker.id(0);
-    let _ = broker.begin_and_commit(&id, &[1]);
-    for _ in 0..1000 {
-        broker.poll_after(MAX_BACKOFF_MS);
-    }
-    assert_eq!(broker.state(&id), Some(PrepareCommit));
-    assert_eq!(broker.coordinator.markers().stats().delayed, 1);
-
-    broker.cluster.set_leader(1, PartitionLeader::Broker(1));
-    broker.poll_after(MAX_BACKOFF_MS);
-    broker.cluster.request().written();
-    broker.poll();
-    assert_eq!(broker.state(&id), Some(CompleteCommit));
 }
 
 /// One request is in flight, and markers from two shards are queued for the same broker.
 fn with_queued_markers() -> (Broker, [String; 2], Request) {
     let broker = Broker::new(3);
-    let _ = broker.begin_and_commit(&broker.id(2), &[7]);
-    broker.poll();
+    broker.decide(&broker.id(2), &[7]);
     let first = broker.cluster.request();
     let ids = [broker.id(0), broker.id(1)];
     let _ = ids.each_ref().map(|id| broker.begin_and_commit(id, &[1]));
@@ -170,7 +139,7 @@ fn resigning_drops_only_the_queued_markers_of_that_partition() {
     broker.poll();
     let request = broker.cluster.request();
     assert_eq!(request.transactions.len(), 1);
-    let producer = broker.transaction(&kept).expect("a known id").producer();
+    let producer = broker.known(&kept).producer();
     assert_eq!(request.transactions[0].marker.producer_id, producer.producer_id);
 }
 
@@ -186,10 +155,7 @@ fn an_election_replaces_queued_markers_with_markers_of_the_new_epoch() {
 
     assert_eq!(broker.coordinator.load_next(), Some(0));
     broker.poll();
-    let request = broker.cluster.request();
-    assert_eq!(request.transactions[0].marker.end.coordinator_epoch, 1);
-    request.written();
-    broker.poll();
+    assert_eq!(broker.write_markers().marker.end.coordinator_epoch, 1);
     assert_eq!(completions(&broker, &elected), [1]);
 }
 
@@ -197,13 +163,8 @@ fn an_election_replaces_queued_markers_with_markers_of_the_new_epoch() {
 fn concurrent_responses_complete_a_transaction_once() {
     for _ in 0..100 {
         let partitions: Vec<i32> = (0..8).collect();
-        let broker = Broker::new(1);
-        for partition in &partitions {
-            broker.cluster.set_leader(*partition, PartitionLeader::Broker(*partition));
-        }
-        let id = broker.id(0);
-        let _ = broker.begin_and_commit(&id, &partitions);
-        broker.poll();
+        let leaders = Vec::from_iter((0..8).map(|number| (number, PartitionLeader::Broker(number))));
+        let (broker, id) = decided_with_leaders(&partitions, &leaders);
 
         let requests = broker.cluster.requests();
         assert_eq!(requests.len(), partitions.len());
@@ -247,10 +208,7 @@ fn a_response_to_an_older_coordinator_epoch_is_ignored() {
         assert_eq!(broker.state(&id), Some(PrepareCommit));
         assert!(completions(&broker, &id).is_empty());
 
-        let request = broker.cluster.request();
-        assert_eq!(request.transactions[0].marker.end.coordinator_epoch, 2);
-        request.written();
-        broker.poll();
+        assert_eq!(broker.write_markers().marker.end.coordinator_epoch, 2);
         broker.poll_after(MAX_BACKOFF_MS);
         assert_eq!(broker.state(&id), Some(CompleteCommit));
         assert_eq!(completions(&broker, &id), [2]);
@@ -259,16 +217,15 @@ fn a_response_to_an_older_coordinator_epoch_is_ignored() {
 
 #[test]
 fn a_transaction_completes_only_after_the_last_response() {
-    let broker = Broker::new(1);
-    broker.cluster.set_leader(2, PartitionLeader::Broker(2));
-    let id = broker.id(0);
-    let _ = broker.begin_and_commit(&id, &[1, 2]);
-    broker.poll();
+    let (broker, id) = decided_with_leaders(&[1, 2], &[(2, PartitionLeader::Broker(2))]);
 
     let [first, second] = broker.cluster.requests().try_into().expect("two requests");
     second.written();
     broker.poll();
-    assert_eq!(*broker.transaction(&id).expect("a known id").partitions(), orders(&[1]));
+    // DescribeTransactions shows only the partitions that still need markers.
+    let found = broker.coordinator.describe("", id.as_bytes()).expect("a known id");
+    assert_eq!(found.state(), PrepareCommit);
+    assert_eq!(*found.partitions(), orders(&[1]));
     assert!(completions(&broker, &id).is_empty());
 
     first.written();
@@ -310,7 +267,7 @@ fn a_late_marker_response_does_not_complete_the_next_transaction() {
     let commit = |epoch| {
         let answer = broker.end("a", producer(LOADED_ID, epoch), COMMIT, V2);
         shard.append_waiting(NOW);
-        broker.logs[0].update_high_watermark(broker.logs[0].log_end_offset()).expect("an offset");
+        broker.replicate(0);
         shard.acknowledge(NOW);
         assert_eq!(answer.try_recv(), Ok(Ok(producer(LOADED_ID, epoch + 1))));
     };
@@ -320,19 +277,14 @@ fn a_late_marker_response_does_not_complete_the_next_transaction() {
     shard.markers_written(earlier, &earlier.partitions, NOW);
     broker.poll();
 
-    let answer = broker.add("a", producer(LOADED_ID, 3), &[1], V2);
-    broker.poll();
-    assert!(answer.try_recv().expect("an answer").is_ok());
+    assert!(broker.answer(broker.add("a", producer(LOADED_ID, 3), &[1], V2)).is_ok());
     commit(3);
 
     // The response for the earlier transaction arrives again.
     shard.markers_written(earlier, &earlier.partitions, NOW);
     broker.poll();
     assert_eq!(broker.state("a"), Some(PrepareCommit));
-    let request = broker.cluster.request();
-    assert_eq!(request.transactions[0].marker.producer_epoch, 4);
-    request.written();
-    broker.poll();
+    assert_eq!(broker.write_markers().marker.producer_epoch, 4);
     assert_eq!(broker.state("a"), Some(CompleteCommit));
 }
 
@@ -341,15 +293,13 @@ fn nothing_is_sent_before_the_cluster_has_confirmed_the_election() {
     let broker = Broker::new(1);
     broker.cluster.set_ownership(Ownership::Unconfirmed);
     let id = broker.id(0);
-    let _ = broker.begin_and_commit(&id, &[1]);
-    broker.poll();
+    broker.decide(&id, &[1]);
     broker.poll_after(MAX_BACKOFF_MS);
     assert!(broker.cluster.requests().is_empty());
 
     broker.cluster.set_ownership(Ownership::Confirmed);
     broker.poll_after(MAX_BACKOFF_MS);
-    broker.cluster.request().written();
-    broker.poll();
+    broker.write_markers();
     assert_eq!(completions(&broker, &id), [0]);
 }
 
@@ -363,20 +313,19 @@ fn check_truncated_completion(client: TransactionVersion) {
     let end = broker.logs[0].log_end_offset();
 
     broker.cluster.stall_replication();
-    broker.cluster.request().written();
-    broker.poll();
+    broker.write_markers();
     assert_eq!(completions(&broker, &id).len(), 1);
 
     let shard = broker.shard(&id);
     assert_eq!(shard.truncate_to(end, 0).expect("a log"), Truncated::Goes);
     assert_eq!(completions(&broker, &id).len(), 0);
-    let transaction = broker.transaction(&id).expect("a known id");
+    let transaction = broker.known(&id);
     assert_eq!(transaction.state(), PrepareCommit);
     assert_eq!(transaction.pending_state(), Some(CompleteCommit));
 
     broker.cluster.resume_replication();
     broker.poll();
-    let transaction = broker.transaction(&id).expect("a known id");
+    let transaction = broker.known(&id);
     assert_eq!(transaction.state(), CompleteCommit);
     assert_eq!(transaction.pending_state(), None);
     assert_eq!(completions(&broker, &id).len(), 1);
@@ -389,6 +338,7 @@ fn check_truncated_completion(client: TransactionVersion) {
 #[test]
 fn a_truncated_completion_record_is_appended_again() {
     check_truncated_completion(V2);
+    check_truncated_completion(V0);
 }
 
 #[test]
@@ -411,31 +361,22 @@ fn a_completion_that_fails_on_a_full_disk_is_redriven_after_reopening() {
     broker.reopen(0);
     broker.elect(0, 0);
     broker.poll();
-    broker.cluster.request().written();
-    broker.poll();
+    broker.write_markers();
     assert_eq!(completions(&broker, &id), [0]);
-}
-
-#[test]
-fn a_truncated_completion_record_of_a_version_0_client_is_appended_again() {
-    check_truncated_completion(V0);
 }
 
 #[test]
 fn a_rejected_completion_record_is_retried_without_resending_markers() {
     let broker = Broker::new(1);
-    drop(broker.begin_and_commit("a", &[1]));
-    broker.poll();
+    broker.decide("a", &[1]);
 
     let config = broker.logs[0].config();
     set_max_message_bytes(&broker, 0, NO_RECORD_FITS);
-    broker.cluster.request().written();
-    broker.poll();
+    broker.write_markers();
     assert_eq!(broker.state("a"), Some(PrepareCommit));
 
     set_max_message_bytes(&broker, 0, config.max_message_bytes);
-    broker.clock.advance(10_000);
-    broker.coordinator.run_maintenance();
+    broker.maintain_after(10_000);
     broker.poll();
     assert_eq!(broker.state("a"), Some(CompleteCommit));
     assert!(broker.cluster.requests().is_empty(), "the marker is already written");
@@ -448,8 +389,7 @@ fn gauges_count_markers_in_flight_and_delayed_until_shutdown() {
 
     broker.elect(0, 0);
     broker.cluster.set_leader(2, PartitionLeader::Unknown);
-    let _ = broker.begin_and_commit(&broker.id(0), &[1, 2, 3]);
-    broker.poll();
+    broker.decide(&broker.id(0), &[1, 2, 3]);
     let stats = broker.coordinator.markers().stats();
     assert_eq!(stats.in_flight, 2);
     assert_eq!(stats.delayed, 1);
@@ -464,9 +404,7 @@ fn gauges_count_markers_in_flight_and_delayed_until_shutdown() {
 fn an_empty_abort_does_not_consume_the_marker_of_the_next_transaction() {
     let broker = Broker::new(1);
     let id = broker.id(0);
-    let answer = broker.init(&id);
-    broker.poll();
-    let producer = answer.try_recv().expect("an answer").expect("a producer");
+    let producer = init_and_poll(&broker, &id).expect("a producer");
 
     // Both transactions are prepared before the first poll for markers.
     let shard = broker.shard(&id);
@@ -510,9 +448,6 @@ fn a_topic_name_that_is_not_utf8_gets_no_marker() {
 
     broker.elect(0, 0);
     broker.poll();
-    let request = broker.cluster.request();
-    assert_eq!(request.partitions(), [[2]]);
-    request.written();
-    broker.poll();
+    assert_eq!(broker.write_markers().partitions, [[2]]);
     assert_eq!(broker.state(&id), Some(CompleteAbort));
 }

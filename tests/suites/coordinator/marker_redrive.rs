@@ -12,7 +12,7 @@ use redrive::io::Storage;
 use redrive::producer_state::Isolation;
 use redrive::transaction_log::TransactionMetadata;
 use redrive::transaction_log::TransactionState::{
-    self, CompleteAbort, CompleteCommit, Empty, Ongoing, PrepareAbort, PrepareCommit,
+    CompleteAbort, CompleteCommit, Empty, Ongoing, PrepareAbort, PrepareCommit,
 };
 use redrive::types::{Offset, ProducerId};
 
@@ -20,30 +20,22 @@ use crate::harness::broker::{Broker, init_and_poll, producer, serving, with_bloc
 use crate::harness::topic::{ManagerFixture, append_and_acknowledge, value};
 use crate::harness::{ABORT, COMMIT, LONG_MS, NOW, SEGMENT, V2};
 
-/// Loads a prepared transaction in leader epoch 7, and checks that its markers are handed out once, with that epoch.
-fn check_markers(state: TransactionState, committed: bool) {
-    let fixture = ManagerFixture::new();
-    fixture.write(0, state, &[0, 1]);
-    let shard = fixture.load(0, 7);
-    assert_eq!(shard.leadership().epoch, 7);
-    assert!(shard.has_decided());
-
-    let [decided] = &shard.take_decided(usize::MAX)[..] else { panic!("one transaction") };
-    assert_eq!(decided.marker.end.committed, committed);
-    assert_eq!(decided.marker.end.coordinator_epoch, 7);
-    assert_eq!(decided.partitions.iter().map(|(_, number)| number).collect::<Vec<_>>(), [0, 1]);
-    assert!(!shard.has_decided());
-    assert_eq!(shard.take_decided(usize::MAX), []);
-}
-
 #[test]
-fn a_loaded_prepare_commit_gets_commit_markers_in_the_new_epoch() {
-    check_markers(PrepareCommit, COMMIT);
-}
+fn a_loaded_prepared_transaction_gets_its_markers_once_and_in_the_new_epoch() {
+    for (state, committed) in [(PrepareCommit, COMMIT), (PrepareAbort, ABORT)] {
+        let fixture = ManagerFixture::new();
+        fixture.write(0, state, &[0, 1]);
+        let shard = fixture.load(0, 7);
+        assert_eq!(shard.leadership().epoch, 7);
+        assert!(shard.has_decided());
 
-#[test]
-fn a_loaded_prepare_abort_gets_abort_markers_in_the_new_epoch() {
-    check_markers(PrepareAbort, ABORT);
+        let [decided] = &shard.take_decided(usize::MAX)[..] else { panic!("one transaction") };
+        assert_eq!(decided.marker.end.committed, committed);
+        assert_eq!(decided.marker.end.coordinator_epoch, 7);
+        assert_eq!(decided.partitions.iter().map(|(_, number)| number).collect::<Vec<_>>(), [0, 1]);
+        assert!(!shard.has_decided());
+        assert_eq!(shard.take_decided(usize::MAX), []);
+    }
 }
 
 #[test]
@@ -182,15 +174,12 @@ fn a_loaded_abort_at_the_maximum_epoch_completes_and_gets_a_new_producer_id() {
 
         let broker = serving(&[("a", value)], V2);
         broker.poll();
-        let request = broker.cluster.request();
-        let marker = request.transactions[0].marker;
+        let marker = broker.write_markers().marker;
         assert_eq!(marker.producer_id, ProducerId(42));
         assert_eq!(marker.producer_epoch, i16::MAX);
-        request.written();
-        broker.poll();
 
         // If the prepare record names the next producer id, the completion switches to it. Otherwise InitProducerId allocates one.
-        let completed = broker.transaction("a").expect("a known id").producer();
+        let completed = broker.known("a").producer();
         let answer = init_and_poll(&broker, "a").expect("a producer");
         match next {
             Some(_) => assert_eq!([completed, answer], [producer(77, 0), producer(77, 1)]),
@@ -237,18 +226,12 @@ fn an_unconfirmed_election_sends_no_markers_and_the_next_one_reuses_its_load() {
     }
     assert!(broker.cluster.requests().is_empty());
 
-    // Corrupt a superseded record, which only a full replay would notice.
-    let mut bytes = broker.memory.content(SEGMENT).expect("a segment");
-    bytes[70] ^= 1;
-    broker.memory.write(SEGMENT, bytes);
+    broker.damage_first_record();
 
     broker.elect(0, 5);
     broker.cluster.set_ownership(Ownership::Confirmed);
     broker.poll_after(LONG_MS);
-    let request = broker.cluster.request();
-    assert_eq!(request.transactions[0].marker.end.coordinator_epoch, 5);
-    request.written();
-    broker.poll();
+    assert_eq!(broker.write_markers().marker.end.coordinator_epoch, 5);
     assert_eq!(broker.state(&broker.id(0)), Some(CompleteCommit));
 }
 
@@ -359,8 +342,7 @@ fn a_new_commit_goes_ahead_of_a_divided_backlog_in_every_second_request() {
     for id in ["b", "c", "d", "e"] {
         let request = broker.cluster.request();
         sizes.push(request.partitions().concat().len());
-        drop(broker.begin_and_commit(id, &[50_000]));
-        broker.poll();
+        broker.decide(id, &[50_000]);
         request.written();
         broker.poll();
     }

@@ -73,7 +73,7 @@ fn retriable_errors_resend_only_the_failed_partition_to_its_new_leader() {
         broker.cluster.request().answer(|partition| if partition == 1 { code } else { NO_ERROR });
         broker.cluster.set_leader(1, PartitionLeader::Broker(4));
         broker.poll();
-        assert_eq!(*broker.transaction(&id).expect("a known id").partitions(), orders(&[1]), "{code}");
+        assert_eq!(*broker.known(&id).partitions(), orders(&[1]), "{code}");
 
         broker.poll_after(100);
         let request = broker.cluster.request();
@@ -98,8 +98,7 @@ fn check_slow_retry(code: i16) -> MarkerStats {
 
     broker.poll_after(MAX_BACKOFF_MS);
     let stats = broker.coordinator.markers().stats();
-    broker.cluster.request().written();
-    broker.poll();
+    broker.write_markers();
     assert_eq!(completions(&broker, &id), [0], "{code}");
     stats
 }
@@ -131,8 +130,7 @@ fn a_fenced_marker_is_sent_again_only_after_the_next_election() {
 
         broker.elect(0, 1);
         broker.poll();
-        broker.cluster.request().written();
-        broker.poll();
+        broker.write_markers();
         assert_eq!(broker.state(&id), Some(CompleteCommit));
     }
 }
@@ -215,8 +213,7 @@ fn a_fenced_marker_request_resigns_every_superseded_partition() {
 #[test]
 fn a_marker_with_a_stale_producer_epoch_is_counted_and_retried_every_five_seconds() {
     let broker = Broker::new(1);
-    drop(broker.begin_and_commit("a", &[1]));
-    broker.poll();
+    broker.decide("a", &[1]);
 
     for count in 1..=5 {
         broker.cluster.request().answer(|_| INVALID_PRODUCER_EPOCH);
@@ -228,8 +225,7 @@ fn a_marker_with_a_stale_producer_epoch_is_counted_and_retried_every_five_second
     }
 
     // An operator has fixed the partition.
-    broker.cluster.request().written();
-    broker.poll();
+    broker.write_markers();
     assert_eq!(broker.state("a"), Some(CompleteCommit));
 }
 
@@ -255,8 +251,7 @@ fn failed_markers_back_off_for_up_to_100_ms_without_delaying_other_brokers() {
     }];
     for fail in failures {
         let broker = Broker::new(1);
-        drop(broker.begin_and_commit("a", &[1, 2]));
-        broker.poll();
+        broker.decide("a", &[1, 2]);
 
         let mut request = broker.cluster.request();
         for expected_ms in EXPECTED {
@@ -268,8 +263,7 @@ fn failed_markers_back_off_for_up_to_100_ms_without_delaying_other_brokers() {
 
         // Another broker gets its markers at once.
         broker.cluster.set_leader(3, PartitionLeader::Broker(3));
-        drop(broker.begin_and_commit("b", &[3]));
-        broker.poll();
+        broker.decide("b", &[3]);
         let request = broker.cluster.requests().pop().expect("a request");
         assert_eq!(request.broker, 3);
     }
@@ -293,15 +287,14 @@ fn a_partition_without_a_leader_is_not_treated_as_deleted() {
     let broker = Broker::new(1);
     broker.cluster.set_leader(1, PartitionLeader::Unknown);
     broker.cluster.set_leader(2, PartitionLeader::Deleted);
-    drop(broker.begin_and_commit("a", &[1, 2, 3]));
-    broker.poll();
+    broker.decide("a", &[1, 2, 3]);
     let request = broker.cluster.request();
     assert_eq!(request.partitions(), [[3]]);
     request.written();
 
     for _ in 0..100 {
         broker.poll_after(LONG_MS);
-        let transaction = broker.transaction("a").expect("a known id");
+        let transaction = broker.known("a");
         assert_eq!(transaction.state(), PrepareCommit);
         assert_eq!(transaction.partitions(), &orders(&[1]));
     }
@@ -324,18 +317,10 @@ fn an_unanswered_request_times_out_and_is_retried_with_backoff() {
 
     let mut pauses = Vec::new();
     for _ in 0..4 {
-        let mut pause_ms = 0;
-        let request = loop {
-            pause_ms += 10;
-            broker.poll_after(10);
-            if let Some(request) = broker.cluster.requests().pop() {
-                break request;
-            }
-        };
+        let (pause_ms, _unanswered) = next_retry(&broker);
         pauses.push(pause_ms);
-        drop(request);
-        broker.poll();
     }
+    broker.poll();
     assert_eq!(pauses, [50, 100, 100, 100]);
 
     // A response to the request that timed out is ignored.
@@ -344,8 +329,7 @@ fn an_unanswered_request_times_out_and_is_retried_with_backoff() {
     assert_eq!(broker.state(&id), Some(PrepareCommit));
 
     broker.poll_after(MAX_BACKOFF_MS);
-    broker.cluster.request().written();
-    broker.poll();
+    broker.write_markers();
     assert_eq!(completions(&broker, &id), [0]);
 }
 
@@ -370,8 +354,7 @@ fn a_marker_follows_its_leader_without_waiting_for_a_silent_broker() {
 
         broker.cluster.set_leader(1, PartitionLeader::Broker(2));
         broker.poll_after(100);
-        broker.cluster.request().written();
-        broker.poll();
+        broker.write_markers();
         assert_eq!(broker.state("a"), Some(state_while_silent));
 
         drop(silent);
@@ -394,8 +377,7 @@ fn a_panicking_sender_counts_as_an_unanswered_request() {
 
     broker.cluster.panics.store(false, Ordering::Relaxed);
     broker.poll_after(MAX_BACKOFF_MS);
-    broker.cluster.request().written();
-    broker.poll();
+    broker.write_markers();
     assert_eq!(completions(&broker, &id), [0]);
 }
 
@@ -423,8 +405,7 @@ fn a_bad_marker_response_or_a_panicking_callback_affects_only_its_own_transactio
     assert_eq!(broker.coordinator.markers().stats().unexpected, 1);
 
     broker.poll_after(LONG_MS);
-    broker.cluster.request().written();
-    broker.poll();
+    broker.write_markers();
     assert_eq!(states(), [CompleteCommit; 3]);
 }
 
@@ -432,8 +413,7 @@ fn a_bad_marker_response_or_a_panicking_callback_affects_only_its_own_transactio
 fn markers_are_retried_on_transient_errors_skipped_for_deleted_partitions_and_dropped_when_fenced() {
     let broker = serving(&["a", "b", "c"].map(|id| (id, value(PrepareCommit, &[]))), V2);
     broker.poll();
-    let _ = broker.begin_and_commit("a", &[1]);
-    broker.poll();
+    broker.decide("a", &[1]);
     for code in [KAFKA_STORAGE_ERROR, NOT_LEADER_OR_FOLLOWER, UNKNOWN_TOPIC_OR_PARTITION, NO_ERROR] {
         assert_eq!(broker.state("a"), Some(PrepareCommit));
         broker.cluster.request().answer(|_| code);
@@ -444,17 +424,12 @@ fn markers_are_retried_on_transient_errors_skipped_for_deleted_partitions_and_dr
     assert_eq!(broker.coordinator.markers().stats().requests, 4);
 
     broker.cluster.set_leader(2, PartitionLeader::Deleted);
-    let _ = broker.begin_and_commit("c", &[1, 2]);
-    broker.poll();
-    let request = broker.cluster.request();
-    assert_eq!(request.partitions(), [[1]]);
-    request.written();
-    broker.poll();
+    broker.decide("c", &[1, 2]);
+    assert_eq!(broker.write_markers().partitions, [[1]]);
     assert_eq!(broker.state("c"), Some(CompleteCommit));
     assert_eq!(broker.coordinator.markers().stats().requests, 5);
 
-    let _ = broker.begin_and_commit("b", &[1]);
-    broker.poll();
+    broker.decide("b", &[1]);
     broker.cluster.set_ownership(Ownership::Superseded);
     broker.cluster.request().answer(|_| TRANSACTION_COORDINATOR_FENCED);
     for _ in 0..10 {
@@ -466,22 +441,19 @@ fn markers_are_retried_on_transient_errors_skipped_for_deleted_partitions_and_dr
     broker.cluster.set_ownership(Ownership::Confirmed);
     broker.elect(0, 1);
     broker.poll();
-    broker.cluster.request().written();
-    broker.poll();
+    broker.write_markers();
     assert_eq!(broker.records("b").last(), Some(&(1, Some(CompleteCommit))));
 }
 
 #[test]
 fn a_clock_set_back_does_not_delay_a_marker_retry() {
     let broker = Broker::new(1);
-    drop(broker.begin_and_commit("a", &[1]));
-    broker.poll();
+    broker.decide("a", &[1]);
     drop(broker.cluster.request());
     broker.poll();
 
     broker.clock.advance(-DAY_MS);
     broker.poll_after(MAX_BACKOFF_MS);
-    broker.cluster.request().written();
-    broker.poll();
+    broker.write_markers();
     assert_eq!(broker.state("a"), Some(CompleteCommit));
 }

@@ -117,7 +117,7 @@ fn a_record_replicated_after_a_reload_gets_not_coordinator_but_takes_effect() {
     broker.cluster.resume_replication();
     broker.poll();
     assert_eq!(answer.try_recv(), Ok(NOT_COORDINATOR));
-    assert_eq!(*broker.transaction("a").expect("a known id").partitions(), orders(&[1, 2]));
+    assert_eq!(*broker.known("a").partitions(), orders(&[1, 2]));
 }
 
 // ---- stalled replication ----
@@ -165,15 +165,14 @@ fn a_record_replicated_after_its_request_timed_out_takes_effect() {
     let broker = Broker::new(1);
     let producer = broker.begin("a", &[1], V2);
     let answer = request_until_timeout(&broker, producer, || broker.add("a", producer, &[2], V2));
-    assert_eq!(*broker.transaction("a").expect("a known id").partitions(), orders(&[1]));
+    assert_eq!(*broker.known("a").partitions(), orders(&[1]));
     broker.poll();
-    assert_eq!(*broker.transaction("a").expect("a known id").partitions(), orders(&[1, 2]));
+    assert_eq!(*broker.known("a").partitions(), orders(&[1, 2]));
 
     let answer_to_end = request_until_timeout(&broker, producer, || broker.end("a", producer, COMMIT, V2));
     broker.poll();
     assert_eq!(broker.state("a"), Some(PrepareCommit));
-    broker.cluster.request().written();
-    broker.poll();
+    broker.write_markers();
 
     // Only a client that retries learns the new epoch.
     let again = broker.end("a", producer, COMMIT, V2);
@@ -200,7 +199,7 @@ fn a_truncated_record_leaves_no_trace() {
     let truncated = || {
         let truncated = broker.shard("a").truncate_to(end, 0).expect("a log");
         assert_eq!(truncated, Truncated::Goes);
-        assert_eq!(broker.transaction("a").expect("a known id").pending_state(), None);
+        assert_eq!(broker.known("a").pending_state(), None);
     };
 
     drop(request_until_timeout(&broker, producer, || broker.end("a", producer, COMMIT, V2)));
@@ -209,7 +208,7 @@ fn a_truncated_record_leaves_no_trace() {
 
     drop(request_until_timeout(&broker, producer, || broker.add("a", producer, &[2], V2)));
     truncated();
-    assert_eq!(*broker.transaction("a").expect("a known id").partitions(), orders(&[1]));
+    assert_eq!(*broker.known("a").partitions(), orders(&[1]));
 
     // The other outcome is still possible, and uses the epoch that no client has seen.
     let answer = broker.end("a", producer, ABORT, V2);
@@ -250,7 +249,7 @@ fn truncating_an_acknowledged_record_forces_a_reload() {
     assert_eq!(waiting.try_recv(), Ok(NOT_COORDINATOR));
 
     broker.elect(0, 0);
-    assert_eq!(*broker.transaction("a").expect("a known id").partitions(), orders(&[1]));
+    assert_eq!(*broker.known("a").partitions(), orders(&[1]));
     assert!(!broker.coordinator.become_leader(broker.election(0, 0)).expect("a partition"), "once");
 }
 
@@ -293,12 +292,7 @@ fn retry(mut send: impl FnMut() -> Receiver<Answer>) -> ProducerIdAndEpoch {
 }
 
 fn init_with_panicking_callback(shard: &Shard) {
-    let request = InitProducerIdRequest {
-        transaction_timeout_ms: TRANSACTION_TIMEOUT_MS,
-        producer: ProducerIdAndEpoch::NONE,
-        enable_two_phase_commit: false,
-        keep_prepared_transaction: false,
-    };
+    let request = InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS);
     shard.init_producer_id(b"panics", &request, 0, Box::new(|_| panic!("injected panic")));
 }
 

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -14,7 +13,7 @@ use redrive::coordinator::{
     CoordinatorConfig, CoordinatorError, InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch,
     ProducerIds, TransactionStateMachine,
 };
-use redrive::internals::{Leadership, LogState, Reply, Shard, Truncated, recover_partition};
+use redrive::internals::{Leadership, Reply, Shard, Truncated};
 use redrive::io::Storage;
 use redrive::log::{Log, LogConfig};
 use redrive::replay::{Replay, ReplayedPartition};
@@ -25,6 +24,7 @@ use redrive_tests::logs::Rng;
 use redrive_tests::models::compaction::parse;
 use redrive_tests::scale::scaled;
 
+use crate::harness::topic::open_log;
 use crate::harness::{ABORT, Answer, COMMIT, NOW, TRANSACTION_TIMEOUT_MS, V2};
 
 /// Allocates consecutive producer ids, and fails while the counter is negative.
@@ -65,13 +65,6 @@ fn load(storage: &Arc<dyn Storage>) -> Arc<ReplayedPartition> {
     Arc::clone(&loaded.partitions[0])
 }
 
-fn open_log(storage: &Arc<dyn Storage>, config: LogConfig) -> Arc<Log> {
-    let directory = Path::new("/logs/__transaction_state-0");
-    let partition = TopicPartition::new("__transaction_state", 0);
-    let state = LogState { now_ms: NOW, ..LogState::default() };
-    Arc::new(recover_partition(Arc::clone(storage), directory, partition, config, &state).expect("a log").0)
-}
-
 impl ShardFixture {
     fn new() -> Self {
         Self::with(config())
@@ -81,7 +74,7 @@ impl ShardFixture {
         let memory = MemoryStorage::new();
         memory.create_directory("/logs");
         let storage: Arc<dyn Storage> = Arc::new(memory.clone());
-        let log = open_log(&storage, config);
+        let log = open_log(&memory, TopicPartition::new("__transaction_state", 0), config, NOW);
         let producer_ids = Arc::new(Counter(AtomicI64::new(4000)));
         let shard = serve(load(&storage), &log, 0, &producer_ids, NOW);
         Self {
@@ -144,6 +137,13 @@ impl ShardFixture {
         let number = ask(self);
         self.append_and_acknowledge();
         self.answer(number).expect("an answer")
+    }
+
+    /// Initialises a producer and opens a transaction on partition 0.
+    fn begin(&mut self, id: &str) -> ProducerIdAndEpoch {
+        let producer = self.round_trip(|fixture| fixture.init(id)).expect("a producer");
+        self.round_trip(|fixture| fixture.add(id, producer, 0)).expect("an accepted request");
+        producer
     }
 
     /// Completes every prepared transaction.
@@ -243,10 +243,8 @@ fn a_record_has_no_effect_until_it_is_acknowledged() {
 #[test]
 fn an_unreplicated_loaded_record_yields_neither_markers_nor_responses() {
     let mut fixture = ShardFixture::new();
-    let producer = fixture.round_trip(|fixture| fixture.init("a")).expect("a producer");
-    fixture.round_trip(|fixture| fixture.add("a", producer, 0)).expect("an accepted request");
-    let other = fixture.round_trip(|fixture| fixture.init("b")).expect("a producer");
-    fixture.round_trip(|fixture| fixture.add("b", other, 0)).expect("an accepted request");
+    let producer = fixture.begin("a");
+    let other = fixture.begin("b");
 
     let number = fixture.end("a", producer, COMMIT);
     fixture.shard.append_waiting(NOW);
@@ -296,8 +294,7 @@ fn a_panicking_callback_does_not_block_other_responses() {
 fn a_resigned_shard_appends_nothing_and_answers_every_request() {
     for _ in 0..200 {
         let mut fixture = ShardFixture::new();
-        let producer = fixture.round_trip(|fixture| fixture.init("a")).expect("a producer");
-        fixture.round_trip(|fixture| fixture.add("a", producer, 0)).expect("an accepted request");
+        let producer = fixture.begin("a");
         fixture.round_trip(|fixture| fixture.end("a", producer, COMMIT)).expect("an accepted request");
         let decided = fixture.shard.take_decided(usize::MAX);
         for id in 0..20 {
@@ -335,8 +332,7 @@ fn a_failed_producer_id_allocation_is_retriable() {
 #[test]
 fn a_loaded_open_transaction_is_aborted_after_its_timeout() {
     let mut fixture = ShardFixture::new();
-    let producer = fixture.round_trip(|fixture| fixture.init("a")).expect("a producer");
-    fixture.round_trip(|fixture| fixture.add("a", producer, 0)).expect("an accepted request");
+    let producer = fixture.begin("a");
     fixture.fail_over();
 
     assert_eq!(fixture.shard.abort_timed_out(NOW + i64::from(TRANSACTION_TIMEOUT_MS)), 0);

@@ -10,7 +10,6 @@
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::num::NonZero;
-use std::path::Path;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -21,10 +20,8 @@ use redrive::coordinator::{
 };
 use redrive::error::error_code;
 use redrive::internals::{
-    Answer, Election, LogState, PendingAnswer, Services, SteppedCoordinator, TransactionCoordinatorConfig,
-    recover_partition,
+    Answer, Election, PendingAnswer, Services, SteppedCoordinator, TransactionCoordinatorConfig,
 };
-use redrive::io::Storage;
 use redrive::log::{LeaderRequest, Log, LogConfig};
 use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
 use redrive::producer_state::Isolation;
@@ -32,9 +29,10 @@ use redrive::testing::{ManualClock, MemoryStorage};
 use redrive::transaction_log::TransactionState;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::logs::Rng;
-use redrive_tests::scale::scaled;
+use redrive_tests::scale::{scaled, setting};
 
 use crate::harness::error_codes::{KAFKA_STORAGE_ERROR, NO_ERROR};
+use crate::harness::topic::open_log;
 use crate::harness::{ABORT, COMMIT, TRANSACTION_TIMEOUT_MS, V2};
 
 const IDS: [&str; 2] = ["a", "b"];
@@ -191,23 +189,14 @@ struct Simulation {
     newest: [Option<ProducerIdAndEpoch>; IDS.len()],
 }
 
-fn open(storage: &MemoryStorage, partition: TopicPartition) -> Arc<Log> {
-    let path = Path::new("/logs").join(partition.to_string());
-    let storage: Arc<dyn Storage> = Arc::new(storage.clone());
-    Arc::new(
-        recover_partition(storage, &path, partition, LogConfig::default(), &LogState::default())
-            .expect("a log")
-            .0,
-    )
-}
-
 impl Simulation {
     fn new(seed: u64, bug: Option<Bug>) -> Self {
         let storage = MemoryStorage::new();
         storage.create_directory("/logs");
-        let transaction_log = open(&storage, TopicPartition::new("__transaction_state", 0));
-        let data =
-            (0..PARTITIONS).map(|number| open(&storage, TopicPartition::new("orders", number))).collect();
+        let open =
+            |topic, number| open_log(&storage, TopicPartition::new(topic, number), LogConfig::default(), 0);
+        let transaction_log = open("__transaction_state", 0);
+        let data = (0..PARTITIONS).map(|number| open("orders", number)).collect();
 
         let network = Arc::<Network>::default();
         let is_early = bug == Some(Bug::EarlyAcknowledgement);
@@ -567,15 +556,11 @@ fn run(seed: u64, bug: Option<Bug>, states: &mut HashSet<u64>) -> Result<usize, 
     Ok(simulation.transactions.iter().filter(|transaction| transaction.acknowledged.is_some()).count())
 }
 
-fn seeds(default: u64) -> u64 {
-    std::env::var("REDRIVE_SEEDS").map_or(default, |text| text.parse().expect("a number"))
-}
-
 #[test]
 fn consumers_see_the_acknowledged_outcome_of_every_transaction() {
     let mut states = HashSet::new();
     let mut ended = 0;
-    let count = seeds(scaled(80, 1000));
+    let count = setting("REDRIVE_SEEDS").unwrap_or(scaled(80, 1000));
     for seed in 0..count {
         match run(seed, None, &mut states) {
             Ok(acknowledged) => ended += acknowledged,

@@ -9,10 +9,8 @@ use std::sync::Arc;
 use std::thread;
 
 use redrive::Error;
-use redrive::coordinator::{Clock, CoordinatorError, InitProducerIdRequest};
-use redrive::internals::{
-    CoordinatorRecord, Leadership, PendingAnswer, StandbyConfig, StateManagerSteps, Truncated,
-};
+use redrive::coordinator::{Clock, CoordinatorError, InitProducerIdRequest, ProducerIdAndEpoch};
+use redrive::internals::{CoordinatorRecord, Leadership, StandbyConfig, StateManagerSteps, Truncated};
 use redrive::io::FileSystem;
 use redrive::replay::Checkpoints;
 use redrive::transaction_log::TransactionState::{Ongoing, PrepareCommit};
@@ -20,6 +18,7 @@ use redrive::types::Offset;
 use tempfile::TempDir;
 
 use crate::harness::replica::{Pass, Replica, Shutdown, eager, id};
+use crate::harness::topic::send_init;
 use crate::harness::{DAY_MS, NOW, TRANSACTION_TIMEOUT_MS};
 
 /// A follower that has indexed 100 ids, with two records each.
@@ -350,16 +349,7 @@ fn ids_that_expire_undecoded_are_pending_until_acknowledged_or_truncated() {
     replica.clock.advance(8 * DAY_MS);
     let shard = replica.shard().expect("a shard");
     let now_ms = replica.clock.now_ms();
-    let init = |number| {
-        let (reply, answer) = PendingAnswer::new();
-        shard.init_producer_id(
-            id(number).as_bytes(),
-            &InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS),
-            now_ms,
-            reply,
-        );
-        answer.answer()
-    };
+    let init = |number| send_init(&shard, &id(number), ProducerIdAndEpoch::NONE, now_ms).try_recv().ok();
     let expire = || shard.remove_expired(now_ms).expect("tombstones");
 
     assert_eq!([expire(), expire()], [600, 0]);

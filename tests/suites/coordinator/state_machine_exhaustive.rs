@@ -155,12 +155,9 @@ struct Counts {
 
 impl Search {
     fn init_request(&self, expected: Option<ProducerIdAndEpoch>) -> InitProducerId {
-        let request = InitProducerIdRequest {
-            transaction_timeout_ms: TRANSACTION_TIMEOUT_MS,
-            producer: expected.unwrap_or(ProducerIdAndEpoch::NONE),
-            enable_two_phase_commit: false,
-            keep_prepared_transaction: false,
-        };
+        let producer = expected.unwrap_or(ProducerIdAndEpoch::NONE);
+        let request =
+            InitProducerIdRequest { producer, ..InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS) };
         InitProducerId::new(b"x", &request, &self.config).expect("a valid request")
     }
 

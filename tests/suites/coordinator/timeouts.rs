@@ -20,28 +20,24 @@ fn a_transaction_is_aborted_only_after_its_timeout() {
     broker.begin(&id, &[1], TransactionVersion::V2);
 
     // At the first check, the transaction is exactly at its timeout.
-    broker.clock.advance(TIMEOUT_MS);
-    broker.coordinator.run_maintenance();
-    assert_eq!(broker.transaction(&id).expect("a known id").pending_state(), None);
+    broker.maintain_after(TIMEOUT_MS);
+    assert_eq!(broker.known(&id).pending_state(), None);
 
-    broker.clock.advance(1);
-    broker.coordinator.run_maintenance();
-    assert!(broker.transaction(&id).expect("a known id").pending_state().is_some());
+    broker.maintain_after(1);
+    assert!(broker.known(&id).pending_state().is_some());
 }
 
 #[test]
 fn a_clock_set_back_does_not_delay_the_timeout_check() {
     let broker = Broker::new(1);
     let id = broker.id(0);
-    broker.clock.advance(DAY_MS);
-    broker.coordinator.run_maintenance();
+    broker.maintain_after(DAY_MS);
     broker.clock.advance(-DAY_MS);
 
     broker.begin(&id, &[1], TransactionVersion::V2);
     broker.coordinator.run_maintenance();
-    broker.clock.advance(TIMEOUT_MS + 1);
-    broker.coordinator.run_maintenance();
-    assert!(broker.transaction(&id).expect("a known id").pending_state().is_some());
+    broker.maintain_after(TIMEOUT_MS + 1);
+    assert!(broker.known(&id).pending_state().is_some());
     assert!(broker.logs[0].high_watermark() > Offset(0));
 }
 
@@ -58,17 +54,14 @@ fn a_clock_set_back_affects_neither_loading_nor_updates_nor_timeouts() {
         ("a", at(PrepareCommit, &[1], 950, 900)),
     ];
     let broker = serving(&values, V2);
-    assert_eq!(broker.transaction("a").expect("a known id").last_update_timestamp_ms(), 900);
+    assert_eq!(broker.known("a").last_update_timestamp_ms(), 900);
 
     let producer = broker.begin("b", &[1], V2);
     broker.clock.advance(-1000);
-    let answer = broker.add("b", producer, &[2], V2);
-    broker.poll();
-    assert!(answer.try_recv().expect("an answer").is_ok());
-    assert_eq!(broker.transaction("b").expect("a known id").last_update_timestamp_ms(), NOW - 1000);
+    assert!(broker.answer(broker.add("b", producer, &[2], V2)).is_ok());
+    assert_eq!(broker.known("b").last_update_timestamp_ms(), NOW - 1000);
 
-    broker.clock.advance(1000 + TIMEOUT_MS + 1);
-    broker.coordinator.run_maintenance();
+    broker.maintain_after(1000 + TIMEOUT_MS + 1);
     broker.poll();
     assert_eq!(broker.state("b"), Some(PrepareAbort));
 }

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::{io, thread};
 
 use redrive::Error;
-use redrive::coordinator::{CoordinatorError, ProducerIdAndEpoch};
+use redrive::coordinator::CoordinatorError;
 use redrive::internals::{HeldRequest, Shard, StateManagerConfig, StateManagerSteps};
 use redrive::testing::Fault;
 use redrive::transaction_log::TransactionState::{Empty, Ongoing};
@@ -261,7 +261,7 @@ fn create_and_expire(fixture: &ManagerFixture, shard: &Shard, is_over: &AtomicBo
     let id = fixture.id(STABLE_PARTITION);
     let mut expired = 0;
     while !is_over.load(Ordering::Relaxed) {
-        let outcome = init(shard, &id, ProducerIdAndEpoch::NONE);
+        let outcome = init(shard, &id);
         append_and_acknowledge(fixture, shard, STABLE_PARTITION);
         assert!(outcome.recv().expect("an answer").is_ok());
         assert_eq!(fixture.state(shard, STABLE_PARTITION), Some(Empty));

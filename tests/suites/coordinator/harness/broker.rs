@@ -7,12 +7,13 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 
 use redrive::Error;
+use redrive::batch::TransactionMarker;
 use redrive::coordinator::{
-    Clock, CoordinatorObserver, InitProducerIdRequest, MarkerResponse, MarkerSender, Ownership,
-    PartitionLeader, PartitionSet, ProducerIdAndEpoch, TransactionStateMachine, TransactionVersion,
+    Clock, CoordinatorObserver, MarkerResponse, MarkerSender, Ownership, PartitionLeader, PartitionSet,
+    ProducerIdAndEpoch, TransactionStateMachine, TransactionVersion,
 };
 use redrive::internals::{
-    Election, Reply, Services, Shard, StateManagerSteps, SteppedCoordinator, TransactionCoordinatorConfig,
+    Election, Services, Shard, StateManagerSteps, SteppedCoordinator, TransactionCoordinatorConfig,
 };
 use redrive::log::{Log, LogConfig};
 use redrive::log_dir::EndedTransaction;
@@ -22,8 +23,8 @@ use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::models::compaction::{ParsedBatch, ParsedRecord, parse};
 
 use crate::harness::error_codes::NO_ERROR;
-use crate::harness::topic::{Counter, Topic};
-use crate::harness::{Answer, COMMIT, IdleValues, NOW, TRANSACTION_TIMEOUT_MS};
+use crate::harness::topic::{Counter, Topic, reply, send_init};
+use crate::harness::{Answer, COMMIT, IdleValues, NOW};
 
 /// A WriteTxnMarkers request awaiting its response. Dropping it simulates an unreachable broker.
 #[derive(Debug)]
@@ -52,6 +53,15 @@ impl Request {
     }
 }
 
+/// What a marker request has asked for.
+pub(crate) struct Sent {
+    pub(crate) broker: i32,
+    /// The partition numbers of each transaction.
+    pub(crate) partitions: Vec<Vec<i32>>,
+    /// The marker of the first transaction.
+    pub(crate) marker: TransactionMarker,
+}
+
 /// The other brokers and the cluster's metadata.
 #[derive(Default)]
 pub(crate) struct Cluster {
@@ -72,6 +82,15 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
+    /// The services of a coordinator in this cluster.
+    pub(crate) fn services(self: &Arc<Self>, clock: &Arc<ManualClock>) -> Services {
+        Services {
+            clock: Arc::clone(clock) as _,
+            observer: Arc::clone(self) as _,
+            ..Services::new(Arc::clone(self) as _, Arc::new(Counter::default()))
+        }
+    }
+
     /// Holds the high watermark, so that no new record is acknowledged.
     pub(crate) fn stall_replication(&self) {
         self.followers_lag.store(true, Ordering::Relaxed);
@@ -184,11 +203,7 @@ impl Broker {
         let topic = Topic::new(partition_count);
         let clock = Arc::new(ManualClock::new(NOW));
         let cluster = Arc::<Cluster>::default();
-        let services = Services {
-            clock: Arc::clone(&clock) as _,
-            observer: Arc::clone(&cluster) as _,
-            ..Services::new(Arc::clone(&cluster) as _, Arc::new(Counter::default()))
-        };
+        let services = cluster.services(&clock);
         let config = TransactionCoordinatorConfig {
             partition_count: topic.partition_count(),
             ..TransactionCoordinatorConfig::default()
@@ -226,6 +241,30 @@ impl Broker {
         self.poll();
     }
 
+    /// Advances the clock, then looks for timed-out transactions and expired ids.
+    pub(crate) fn maintain_after(&self, ms: i64) {
+        self.clock.advance(ms);
+        self.coordinator.run_maintenance();
+    }
+
+    /// Polls, and returns the response to a client's request.
+    #[track_caller]
+    pub(crate) fn answer(&self, request: Receiver<Answer>) -> Answer {
+        self.poll();
+        request.try_recv().expect("an answer")
+    }
+
+    /// Responds to the only queued marker request that all its markers were written, then polls.
+    #[track_caller]
+    pub(crate) fn write_markers(&self) -> Sent {
+        let request = self.cluster.request();
+        let marker = request.transactions[0].marker;
+        let sent = Sent { broker: request.broker, partitions: request.partitions(), marker };
+        request.written();
+        self.poll();
+        sent
+    }
+
     pub(crate) fn shard(&self, id: &str) -> Arc<Shard> {
         self.coordinator.shard("", Some(id.as_bytes())).expect("a served partition")
     }
@@ -247,15 +286,7 @@ impl Broker {
 
     /// Sends the InitProducerId of an instance that already has this producer.
     pub(crate) fn init_again(&self, id: &str, producer: ProducerIdAndEpoch) -> Receiver<Answer> {
-        let request = InitProducerIdRequest {
-            transaction_timeout_ms: TRANSACTION_TIMEOUT_MS,
-            producer,
-            enable_two_phase_commit: false,
-            keep_prepared_transaction: false,
-        };
-        let (reply, answer) = reply();
-        self.shard(id).init_producer_id(id.as_bytes(), &request, self.clock.now_ms(), reply);
-        answer
+        send_init(&self.shard(id), id, producer, self.clock.now_ms())
     }
 
     /// Sends AddPartitionsToTxn for these partitions of `orders`.
@@ -294,13 +325,8 @@ impl Broker {
         partitions: &[i32],
         client: TransactionVersion,
     ) -> ProducerIdAndEpoch {
-        let answer = self.init(id);
-        self.poll();
-        let producer = answer.try_recv().expect("an answer").expect("a producer");
-
-        let answer = self.add(id, producer, partitions, client);
-        self.poll();
-        answer.try_recv().expect("an answer").expect("a transaction");
+        let producer = init_and_poll(self, id).expect("a producer");
+        self.answer(self.add(id, producer, partitions, client)).expect("a transaction");
         producer
     }
 
@@ -310,10 +336,22 @@ impl Broker {
         self.end(id, producer, COMMIT, TransactionVersion::V2)
     }
 
+    /// Opens a transaction, and lets the coordinator prepare its commit and send the markers.
+    pub(crate) fn decide(&self, id: &str, partitions: &[i32]) {
+        drop(self.begin_and_commit(id, partitions));
+        self.poll();
+    }
+
     // ---- inspection ----
 
     pub(crate) fn transaction(&self, id: &str) -> Option<TransactionStateMachine> {
         self.shard(id).describe(id.as_bytes()).expect("the leader")
+    }
+
+    /// The transaction of an id that must exist.
+    #[track_caller]
+    pub(crate) fn known(&self, id: &str) -> TransactionStateMachine {
+        self.transaction(id).expect("the id is known")
     }
 
     pub(crate) fn state(&self, id: &str) -> Option<TransactionState> {
@@ -346,11 +384,6 @@ impl Broker {
     }
 }
 
-fn reply() -> (Reply, Receiver<Answer>) {
-    let (sender, receiver) = mpsc::channel();
-    (Box::new(move |answer| sender.send(answer).unwrap_or_default()), receiver)
-}
-
 /// Returns these partitions of the topic `orders`.
 pub(crate) fn orders(partitions: &[i32]) -> PartitionSet {
     partitions.iter().map(|partition| ("orders", *partition)).collect()
@@ -374,9 +407,7 @@ pub(crate) fn serving(values: &[(&str, TransactionMetadata)], level: Transaction
 
 /// Sends InitProducerId and returns the response.
 pub(crate) fn init_and_poll(broker: &Broker, id: &str) -> Answer {
-    let answer = broker.init(id);
-    broker.poll();
-    answer.try_recv().expect("an answer")
+    broker.answer(broker.init(id))
 }
 
 /// Sets `max.message.bytes`.

@@ -9,20 +9,20 @@ use std::sync::Arc;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport};
 use redrive::coordinator::{Clock, StandbyStatus, TransactionFilter};
 use redrive::internals::{
-    CoordinatorRecord, Leadership, LogState, LogToClean, Services, Shard, StandbyConfig, StateManagerSteps,
+    CoordinatorRecord, Leadership, LogState, LogToClean, Shard, StandbyConfig, StateManagerSteps,
     SteppedCoordinator, TransactionCoordinatorConfig, recover_partition,
 };
 use redrive::io::Storage;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::testing::{ManualClock, MemoryStorage};
-use redrive::transaction_log::{TransactionMetadata, TransactionState, ValueVersion, encode_key};
+use redrive::transaction_log::{TransactionMetadata, TransactionState};
 use redrive::types::{ProducerId, TopicPartition};
 use redrive_tests::models::compaction::parse;
 use redrive_tests::naive::{NaiveEntry, read_key, read_value};
 
 use crate::harness::NOW;
 use crate::harness::broker::Cluster;
-use crate::harness::topic::{Counter, value};
+use crate::harness::topic::{key_bytes, value, value_bytes};
 
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Shutdown {
@@ -85,11 +85,7 @@ impl Replica {
 
         let cluster = Arc::<Cluster>::default();
         let clock = Arc::new(ManualClock::new(now_ms));
-        let services = Services {
-            clock: Arc::clone(&clock) as _,
-            observer: Arc::clone(&cluster) as _,
-            ..Services::new(Arc::clone(&cluster) as _, Arc::new(Counter::default()))
-        };
+        let services = cluster.services(&clock);
         let settings =
             TransactionCoordinatorConfig { partition_count: NonZero::<u32>::MIN, ..Default::default() };
         let coordinator = SteppedCoordinator::new(settings, services, Log::log_end_offset);
@@ -126,22 +122,12 @@ impl Replica {
         self.clock.advance(1);
         let timestamp_ms = self.clock.now_ms();
         let bytes = state.map(|state| {
-            let mut bytes = Vec::new();
             let producer_id = ProducerId(timestamp_ms);
-            let value = TransactionMetadata {
-                producer_id,
-                last_update_timestamp_ms: timestamp_ms,
-                ..value(state, &[1])
-            };
-            value.encode(ValueVersion::V1, &mut bytes).expect("a value");
-            bytes
+            let last_update_timestamp_ms = timestamp_ms;
+            value_bytes(&TransactionMetadata { producer_id, last_update_timestamp_ms, ..value(state, &[1]) })
         });
 
-        let keys = Vec::from_iter(ids.into_iter().map(|number| {
-            let mut key = Vec::new();
-            encode_key(id(number).as_bytes(), &mut key).expect("a key");
-            key
-        }));
+        let keys = Vec::from_iter(ids.into_iter().map(|number| key_bytes(&id(number))));
         let records = keys.iter().map(|key| CoordinatorRecord { timestamp_ms, key, value: bytes.as_deref() });
         self.log.append_as_coordinator(records, self.epoch, timestamp_ms).expect("an append");
     }

@@ -12,10 +12,9 @@ use redrive::coordinator::{
     TransactionStateManager, TransactionVersion,
 };
 use redrive::internals::{
-    CoordinatorRecord, Election, Leadership, LogState, PartitionLoad, Shard, StateManagerConfig,
+    CoordinatorRecord, Election, Leadership, LogState, PartitionLoad, Reply, Shard, StateManagerConfig,
     StateManagerSteps, recover_partition,
 };
-use redrive::io::Storage;
 use redrive::log::{Log, LogConfig};
 use redrive::replay::Replay;
 use redrive::testing::MemoryStorage;
@@ -24,7 +23,7 @@ use redrive::transaction_log::{
 };
 use redrive::types::{ProducerId, TopicPartition};
 
-use crate::harness::{Answer, LOADED_ID, NOW, TRANSACTION_TIMEOUT_MS};
+use crate::harness::{Answer, LOADED_ID, NOW, SEGMENT, TRANSACTION_TIMEOUT_MS};
 
 /// Allocates producer ids from 10 upwards.
 pub(crate) struct Counter(AtomicI64);
@@ -61,13 +60,33 @@ impl Deref for ManagerFixture {
     }
 }
 
-fn open(memory: &MemoryStorage, number: i32) -> Arc<Log> {
-    let partition = TopicPartition::new("__transaction_state", number);
-    let directory = format!("/logs/{partition}");
-    let state = LogState { now_ms: NOW, ..LogState::default() };
-    let storage: Arc<dyn Storage> = Arc::new(memory.clone());
-    let opened = recover_partition(storage, Path::new(&directory), partition, LogConfig::default(), &state);
+/// Opens a log in `/logs`.
+pub(crate) fn open_log(
+    memory: &MemoryStorage,
+    partition: TopicPartition,
+    config: LogConfig,
+    now_ms: i64,
+) -> Arc<Log> {
+    let directory = Path::new("/logs").join(partition.to_string());
+    let state = LogState { now_ms, ..LogState::default() };
+    let opened = recover_partition(Arc::new(memory.clone()), &directory, partition, config, &state);
     Arc::new(opened.expect("a log").0)
+}
+
+fn open(memory: &MemoryStorage, number: i32) -> Arc<Log> {
+    open_log(memory, TopicPartition::new("__transaction_state", number), LogConfig::default(), NOW)
+}
+
+pub(crate) fn key_bytes(id: &str) -> Vec<u8> {
+    let mut key = Vec::new();
+    encode_key(id.as_bytes(), &mut key).expect("a key");
+    key
+}
+
+pub(crate) fn value_bytes(value: &TransactionMetadata) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    value.encode(ValueVersion::V1, &mut bytes).expect("a value");
+    bytes
 }
 
 impl Topic {
@@ -111,11 +130,8 @@ impl Topic {
         value: &TransactionMetadata,
         leader_epoch: i32,
     ) {
-        let mut key = Vec::new();
-        let mut bytes = Vec::new();
-        encode_key(id.as_bytes(), &mut key).expect("a key");
-        value.encode(ValueVersion::V1, &mut bytes).expect("a value");
-        let record = CoordinatorRecord { timestamp_ms: NOW, key: &key, value: Some(&bytes) };
+        let record =
+            CoordinatorRecord { timestamp_ms: NOW, key: &key_bytes(id), value: Some(&value_bytes(value)) };
         let log = &self.logs[partition as usize];
         log.append_as_coordinator([record], leader_epoch, NOW).expect("an append");
         self.replicate(partition);
@@ -124,6 +140,13 @@ impl Topic {
     pub(crate) fn replicate(&self, partition: i32) {
         let log = &self.logs[partition as usize];
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
+    }
+
+    /// Corrupts the first record of partition 0. Once that is superseded, only a full replay notices.
+    pub(crate) fn damage_first_record(&self) {
+        let mut bytes = self.memory.content(SEGMENT).expect("a segment");
+        bytes[70] ^= 1;
+        self.memory.write(SEGMENT, bytes);
     }
 
     pub(crate) fn election(&self, partition: i32, epoch: i32) -> Election {
@@ -189,22 +212,28 @@ impl ManagerFixture {
     }
 }
 
-/// Sends InitProducerId with the client's previous producer.
-pub(crate) fn init(shard: &Shard, id: &str, producer: ProducerIdAndEpoch) -> Receiver<Answer> {
+/// Returns a request's callback, and the receiver of its response.
+pub(crate) fn reply() -> (Reply, Receiver<Answer>) {
     let (sender, receiver) = mpsc::channel();
-    let request = InitProducerIdRequest {
-        transaction_timeout_ms: TRANSACTION_TIMEOUT_MS,
-        producer,
-        enable_two_phase_commit: false,
-        keep_prepared_transaction: false,
-    };
-    shard.init_producer_id(
-        id.as_bytes(),
-        &request,
-        NOW,
-        Box::new(move |answer| sender.send(answer).unwrap_or_default()),
-    );
-    receiver
+    (Box::new(move |answer| sender.send(answer).unwrap_or_default()), receiver)
+}
+
+/// Sends InitProducerId with the client's previous producer.
+pub(crate) fn send_init(
+    shard: &Shard,
+    id: &str,
+    producer: ProducerIdAndEpoch,
+    now_ms: i64,
+) -> Receiver<Answer> {
+    let request = InitProducerIdRequest { producer, ..InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS) };
+    let (reply, answer) = reply();
+    shard.init_producer_id(id.as_bytes(), &request, now_ms, reply);
+    answer
+}
+
+/// Sends the InitProducerId of a new producer instance at [`NOW`].
+pub(crate) fn init(shard: &Shard, id: &str) -> Receiver<Answer> {
+    send_init(shard, id, ProducerIdAndEpoch::NONE, NOW)
 }
 
 /// Returns a record value of the producer [`LOADED_ID`] in epoch 1, with these partitions of `orders`.
