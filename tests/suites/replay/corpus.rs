@@ -3,10 +3,8 @@
 use std::collections::BTreeSet;
 use std::num::NonZero;
 use std::path::Path;
-use std::sync::Arc;
 
 use redrive::error::Reason;
-use redrive::io::FileSystem;
 use redrive::replay::{Identity, IoChoice, Loaded, Order, Replay};
 use redrive::transaction_log::{TransactionState, partition_for};
 use redrive_tests::corpus::{self, Case, MapEntry, TRANSACTION_STATE};
@@ -14,14 +12,13 @@ use redrive_tests::harness::replay as harness;
 use redrive_tests::naive::{self, NaiveOptions};
 use redrive_tests::scale::scaled;
 
-use super::support::HEADER_BYTES;
+use super::support::{HEADER_BYTES, threads};
 
 /// The one case whose transaction log ends within a batch.
 const TORN: &str = "unclean-torn-txn-state";
 
-fn open(path: &Path, threads: usize, io: IoChoice) -> Replay {
-    let threads = NonZero::new(threads).expect("at least one thread");
-    Replay::open(Arc::new(FileSystem), [path]).expect("a log directory").threads(threads).io(io)
+fn open(path: &Path, thread_count: usize, io: IoChoice) -> Replay {
+    redrive::replay(path).expect("a log directory").threads(threads(thread_count)).io(io)
 }
 
 /// The loaded ids in the format and order of the oracle.
@@ -112,19 +109,14 @@ fn assert_maps_equal_kafkas(modes: &[IoChoice]) {
 }
 
 #[test]
-fn every_map_equals_kafkas_with_a_small_buffer() {
+fn every_map_equals_kafkas_with_a_small_buffer_and_when_lenient() {
     for (case, expected) in cases_with_map() {
         for buffer_bytes in [HEADER_BYTES, 4096] {
             let replay = open(&case.data_dirs[0], 2, IoChoice::Pread).chunk_bytes(buffer_bytes);
             let loaded = replay.run().expect("a load");
             assert_equals_oracle(&case, &expected, &loaded, &format!("buffer of {buffer_bytes}"));
         }
-    }
-}
 
-#[test]
-fn every_map_equals_kafkas_when_lenient() {
-    for (case, expected) in cases_with_map() {
         let loaded = open(&case.data_dirs[0], 2, IoChoice::Auto).lenient(true).run().expect("a load");
         assert_equals_oracle(&case, &expected, &loaded, "lenient");
         assert!(loaded.lenient && loaded.is_complete(), "{}", case.name);
@@ -146,11 +138,8 @@ fn counts_equal_the_reference_model() {
                 .as_ref()
                 .expect("loaded by the reference model");
             let stats = outcome.stats().expect("loaded");
-            harness::assert_same_entries(
-                &harness::entries(outcome.map().expect("loaded")),
-                &reference.entries,
-                &what,
-            );
+            let entries = harness::entries(outcome.map().expect("loaded"));
+            harness::assert_same_entries(&entries, &reference.entries, &what);
 
             if let Some(tail) = &stats.tail {
                 // The engine counts the tail's bytes, and the reference model does not.
@@ -178,13 +167,8 @@ fn each_id_is_in_the_partition_of_its_hash() {
         let loaded = open(&case.data_dirs[0], 2, IoChoice::Auto).run().expect("a load");
         let count = NonZero::new(loaded.partitions.len() as u32).expect("a partition");
         for line in &expected {
-            assert_eq!(
-                partition_for(line.id.as_bytes(), count),
-                line.partition,
-                "{}: {}",
-                case.name,
-                line.id
-            );
+            let partition = partition_for(line.id.as_bytes(), count);
+            assert_eq!(partition, line.partition, "{}: {}", case.name, line.id);
         }
         counts.insert(count.get());
     }

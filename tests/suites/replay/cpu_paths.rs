@@ -1,7 +1,5 @@
 //! Every CPU path against the reference model, on intact and damaged logs that stay on the fast path for long runs.
 
-use std::num::NonZero;
-
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -16,7 +14,7 @@ use redrive_tests::scale::scaled;
 
 use redrive_tests::harness::replay::{self as harness, ReferenceDir, Root};
 
-use super::support::{HEADER_BYTES, WHOLE_LOG};
+use super::support::{HEADER_BYTES, WHOLE_LOG, assert_equals_reference, cpu_paths, threads};
 
 const IDS: usize = 240;
 
@@ -110,7 +108,7 @@ fn check_queries(map: &PartitionMap) {
 fn check(segments: &[SegmentFile], chunk_bytes: usize) {
     let expected = ReferenceDir::new().load(segments, WHOLE_LOG);
     let root = Root::of(segments);
-    for cpu in CpuPath::ALL.into_iter().filter(|cpu| *cpu != CpuPath::Auto && cpu.is_supported()) {
+    for cpu in cpu_paths() {
         let modes = [
             (IoChoice::Mmap, Identity::Exact),
             (IoChoice::Pread, Identity::Exact),
@@ -122,9 +120,8 @@ fn check(segments: &[SegmentFile], chunk_bytes: usize) {
                 root.replay().cpu(cpu).io(io).identity(identity).chunk_bytes(chunk_bytes).run().unwrap();
             assert_eq!(loaded.cpu, cpu);
             match (&loaded.partitions[0].result, &expected) {
-                (Ok((map, stats)), Ok(expected)) => {
-                    harness::assert_same_entries(&harness::entries(map), &expected.entries, &what);
-                    harness::assert_same_counts(stats, expected, &what);
+                (Ok((map, _)), Ok(expected)) => {
+                    assert_equals_reference(&loaded.partitions[0], expected, &what);
                     check_queries(map);
                 }
                 (Err(Error::Corrupt(_)), Err(_)) => {}
@@ -182,7 +179,7 @@ fn a_published_map_keeps_no_keys_and_sorts_alike_on_a_pool() {
     let root = Root::of(&encode(&batches, |_, _| {}));
 
     for io in [IoChoice::Mmap, IoChoice::Pread] {
-        let outcome = harness::run_one(&root.replay().io(io).threads(NonZero::new(2).unwrap()));
+        let outcome = harness::run_one(&root.replay().io(io).threads(threads(2)));
         let map = outcome.map().unwrap();
         assert_eq!(map.len().unwrap(), 6_200);
         assert_eq!(map.tombstones().unwrap(), 6_200);

@@ -2,9 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::num::NonZero;
 use std::ops::ControlFlow;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -19,7 +17,7 @@ use redrive_tests::scale::scaled;
 
 use redrive_tests::harness::replay::{self as harness, PARTITION, ROOT, Root, run_one};
 
-use super::support::{LENGTH, TORN_TAIL};
+use super::support::{TORN_TAIL, batch_starts, offset_checkpoint, overwrite, threads};
 
 const FILE: &str = "__transaction_state-0/redrive-checkpoint";
 
@@ -69,12 +67,7 @@ fn assert_same(found: &ReplayedPartition, full: &ReplayedPartition, others: &BTr
 fn prefix(segments: &[SegmentFile], rng: &mut Rng) -> Vec<SegmentFile> {
     let mut segments = segments[..=rng.below(segments.len() as u64) as usize].to_vec();
     let bytes = &mut segments.last_mut().unwrap().bytes;
-    let mut at = 0;
-    let mut boundaries = vec![at];
-    while let Some(length) = bytes.get(at + LENGTH.start..).and_then(<[u8]>::first_chunk) {
-        at += LENGTH.end + u32::from_be_bytes(*length) as usize;
-        boundaries.push(at);
-    }
+    let mut boundaries = Vec::from_iter(batch_starts(bytes).chain([bytes.len()]));
     // Longest prefix first.
     boundaries.reverse();
     bytes.truncate(*rng.pick(&boundaries));
@@ -105,7 +98,7 @@ fn a_checkpoint_of_any_prefix_gives_the_map_of_a_full_replay() {
         let root = Root::of(&log.segments).file(FILE, checkpoint_of(&covered));
         let replay = if rng.once_in(2) { root.clean() } else { root }.replay().cpu(*rng.pick(&cpus));
         let replay = replay.io(*rng.pick(&[IoChoice::Mmap, IoChoice::Pread])).chunk_bytes(1 << rng.below(16));
-        let replay = replay.threads(NonZero::new(1 + seed as usize % 3).unwrap());
+        let replay = replay.threads(threads(1 + seed as usize % 3));
 
         let found = resumed(&replay);
         let full = run_one(&replay);
@@ -267,7 +260,7 @@ fn a_stale_checkpoint_is_rejected_with_the_reason() {
         ("100 was rewritten", |_, paths| fs::write(&paths[1], segment(100, 300..410, 1).bytes).unwrap()),
         ("100 is gone", |_, paths| fs::remove_file(&paths[1]).unwrap()),
         ("moved from 0 to 7", |root, _| {
-            fs::write(root.join("log-start-offset-checkpoint"), "0\n1\n__transaction_state 0 7\n").unwrap();
+            fs::write(root.join("log-start-offset-checkpoint"), offset_checkpoint(7)).unwrap();
         }),
     ];
 
@@ -275,11 +268,8 @@ fn a_stale_checkpoint_is_rejected_with_the_reason() {
         let (dir, replay, paths) = on_disk();
         change(dir.path(), &paths);
         let found = resumed(&replay);
-        assert!(
-            found.checkpoint().rejected.unwrap_or_default().contains(reason),
-            "{reason}: {:?}",
-            found.checkpoint()
-        );
+        let rejected = found.checkpoint().rejected.unwrap_or_default();
+        assert!(rejected.contains(reason), "{reason}: {:?}", found.checkpoint());
         assert_same(&found, &run_one(&replay), &ids());
     }
 }
@@ -314,11 +304,8 @@ fn corruption_in_a_skipped_segment_refuses_the_partition_once_it_is_read() {
     assert!(intact.checkpoint().is_verified);
     assert!(intact.checkpoint().is_used);
 
-    // Damage the first segment as a disk would, without a new modification time.
     let earlier = run_one(&replay);
-    let file = File::options().write(true).open(&paths[0]).unwrap();
-    let modified = file.metadata().unwrap().modified().unwrap();
-    file.write_all_at(b"rot", 80).and_then(|()| file.set_modified(modified)).unwrap();
+    overwrite(&paths[0], 80, b"rot");
     assert!(matches!(earlier.write_checkpoint(&Checkpoints::Auto, &unpaced), Err(Error::Changed { .. })));
 
     let expected = run_one(&replay).error().unwrap().to_string();
@@ -338,7 +325,7 @@ fn corruption_in_a_skipped_segment_refuses_the_partition_once_it_is_read() {
 #[test]
 fn only_exact_maps_and_durable_records_are_written() {
     let mut log = [segment(0, 0..10, 0), segment(10, 10..20, 0)];
-    let replicated = Root::of(&log).file("replication-offset-checkpoint", "0\n1\n__transaction_state 0 15\n");
+    let replicated = Root::of(&log).file("replication-offset-checkpoint", offset_checkpoint(15));
     let flushed = replicated.clone().recovery_point(7);
 
     // A checkpoint ends at the high watermark, or after a crash at the recovery point if that is lower.
@@ -355,10 +342,8 @@ fn only_exact_maps_and_durable_records_are_written() {
         SegmentFile { base_offset: 0, bytes: BatchSpec::single(0, encode_key(9, b"a"), None).encode() };
     log[0].bytes[80] ^= 1;
     for replay in [by_hash, Root::of(&[unknown]).replay(), Root::of(&log).replay().lenient(true)] {
-        assert!(matches!(
-            run_one(&replay).write_checkpoint(&Checkpoints::Auto, &unpaced),
-            Err(Error::Config { .. })
-        ));
+        let written = run_one(&replay).write_checkpoint(&Checkpoints::Auto, &unpaced);
+        assert!(matches!(written, Err(Error::Config { .. })));
     }
 }
 

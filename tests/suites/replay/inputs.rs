@@ -14,6 +14,8 @@ use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key};
 
 use redrive_tests::harness::replay::{self as harness, PARTITION, ROOT, Root, run_one};
 
+use super::support::offset_checkpoint;
+
 const EPOCHS: &str = "__transaction_state-0/leader-epoch-checkpoint";
 const CLEANER: &str = "cleaner-offset-checkpoint";
 const HIGH_WATERMARKS: &str = "replication-offset-checkpoint";
@@ -33,11 +35,6 @@ fn segment(offsets: Range<i64>, partition_leader_epoch: i32) -> SegmentFile {
 /// Segments of ten records each, at these base offsets.
 fn log(bases: &[i64]) -> Root {
     Root::of(&bases.iter().map(|&base| segment(base..base + 10, 0)).collect::<Vec<_>>())
-}
-
-/// An offset checkpoint file with this offset for the partition.
-fn offset_checkpoint(offset: i64) -> String {
-    format!("0\n1\n__transaction_state 0 {offset}\n")
 }
 
 fn segment_file(offset: i64, suffix: &str) -> String {
@@ -70,65 +67,36 @@ fn broker(node: i32, epochs: &[(i32, Range<i64>)]) -> Root {
 
 #[test]
 fn each_kind_of_evidence_proves_a_loss() {
+    let at_20 = &*offset_checkpoint(20);
+    let snapshot = |offset| segment_file(offset, "snapshot");
+    let index = |offset| segment_file(offset, "index");
+    let time_index = |offset| segment_file(offset, "timeindex");
+    let with_empty_segment = log(&[0]).file(&segment_file(20, "log"), "");
+    let compacted_to_15 = log(&[0, 20]).file(CLEANER, offset_checkpoint(15));
+
     // Each row has a rule, a log, the name and content of the file that proves the loss, and the lost offsets.
     // A snapshot is evidence by its name alone. An empty cleaner checkpoint shows that the log was never compacted.
     for (rule, root, evidence, content, offsets) in [
-        ("recovery point after the end", log(&[0]), RECOVERY_POINTS, offset_checkpoint(20), 10..20),
-        ("recovery point without any segment", log(&[]), RECOVERY_POINTS, offset_checkpoint(20), 0..20),
-        ("high watermark after the end", log(&[0]), HIGH_WATERMARKS, offset_checkpoint(20), 10..20),
-        ("snapshot after the end", log(&[0]), &segment_file(20, "snapshot"), String::new(), 10..20),
-        ("leader epoch after the end", log(&[0]), EPOCHS, "0\n2\n0 0\n1 15\n".to_owned(), 10..15),
-        (
-            "index of a lost last segment",
-            log(&[0]),
-            &segment_file(10, "index"),
-            NONZERO_INDEX.to_owned(),
-            10..11,
-        ),
-        (
-            "index of a lost middle segment",
-            log(&[0, 20]),
-            &segment_file(10, "timeindex"),
-            NONZERO_INDEX.to_owned(),
-            10..20,
-        ),
-        (
-            "index of a lost first segment",
-            log(&[10]),
-            &segment_file(0, "timeindex"),
-            NONZERO_INDEX.to_owned(),
-            0..10,
-        ),
-        ("leader epoch before the start", log(&[10]), EPOCHS, "0\n1\n0 0\n".to_owned(), 0..10),
+        ("recovery point after the end", log(&[0]), RECOVERY_POINTS, at_20, 10..20),
+        ("recovery point without any segment", log(&[]), RECOVERY_POINTS, at_20, 0..20),
+        ("high watermark after the end", log(&[0]), HIGH_WATERMARKS, at_20, 10..20),
+        ("snapshot after the end", log(&[0]), &snapshot(20), "", 10..20),
+        ("leader epoch after the end", log(&[0]), EPOCHS, "0\n2\n0 0\n1 15\n", 10..15),
+        ("index of a lost last segment", log(&[0]), &index(10), NONZERO_INDEX, 10..11),
+        ("index of a lost middle segment", log(&[0, 20]), &time_index(10), NONZERO_INDEX, 10..20),
+        ("index of a lost first segment", log(&[10]), &time_index(0), NONZERO_INDEX, 0..10),
+        ("leader epoch before the start", log(&[10]), EPOCHS, "0\n1\n0 0\n", 0..10),
         (
             "leader epoch before the start, which a deleted index does not explain",
             log(&[10]).file(&segment_file(5, "index.deleted"), ""),
             EPOCHS,
-            "0\n1\n0 0\n".to_owned(),
+            "0\n1\n0 0\n",
             0..10,
         ),
-        (
-            "snapshot at the start of a gap",
-            log(&[0, 20]),
-            &segment_file(10, "snapshot"),
-            String::new(),
-            10..20,
-        ),
-        ("gap in a log that was never compacted", log(&[0, 20]), CLEANER, String::new(), 10..20),
-        (
-            "gap before an empty last segment",
-            log(&[0]).file(&segment_file(20, "log"), ""),
-            CLEANER,
-            String::new(),
-            10..20,
-        ),
-        (
-            "snapshot in a gap, at the first dirty offset",
-            log(&[0, 20]).file(CLEANER, offset_checkpoint(15)),
-            &segment_file(15, "snapshot"),
-            String::new(),
-            15..20,
-        ),
+        ("snapshot at the start of a gap", log(&[0, 20]), &snapshot(10), "", 10..20),
+        ("gap in a log that was never compacted", log(&[0, 20]), CLEANER, "", 10..20),
+        ("gap before an empty last segment", with_empty_segment, CLEANER, "", 10..20),
+        ("snapshot in a gap, at the first dirty offset", compacted_to_15, &snapshot(15), "", 15..20),
     ] {
         let root = root.file(evidence, content);
         let outcome = run_one(&root.replay());

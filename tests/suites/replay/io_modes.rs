@@ -3,11 +3,9 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use redrive::Error;
 use redrive::error::Reason;
 use redrive::io::{Cache, DirectFile, FileSystem, Storage};
@@ -20,7 +18,7 @@ use redrive_tests::logs::{
 };
 use redrive_tests::scale::scaled;
 
-use super::support::{HEADER_BYTES, WHOLE_LOG};
+use super::support::{HEADER_BYTES, WHOLE_LOG, assert_equals_reference, threads};
 
 fn value(producer_id: i64) -> Option<Vec<u8>> {
     Some(TransactionValue { producer_id, ..TransactionValue::default() }.encode())
@@ -39,9 +37,8 @@ fn path(root: &Path, base_offset: i64) -> PathBuf {
     root.join(PARTITION).join(format!("{base_offset:020}.log"))
 }
 
-fn replay(storage: Arc<dyn Storage>, root: &Path, threads: usize) -> Replay {
-    let replay = Replay::open(storage, [root]).expect("a log directory").skip_refused();
-    replay.threads(NonZero::new(threads).expect("threads"))
+fn replay(storage: Arc<dyn Storage>, root: &Path, thread_count: usize) -> Replay {
+    Replay::open(storage, [root]).expect("a log directory").skip_refused().threads(threads(thread_count))
 }
 
 /// Describes an outcome, without its timings.
@@ -112,9 +109,7 @@ fn io_uring_reads_batches_of_any_size_across_block_boundaries() {
     kernel_probe::require_uring();
     let reference = reference_dir.load(&segments, WHOLE_LOG).expect("loaded by the reference model");
     let outcome = harness::run_one(&replay(Arc::new(FileSystem), disk.path(), 1).io(IoChoice::Uring));
-    let (map, stats) = outcome.result.as_ref().expect("loaded");
-    harness::assert_same_entries(&harness::entries(map), &reference.entries, "by io_uring");
-    harness::assert_same_counts(stats, &reference, "by io_uring");
+    assert_equals_reference(&outcome, &reference, "by io_uring");
     assert_uring_equals_pread(disk.path(), false, "all sizes");
 }
 
@@ -292,7 +287,7 @@ fn evict(root: &Path) {
     for entry in fs::read_dir(root.join(PARTITION)).expect("a partition") {
         let file = File::open(entry.expect("an entry").path()).expect("a segment");
         file.sync_all().expect("written");
-        posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).expect("advice");
+        redrive::internals::evict_file(&file).expect("evicted");
     }
 }
 

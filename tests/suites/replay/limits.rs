@@ -5,7 +5,7 @@ use redrive::replay::{Identity, IoChoice};
 use redrive_tests::harness::replay::{self as harness, PARTITION, Root};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, SegmentFile, TransactionValue, encode_key};
 
-use super::support::TORN_TAIL;
+use super::support::{TORN_TAIL, segment_of};
 
 /// The segments are sparse files.
 #[test]
@@ -33,19 +33,14 @@ fn a_partition_above_one_tebibyte_is_refused() {
 
 #[test]
 fn a_partition_above_the_memory_budget_is_refused_and_the_others_load() {
-    let batch = |offset: i64| {
-        let key = encode_key(0, format!("id-{offset}").as_bytes());
-        BatchSpec::single(offset, key, Some(TransactionValue::default().encode())).encode()
-    };
-    let many = SegmentFile { base_offset: 0, bytes: (0..5000).flat_map(batch).collect() };
-    let few = SegmentFile { base_offset: 0, bytes: (0..3).flat_map(batch).collect() };
+    let many = segment_of(0..5000);
+    let few = segment_of(0..3);
 
     // A later torn tail does not hide the memory error.
     let torn = SegmentFile { base_offset: 0, bytes: [&many.bytes[..], &TORN_TAIL].concat() };
     for io in [IoChoice::Mmap, IoChoice::Pread] {
-        let outcome = harness::run_one(
-            &Root::of(std::slice::from_ref(&torn)).replay().io(io).memory_budget(Some(40_000)),
-        );
+        let replay = Root::of(std::slice::from_ref(&torn)).replay().io(io);
+        let outcome = harness::run_one(&replay.memory_budget(Some(40_000)));
         assert!(matches!(outcome.error(), Some(Error::Memory { .. })), "{io:?}: {:?}", outcome.error());
     }
 
@@ -65,12 +60,8 @@ fn a_partition_above_the_memory_budget_is_refused_and_the_others_load() {
         assert_eq!(loaded.partitions[0].map().expect("loaded").len().unwrap(), 5000);
         // Every id has one record, so all bytes are live; there are enough of them for every check on the way.
         let outcome = &loaded.partitions[0];
-        assert_eq!(
-            outcome.live_bytes(),
-            outcome.stats().map(|stats| stats.bytes),
-            "{:?}",
-            outcome.decode_error()
-        );
+        let all_bytes = outcome.stats().map(|stats| stats.bytes);
+        assert_eq!(outcome.live_bytes(), all_bytes, "{:?}", outcome.decode_error());
 
         let bytes: usize = loaded.maps().map(|map| map.bytes()).sum();
         assert!(loaded.peak_map_bytes >= bytes as u64);

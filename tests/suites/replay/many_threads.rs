@@ -1,7 +1,6 @@
 //! More threads change neither the result of a load nor what it can load.
 
 use std::io;
-use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,36 +12,20 @@ use redrive::replay::{Cancel, IoChoice, IoUsed, Observer, Replay, ReplayedPartit
 use redrive_tests::harness::hooked::{Hooks, with_hooks};
 use redrive_tests::harness::replay::{self as harness, PARTITION, ReferenceDir, Root};
 use redrive_tests::isolation::ran_in_child;
-use redrive_tests::logs::{BatchSpec, SegmentFile, Shape, TransactionValue, encode_key, random_log};
+use redrive_tests::logs::{SegmentFile, Shape, random_log};
 use redrive_tests::scale::scaled;
 use redrive_tests::seccomp::refuse_new_threads;
 
 use super::parallel::with_dense_indexes;
-use super::support::WHOLE_LOG;
-
-fn threads(count: usize) -> NonZero<usize> {
-    NonZero::new(count).expect("threads")
-}
-
-/// One segment with a record for each of these ids.
-fn log_of(ids: impl Iterator<Item = i64>) -> [SegmentFile; 1] {
-    let batch = |(id, offset)| {
-        let key = encode_key(0, format!("id-{id}").as_bytes());
-        BatchSpec::single(offset, key, Some(TransactionValue::default().encode())).encode()
-    };
-    [SegmentFile { base_offset: 0, bytes: ids.zip(0..).flat_map(batch).collect() }]
-}
+use super::support::{WHOLE_LOG, assert_equals_reference, segment_of, threads};
 
 fn assert_any_threads_equal_the_model(log: &[SegmentFile], chunk_bytes: usize) {
     let reference = ReferenceDir::new().load(log, WHOLE_LOG).expect("loaded by the reference model");
     let replay = with_dense_indexes(log).replay().chunk_bytes(chunk_bytes);
     for count in [1, 2, 16, 64] {
         for io in [IoChoice::Mmap, IoChoice::Pread] {
-            let what = format!("{count} threads, {io:?}");
             let outcome = harness::run_one(&replay.clone().io(io).threads(threads(count)));
-            let (map, stats) = outcome.result.as_ref().expect(&what);
-            harness::assert_same_entries(&harness::entries(map), &reference.entries, &what);
-            harness::assert_same_counts(stats, &reference, &what);
+            assert_equals_reference(&outcome, &reference, &format!("{count} threads, {io:?}"));
         }
     }
 }
@@ -58,13 +41,13 @@ fn random_logs_equal_the_model_on_any_number_of_threads() {
 
 #[test]
 fn a_compacted_log_with_a_dirty_tail_equals_the_model_on_any_number_of_threads() {
-    assert_any_threads_equal_the_model(&log_of((0..3000).chain((0..3000).rev())), 4000);
+    assert_any_threads_equal_the_model(&[segment_of((0..3000).chain((0..3000).rev()))], 4000);
 }
 
 #[test]
 fn a_parallel_iterator_has_every_entry_in_log_order() {
     let pool = rayon::ThreadPoolBuilder::new().num_threads(4).build().expect("a pool");
-    let mut logs = Vec::from([0, 1, 256, 2000].map(|ids| log_of((0..ids).chain(0..ids / 2)).to_vec()));
+    let mut logs = Vec::from([0, 1, 256, 2000].map(|ids| vec![segment_of((0..ids).chain(0..ids / 2))]));
     logs.extend((0..4).map(|seed| random_log(seed, &Shape::default()).segments));
 
     for log in logs {
@@ -78,7 +61,7 @@ fn a_parallel_iterator_has_every_entry_in_log_order() {
 #[test]
 fn a_parallel_iterator_reports_a_segment_that_was_deleted() {
     let disk = tempfile::tempdir().expect("a directory");
-    Root::of(&log_of(0..1000)).on_disk(disk.path());
+    Root::of(&[segment_of(0..1000)]).on_disk(disk.path());
     let outcome = harness::run_one(&redrive::replay(disk.path()).expect("opened"));
 
     std::fs::remove_dir_all(disk.path().join(PARTITION)).expect("removed");
@@ -88,7 +71,7 @@ fn a_parallel_iterator_reports_a_segment_that_was_deleted() {
 
 #[test]
 fn a_load_takes_only_the_threads_that_pay_unless_a_number_is_chosen() {
-    let log = log_of(0..1000);
+    let log = [segment_of(0..1000)];
     let replay = Root::of(&log).replay().chunk_bytes(log[0].bytes.len() / 90);
     let used = |replay: Replay| replay.run().expect("a load").threads;
 
@@ -111,9 +94,10 @@ impl Observer for Events {
 
 #[test]
 fn a_log_that_fits_the_budget_of_one_thread_loads_on_many_and_is_announced_once() {
-    let small = log_of(0..1000);
+    let small = [segment_of(0..1000)];
     let add = |root: Root, number| root.partition(&format!("__transaction_state-{number}"), &small);
-    let replay = (1..12).fold(Root::of(&log_of(0..6000)), add).replay().io(IoChoice::Pread).chunk_bytes(4000);
+    let root = (1..12).fold(Root::of(&[segment_of(0..6000)]), add);
+    let replay = root.replay().io(IoChoice::Pread).chunk_bytes(4000);
     let within = |bytes, count| replay.clone().memory_budget(Some(bytes)).threads(threads(count));
 
     // Find the smallest budget with which one thread loads everything.
@@ -148,7 +132,7 @@ impl Hooks for DirectOnlyOnce {
 #[ignore = "needs io_uring and a page cache that can be dropped; run by .ci/run external"]
 fn io_uring_that_fails_during_a_load_is_replaced_unless_it_was_requested() {
     let disk = tempfile::tempdir().expect("a directory");
-    Root::of(&log_of(0..1000)).on_disk(disk.path());
+    Root::of(&[segment_of(0..1000)]).on_disk(disk.path());
     harness::require_uring(disk.path());
     let segment =
         std::fs::File::open(disk.path().join(PARTITION).join("00000000000000000000.log")).expect("a segment");
@@ -170,7 +154,7 @@ fn a_load_whose_threads_cannot_start_is_complete_and_reports_one_thread() {
     if ran_in_child() {
         return;
     }
-    let replay = with_dense_indexes(&log_of(0..100)).replay().chunk_bytes(200).threads(threads(4));
+    let replay = with_dense_indexes(&[segment_of(0..100)]).replay().chunk_bytes(200).threads(threads(4));
     assert_eq!(replay.run().expect("a load").threads, 4);
 
     refuse_new_threads();

@@ -1,6 +1,5 @@
 //! One partition on several threads: the map equals the reference model's, whatever the offset index holds.
 
-use std::num::NonZero;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,20 +17,18 @@ use redrive_tests::logs::{
 use redrive_tests::scale::scaled;
 use redrive_tests::thread_probe::{ThreadProbe, eventually};
 
-use super::support::{BASE_OFFSET, HEADER_BYTES, LAST_OFFSET_DELTA, LENGTH, READABLE_PREFIX, WHOLE_LOG};
+use super::support::{
+    BASE_OFFSET, HEADER_BYTES, LAST_OFFSET_DELTA, READABLE_PREFIX, WHOLE_LOG, assert_equals_reference, batch,
+    batch_starts, segment_of, threads,
+};
 
 /// Byte positions at which batches of a segment begin, with their last offsets.
 fn batches(segment: &SegmentFile) -> Vec<(u64, i64)> {
-    let mut found = Vec::new();
-    let mut at = 0;
-    while at < segment.bytes.len() {
-        let field = |range: Range<usize>| {
-            segment.bytes[at..][range].iter().fold(0i64, |n, byte| n << 8 | i64::from(*byte))
-        };
-        found.push((at as u64, field(BASE_OFFSET) + field(LAST_OFFSET_DELTA)));
-        at += LENGTH.end + field(LENGTH) as usize;
-    }
-    found
+    let field = |at: usize, range: Range<usize>| {
+        segment.bytes[at..][range].iter().fold(0i64, |n, byte| n << 8 | i64::from(*byte))
+    };
+    let with_last_offset = |at| (at as u64, field(at, BASE_OFFSET) + field(at, LAST_OFFSET_DELTA));
+    batch_starts(&segment.bytes).map(with_last_offset).collect()
 }
 
 fn index(base_offset: i64, entries: impl Iterator<Item = (u64, i64)>) -> Vec<u8> {
@@ -60,11 +57,10 @@ fn outcomes(root: &Root) -> Vec<(String, Arc<ReplayedPartition>)> {
     let mut outcomes = Vec::new();
     for io in [IoChoice::Mmap, IoChoice::Pread] {
         for chunk in [HEADER_BYTES, 700, 4096] {
-            for (threads, identity) in [(2, Identity::Exact), (5, Identity::Hash)] {
+            for (count, identity) in [(2, Identity::Exact), (5, Identity::Hash)] {
                 let replay = root.replay().io(io).chunk_bytes(chunk).identity(identity);
-                let threads = NonZero::new(threads).expect("threads");
-                let what = format!("{io:?}, chunks of {chunk}, {threads} threads, {identity:?}");
-                outcomes.push((what, harness::run_one(&replay.threads(threads))));
+                let what = format!("{io:?}, chunks of {chunk}, {count} threads, {identity:?}");
+                outcomes.push((what, harness::run_one(&replay.threads(threads(count)))));
             }
         }
     }
@@ -79,10 +75,7 @@ fn random(seed: u64) -> RandomLog {
 fn assert_matches_reference(root: &Root, log: &[SegmentFile], dir: &ReferenceDir, what: &str) {
     let reference = dir.load(log, WHOLE_LOG).unwrap_or_else(|error| panic!("{what}: {error}"));
     for (how, outcome) in outcomes(root) {
-        let what = format!("{what}, {how}");
-        let (map, stats) = outcome.result.as_ref().unwrap_or_else(|error| panic!("{what}: {error}"));
-        harness::assert_same_entries(&harness::entries(map), &reference.entries, &what);
-        harness::assert_same_counts(stats, &reference, &what);
+        assert_equals_reference(&outcome, &reference, &format!("{what}, {how}"));
     }
 }
 
@@ -90,13 +83,8 @@ fn assert_matches_reference(root: &Root, log: &[SegmentFile], dir: &ReferenceDir
 fn a_dense_index_gives_the_reference_map() {
     let dir = ReferenceDir::new();
     for seed in 0..12 {
-        let log = random(seed);
-        assert_matches_reference(
-            &with_dense_indexes(&log.segments),
-            &log.segments,
-            &dir,
-            &format!("seed {seed}"),
-        );
+        let log = random(seed).segments;
+        assert_matches_reference(&with_dense_indexes(&log), &log, &dir, &format!("seed {seed}"));
     }
 }
 
@@ -130,15 +118,12 @@ fn a_corrupt_index_gives_the_reference_map() {
 fn an_index_entry_that_points_at_a_batch_inside_a_value_is_ignored() {
     let dir = ReferenceDir::new();
     let value = |producer_id| TransactionValue { producer_id, ..TransactionValue::default() };
-    let inner = |id: &str, offset| {
-        BatchSpec::single(offset, encode_key(0, id.as_bytes()), Some(value(666).encode())).encode()
-    };
 
     let mut bytes = Vec::new();
     let mut hidden = Vec::new();
     for offset in 0..40i64 {
         // A topic name can hold any bytes.
-        let hide = inner(&format!("hidden-{offset}"), offset + 1);
+        let hide = batch(offset + 1, &format!("hidden-{offset}"));
         let topic = TopicPartitions { topic: hide.clone(), partition_ids: vec![1], tags: vec![] };
         let outer = TransactionValue { status: 1, partitions: Some(vec![topic]), ..value(offset) };
         let key = encode_key(0, format!("id-{}", offset % 7).as_bytes());
@@ -270,7 +255,7 @@ fn corruption_on_the_first_read_only_does_not_lose_later_segments() {
         let log = random(seed);
         let reference = dir.load(&log.segments, WHOLE_LOG).expect("a whole log");
 
-        for threads in [1, 3] {
+        for count in [1, 3] {
             // Each load needs a hook of its own, because clones of a `Replay` share the hook's count of reads.
             let replay = replay_with_hook(&Root::of(&log.segments), |_, _, bytes, earlier_log_reads| {
                 // The CRC of the first batch covers byte 30.
@@ -280,11 +265,8 @@ fn corruption_on_the_first_read_only_does_not_lose_later_segments() {
                     *byte ^= 1;
                 }
             });
-            let replay = replay.threads(NonZero::new(threads).expect("threads"));
-            let outcome = harness::run_one(&replay);
-            let (map, stats) = outcome.result.as_ref().expect("loaded the second time");
-            harness::assert_same_entries(&harness::entries(map), &reference.entries, &format!("seed {seed}"));
-            harness::assert_same_counts(stats, &reference, &format!("seed {seed}"));
+            let outcome = harness::run_one(&replay.threads(threads(count)));
+            assert_equals_reference(&outcome, &reference, &format!("seed {seed}"));
         }
         longer += usize::from(log.segments.len() > 1);
     }
@@ -293,12 +275,7 @@ fn corruption_on_the_first_read_only_does_not_lose_later_segments() {
 
 #[test]
 fn a_workers_panic_reaches_the_caller_without_a_hang() {
-    let batch = |offset: i64| {
-        let key = encode_key(0, format!("id-{offset}").as_bytes());
-        BatchSpec::single(offset, key, Some(TransactionValue::default().encode())).encode()
-    };
-    let log = [SegmentFile { base_offset: 0, bytes: (0..2000).flat_map(batch).collect() }];
-    let root = with_dense_indexes(&log);
+    let root = with_dense_indexes(&[segment_of(0..2000)]);
 
     let later_worker = Arc::new(OnceLock::<ThreadProbe>::new());
     let shared = Arc::clone(&later_worker);
@@ -316,7 +293,7 @@ fn a_workers_panic_reaches_the_caller_without_a_hang() {
         std::panic::resume_unwind(Box::new("of the storage"));
     });
 
-    let replay = replay.threads(NonZero::new(3).expect("threads")).chunk_bytes(1000);
+    let replay = replay.threads(threads(3)).chunk_bytes(1000);
     let run = std::panic::AssertUnwindSafe(|| replay.run());
     assert!(std::panic::catch_unwind(run).is_err());
     assert!(later_worker.get().is_some(), "no other worker has read a chunk");

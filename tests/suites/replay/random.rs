@@ -1,15 +1,11 @@
 //! Replay of random logs with every batch shape, checked against the reference model.
 
-use std::num::NonZero;
-use std::sync::Arc;
-
-use redrive::io::FileSystem;
-use redrive::replay::{IoChoice, Replay};
+use redrive::replay::IoChoice;
 use redrive_tests::harness::replay::{self as harness, ReferenceDir, Root};
 use redrive_tests::logs::{BatchSpec, SegmentFile, Shape, TransactionValue, encode_key, random_log};
 use redrive_tests::scale::scaled;
 
-use super::support::{HEADER_BYTES, WHOLE_LOG};
+use super::support::{HEADER_BYTES, WHOLE_LOG, assert_equals_reference, threads};
 
 const SEEDS: u64 = 300;
 
@@ -35,10 +31,9 @@ fn random_logs_load_as_the_reference_model_loads_them() {
         for (io, buffer_bytes) in harness::ways() {
             let what = format!("seed {seed}, {io:?}, buffer of {buffer_bytes}");
             let outcome = harness::run_one(&root.replay().io(io).chunk_bytes(buffer_bytes));
-            let (map, stats) = outcome.result.as_ref().unwrap_or_else(|error| panic!("{what}: {error}"));
-            harness::assert_same_entries(&harness::entries(map), &reference.entries, &what);
-            harness::assert_same_counts(stats, &reference, &what);
+            assert_equals_reference(&outcome, &reference, &what);
 
+            let map = outcome.map().expect("loaded");
             let stored: u64 = map.iter().map(|entry| u64::from(entry.expect("there").stored_bytes())).sum();
             assert_eq!(outcome.live_bytes(), Some(stored), "{what}");
             let counted =
@@ -84,18 +79,17 @@ fn assert_real_files_load_alike(loads: &[(usize, IoChoice, usize)]) {
         root = root.file("__transaction_state-0/00000000000000000000.index", vec![0xff; 77]);
         root.on_disk(disk.path());
 
-        for &(threads, io, chunk_bytes) in loads {
+        for &(count, io, chunk_bytes) in loads {
             if io == IoChoice::Uring {
                 harness::require_uring(disk.path());
             }
-            let replay = Replay::open(Arc::new(FileSystem), [disk.path()]).expect("a log directory");
-            let replay = replay.threads(NonZero::new(threads).expect("threads")).io(io);
-            let loaded = replay.chunk_bytes(chunk_bytes).run().expect("a load");
+            let replay = redrive::replay(disk.path()).expect("a log directory").threads(threads(count));
+            let loaded = replay.io(io).chunk_bytes(chunk_bytes).run().expect("a load");
             assert_eq!(loaded.partitions.len(), 5);
-            assert!((threads.min(5)..=threads).contains(&loaded.threads));
+            assert!((count.min(5)..=count).contains(&loaded.threads));
 
             for (outcome, log) in loaded.partitions.iter().zip(&logs) {
-                let what = format!("seed {seed}, {}, {io:?}, {threads} threads", outcome.topic_partition);
+                let what = format!("seed {seed}, {}, {io:?}, {count} threads", outcome.topic_partition);
                 let reference =
                     reference_dir.load(&log.segments, WHOLE_LOG).expect("loaded by the reference model");
                 let map = outcome.map().unwrap_or_else(|| panic!("{what}: {:?}", outcome.error()));

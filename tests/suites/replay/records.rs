@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::num::NonZero;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -26,7 +25,7 @@ use redrive_tests::logs::{
 use redrive_tests::scale::scaled;
 use redrive_tests::vectors::{hex, to_hex};
 
-use super::support::HEADER_BYTES;
+use super::support::{HEADER_BYTES, batch, threads};
 
 const STRICT: bool = false;
 const LENIENT: bool = true;
@@ -351,11 +350,8 @@ fn an_undecodable_value_refuses_only_its_partition() {
     for bad in [state_9, truncated] {
         let log = Log::new().each(around(put_hex("bad", bad)));
         let map = neighbours();
-        log.is_refused(
-            1,
-            "value of the record at offset 1",
-            &Expected { skipped_records: 1, ..ends_at(3, &map) },
-        );
+        let lenient = Expected { skipped_records: 1, ..ends_at(3, &map) };
+        log.is_refused(1, "value of the record at offset 1", &lenient);
 
         let other = Log::new().each([put("x", value(Ongoing, &[0])), tombstone("x"), put("x", empty())]);
         let root = Root::of(&log.segments).partition("__transaction_state-1", &other.segments);
@@ -374,11 +370,8 @@ fn an_open_transaction_with_a_null_partition_array_is_refused() {
     let null = TransactionValue { partitions: None, ..value(Ongoing, &[]) };
     let log = Log::new().each([put("x", empty()), put("y", null.clone())]);
     let map = [("x", 0, empty())];
-    log.is_refused(
-        1,
-        "value of the record at offset 1",
-        &Expected { skipped_records: 1, ..ends_at(2, &map) },
-    );
+    let lenient = Expected { skipped_records: 1, ..ends_at(2, &map) };
+    log.is_refused(1, "value of the record at offset 1", &lenient);
 
     let log = Log::new().each([put("y", TransactionValue { version: 0, ..null })]);
     log.is_refused(0, "value of the record at offset 0", &Expected { skipped_records: 1, ..ends_at(1, &[]) });
@@ -439,49 +432,28 @@ fn codecs_and_batch_sizes_do_not_change_the_map() {
     assert!(dumps.first().is_some_and(|dump| dump.lines().count() == 34), "{dumps:?}");
 }
 
-/// A large batch between two small ones. Returns the segment and the size of the large batch.
-fn log_with_large_batch() -> (SegmentFile, usize) {
-    let large = put("txn-a", value(Ongoing, &Vec::from_iter(0..3000)));
-    let size = Log::new().each([large.clone()]).segments[0].bytes.len();
-    (Log::new().each([put("txn-a", empty()), large, put("txn-b", empty())]).segments.remove(0), size)
-}
-
 #[test]
-fn a_batch_larger_than_the_read_buffer_is_loaded() {
-    let (segment, large) = log_with_large_batch();
+fn a_batch_larger_than_the_read_buffer_is_loaded_and_no_record_is_read_twice() {
+    let open = value(Ongoing, &Vec::from_iter(0..3000));
+    let large = Log::new().each([put("txn-a", open.clone())]).segments[0].bytes.len();
     assert!((12_000..13_000).contains(&large), "{large} bytes");
+    let log = Log::new().each([put("txn-a", empty()), put("txn-a", open.clone()), put("txn-b", empty())]);
+    let map = [("txn-a", 1, open), ("txn-b", 2, empty())];
 
-    let root = Root::of(&[segment]);
+    let root = Root::of(&log.segments);
     let reference = run_one(&root.replay().io(IoChoice::Pread).chunk_bytes(5 << 20));
-    for buffer_bytes in [1, HEADER_BYTES, 1 << 10, large - 1, large, large + 1] {
+    for buffer_bytes in [1, HEADER_BYTES, 1 << 10, large / 12, large - 1, large, large + 1] {
+        let what = format!("buffer of {buffer_bytes}");
         let outcome = run_one(&root.replay().io(IoChoice::Pread).chunk_bytes(buffer_bytes));
-        assert_eq!(dump(&outcome), dump(&reference), "buffer of {buffer_bytes}");
-        let map = outcome.map().expect("loaded");
-        let metadata = map.get("txn-a").expect("a look-up").expect("txn-a").metadata().expect("decoded");
-        let partitions = metadata.partitions.expect("partitions");
-        assert_eq!(metadata.state.name(), "Ongoing");
-        assert_eq!(partitions[0].partition_ids.len(), 3000);
-        assert_eq!(map.get("txn-b").expect("a look-up").expect("txn-b").state().name(), "Empty");
+        assert_eq!(dump(&outcome), dump(&reference), "{what}");
+        ends_at(3, &map).check(&outcome, &what);
+        assert_eq!(outcome.stats().expect("loaded").records, 3, "{what}");
     }
 }
 
 #[test]
-fn the_read_buffer_grows_and_no_record_is_read_twice() {
-    let (segment, large) = log_with_large_batch();
-    let outcome = run_one(&Root::of(&[segment]).replay().io(IoChoice::Pread).chunk_bytes(large / 12));
-    let stats = outcome.stats().expect("loaded");
-    assert_eq!(stats.records, 3);
-    assert_eq!(stats.log_end_offset, Offset(3));
-    assert_eq!(outcome.map().expect("loaded").len().unwrap(), 2);
-}
-
-#[test]
 fn every_record_is_read_once_wherever_the_buffer_ends() {
-    let batches = (0..7).map(|n| {
-        let value = TransactionValue { producer_id: n, ..TransactionValue::default() };
-        BatchSpec::single(n, encode_key(0, b"x"), Some(value.encode())).encode()
-    });
-    let bytes: Vec<u8> = batches.flatten().collect();
+    let bytes: Vec<u8> = (0..7).flat_map(|offset| batch(offset, "x")).collect();
     let root = Root::of(&[SegmentFile { base_offset: 0, bytes: bytes.clone() }]);
 
     for buffer_bytes in 1..=bytes.len() + 1 {
@@ -539,7 +511,7 @@ fn the_map_does_not_depend_on_thread_count_or_timing() {
     for repetition in 0..scaled(20, 200) {
         for workers in [1, 2, 4, 8] {
             let replay = Replay::open(storage.clone(), [ROOT]).expect("a log directory").skip_refused();
-            let replay = replay.threads(NonZero::new(workers).expect("workers"));
+            let replay = replay.threads(threads(workers));
             let io = if repetition % 2 == 0 { IoChoice::Mmap } else { IoChoice::Pread };
             let loaded = replay.io(io).run().expect("a load");
             assert_eq!(loaded.partitions.len(), 8);

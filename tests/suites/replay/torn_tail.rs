@@ -8,7 +8,7 @@ use redrive::types::Offset;
 use redrive_tests::harness::replay::{self as harness, Root, run_one};
 use redrive_tests::logs::{BatchSpec, RecordSpec, SegmentFile, TransactionValue, encode_key, reseal};
 
-use super::support::{BASE_OFFSET, CRC, HEADER_BYTES, LENGTH, MAGIC, batch, segment};
+use super::support::{BASE_OFFSET, CRC, HEADER_BYTES, LENGTH, MAGIC, batch, offset_checkpoint, segment};
 
 /// Two whole segments of two batches each, then a third with one whole batch and half of another at offset 5.
 fn torn() -> Vec<SegmentFile> {
@@ -265,8 +265,7 @@ fn a_refusal_says_what_a_brokers_recovery_would_do() {
     assert!(truncates.to_string().ends_with("bytes of this segment"), "{truncates}");
 
     // A log that ends before its log start offset.
-    let ends_below =
-        Root::of(&torn()[..2]).file("log-start-offset-checkpoint", "0\n1\n__transaction_state 0 5\n");
+    let ends_below = Root::of(&torn()[..2]).file("log-start-offset-checkpoint", offset_checkpoint(5));
     let drops = refusal_of(&ends_below);
     assert_eq!(drops.reason, Reason::EndsBelowStart { end: Offset(4), start: Offset(5) });
     assert_eq!(drops.broker, BrokerView::DropsLog);

@@ -16,7 +16,7 @@ use redrive_tests::harness::replay::{PARTITION, Root, run_one};
 use redrive_tests::logs::{BatchSpec, Rng, SegmentFile, Shape, TransactionValue, encode_key, random_log};
 use redrive_tests::scale::{scaled, scratch_dir};
 
-use super::support::TORN_TAIL;
+use super::support::{TORN_TAIL, batch_starts, offset_checkpoint, segment_of};
 
 const MODES: [(IoChoice, IoUsed); 2] = [(IoChoice::Mmap, IoUsed::Mmap), (IoChoice::Pread, IoUsed::Pread)];
 
@@ -127,7 +127,7 @@ fn a_walk_of_a_random_log_visits_every_record_and_marks_the_entries_of_the_map()
         let mut root = Root::of(&log.segments);
         if rng.once_in(4) {
             let start = rng.below(log.log_end_offset as u64 + 1);
-            root = root.file("log-start-offset-checkpoint", format!("0\n1\n__transaction_state 0 {start}\n"));
+            root = root.file("log-start-offset-checkpoint", offset_checkpoint(start as i64));
         }
         live += assert_walk_is_right(&root, &format!("seed {seed}"));
     }
@@ -170,24 +170,17 @@ fn a_walk_by_positioned_reads_fails_on_new_damage_and_on_cancellation() {
 
 #[test]
 fn an_iterator_over_a_log_that_has_changed_gives_the_entries_before_the_change_and_fails() {
-    let mut segment = SegmentFile { base_offset: 0, bytes: Vec::new() };
-    let mut batch_ends = Vec::new();
-    for number in 0..4000 {
-        let key = encode_key(0, format!("id-{number}").as_bytes());
-        segment
-            .bytes
-            .extend(BatchSpec::single(number, key, Some(TransactionValue::default().encode())).encode());
-        batch_ends.push(segment.bytes.len());
-    }
+    let segment = segment_of(0..4000);
+    let starts = Vec::from_iter(batch_starts(&segment.bytes));
 
     let dir = scratch_dir().unwrap();
     Root::of(std::slice::from_ref(&segment)).on_disk(dir.path());
     let outcome = run_one(&redrive::replay(dir.path()).unwrap());
 
     // The second read starts after about 128 KiB, and includes some bytes before its first batch.
-    let second_read = batch_ends.partition_point(|end| *end < 128 << 10);
+    let second_read = starts[1..].partition_point(|start| *start < 128 << 10);
     for intact in (second_read - 2..second_read + 8).chain([3000]) {
-        let end = batch_ends[intact - 1];
+        let end = starts[intact];
         let mut flipped = segment.bytes.clone();
         flipped[end + 70] ^= 1;
         for changed in

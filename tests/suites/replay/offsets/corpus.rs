@@ -6,16 +6,12 @@ use std::path::PathBuf;
 use redrive::batch::{BatchFrame, Decompressor, Limits};
 use redrive::offsets_log::{ClassicGroup, Key, OffsetCommit, encode_group_key, partition_for};
 use redrive::replay::Group;
-use redrive_tests::corpus::{Case, offsets_cases};
-use serde_json::{Value, json};
+use redrive_tests::corpus::offsets_cases;
+use redrive_tests::harness::answers;
+use serde_json::json;
 
-use super::support::cpu_paths;
 use super::writer::CLASSIC_GROUP;
-
-fn oracle(case: &Case, name: &str) -> Vec<Value> {
-    let text = case.oracle_text(name).expect("an oracle");
-    text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
-}
+use crate::support::cpu_paths;
 
 #[test]
 fn offsets_groups_and_pending_commits_equal_the_brokers_answers() {
@@ -54,9 +50,11 @@ fn offsets_groups_and_pending_commits_equal_the_brokers_answers() {
         }
 
         unstable.dedup();
-        assert_eq!(offsets, oracle(case, "offsets.jsonl"), "{}, {cpu}", case.name);
-        assert_eq!(unstable, oracle(case, "unstable.jsonl"), "{}, {cpu}", case.name);
-        assert_eq!(listed, oracle(case, "groups.jsonl"), "{}, {cpu}", case.name);
+        for (found, name) in
+            [(offsets, "offsets.jsonl"), (unstable, "unstable.jsonl"), (listed, "groups.jsonl")]
+        {
+            assert_eq!(Some(found), answers::lines(case, name), "{}, {cpu}", case.name);
+        }
     }
 }
 

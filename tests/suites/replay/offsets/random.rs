@@ -1,7 +1,5 @@
 //! Valid logs against the reference model.
 
-use std::num::NonZero;
-
 use redrive::replay::{IoChoice, load_offsets};
 use redrive::{Error, Offset};
 use redrive_tests::harness::log::{self, follow};
@@ -12,8 +10,9 @@ use redrive_tests::scale::scaled;
 use super::model::Step;
 use super::support::{assert_state, load_one, outcomes, root, state};
 use super::writer::{
-    COMMIT, NO_PRODUCER, Written, commits, expected, marker, member_key, random_batches, segments,
+    COMMIT, NO_PRODUCER, Written, commits, end_of, expected, marker, member_key, random_batches, segments,
 };
+use crate::support::threads;
 
 #[test]
 fn random_logs_equal_the_model_on_every_cpu_path() {
@@ -24,7 +23,7 @@ fn random_logs_equal_the_model_on_every_cpu_path() {
         let records =
             batches.iter().flat_map(|(_, steps)| steps).filter(|step| !matches!(step, Step::Marker { .. }));
         let records = records.count() as u64;
-        let end = batches[79].0.last_offset() + 1;
+        let end = end_of(&batches);
         let per_segment = [80, 30, 7][seed as usize % 3];
 
         for (how, outcome) in outcomes(root(&segments(&batches, per_segment)).replay()) {
@@ -60,7 +59,7 @@ fn assert_several_threads_equal_the_model(io: IoChoice) {
         }
 
         let replay = redrive::replay(disk.path()).expect("opened").io(io).chunk_bytes(1500);
-        let outcome = load_one(&replay.threads(NonZero::new(3).expect("threads")));
+        let outcome = load_one(&replay.threads(threads(3)));
         assert_state(&outcome, &expected(&batches), &format!("seed {seed}"));
     }
 }

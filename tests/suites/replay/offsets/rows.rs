@@ -11,9 +11,10 @@ use redrive_tests::scale::scaled;
 use super::model::{Key, Step, Value};
 use super::support::{assert_state, load_one, outcomes, root};
 use super::writer::{
-    NO_PRODUCER, OFFSET_COMMIT, Written, commits, expected, marker, of_producer, offset_key, offset_value,
-    segments,
+    NO_PRODUCER, OFFSET_COMMIT, Written, commits, end_of, expected, marker, of_producer, offset_key,
+    offset_value, segments,
 };
+use crate::support::threads;
 
 /// Where runs of up to 25 partitions start, roughly. From 0 and 9 they cross the end of a row, from 250 and 4090 they carry
 /// into the key's next byte, and from -20 they change their sign. The last run ends near the highest partition.
@@ -82,7 +83,7 @@ fn runs(seed: u64, count: usize) -> (Vec<Written>, BTreeMap<i64, usize>) {
     let mut sizes = BTreeMap::new();
     let mut batches: Vec<Written> = Vec::new();
     for _ in 0..count {
-        let base_offset = batches.last().map_or(0, |(batch, _)| batch.last_offset() + 1);
+        let base_offset = end_of(&batches);
         let producer_id = if rng.once_in(4) { rng.below(3) as i64 } else { NO_PRODUCER };
         if producer_id >= 0 && rng.once_in(2) {
             batches.push(marker(base_offset, producer_id, !rng.once_in(3)));
@@ -151,8 +152,7 @@ fn rounds_of_groups(groups: i64, rounds: i64) -> Vec<Written> {
 #[test]
 fn a_map_larger_than_the_cache_equals_the_model_and_takes_under_50_bytes_a_key() {
     let batches = rounds_of_groups(1500, 2);
-    let replay = root(&segments(&batches, 1000)).replay().threads(1.try_into().expect("a thread"));
-    let outcome = load_one(&replay);
+    let outcome = load_one(&root(&segments(&batches, 1000)).replay().threads(threads(1)));
     assert_state(&outcome, &expected(&batches), "two rounds");
     let bytes = outcome.stats().expect("loaded").map_bytes;
     assert!((600_000..750_000).contains(&bytes), "{bytes} bytes for 15,000 keys");
@@ -169,7 +169,7 @@ fn memory_does_not_grow_while_values_change_their_size_and_are_deleted() {
             (BatchSpec { base_offset, records, ..of_producer(NO_PRODUCER) }, Vec::new())
         };
         let batches = Vec::from_iter((0..count).map(batch));
-        let replay = root(&segments(&batches, 10_000)).replay().threads(1.try_into().expect("a thread"));
+        let replay = root(&segments(&batches, 10_000)).replay().threads(threads(1));
         load_one(&replay).stats().expect("loaded").map_bytes
     };
     assert_eq!(bytes(8000), bytes(2000));

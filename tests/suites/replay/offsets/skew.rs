@@ -4,16 +4,14 @@
 //! - The filter in `repeats.rs` drops a commit that a later one of the same chunk supersedes.
 //! - With `private_table.rs`, a thread collects commits in a table of its own, and merges that later.
 
-use std::num::NonZero;
-
 use redrive::replay::{IoChoice, OffsetsPartition};
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
 
 use super::model::Step;
-use super::support::{assert_state, cpu_paths, load_one, root};
-use super::writer::{NO_PRODUCER, Written, commits, expected, marker, random_batches, segments};
-use crate::support::HEADER_BYTES;
+use super::support::{assert_state, load_one, root};
+use super::writer::{NO_PRODUCER, Written, commits, end_of, expected, marker, random_batches, segments};
+use crate::support::{HEADER_BYTES, cpu_paths, threads};
 
 /// Keys are compared in blocks of 64 bytes. With group ids of about these lengths, they take one, two and three blocks.
 const GROUP_LENGTHS: [usize; 3] = [5, 70, 140];
@@ -38,7 +36,7 @@ fn repeating_batches(seed: u64, count: usize) -> Vec<Written> {
 
     let mut batches: Vec<Written> = Vec::new();
     for number in 0..count {
-        let next = batches.last().map_or(0, |(batch, _)| batch.last_offset() + 1);
+        let next = end_of(&batches);
         let group = format!("{prefix}{}", rng.below(2));
         let has_new_keys = number > count / 4 * 3 && rng.once_in(3);
         let first = if has_new_keys { rng.below(2000) } else { 12 + rng.below(3) } as i32;
@@ -82,14 +80,12 @@ fn assert_any_threads_equal_the_model(seed: u64, batches: &[Written]) {
     let paths = Vec::from_iter(cpu_paths());
     let replay = replay.cpu(paths[seed as usize % paths.len()]);
     // With one batch in each chunk, no other batch can supersede its commits before they reach the table.
-    let unfiltered =
-        description(&load_one(&replay.clone().threads(NonZero::<usize>::MIN).chunk_bytes(HEADER_BYTES)));
+    let unfiltered = description(&load_one(&replay.clone().threads(threads(1)).chunk_bytes(HEADER_BYTES)));
 
-    for threads in [1, 2, 16, 64] {
+    for count in [1, 2, 16, 64] {
         for (io, chunk_bytes) in [(IoChoice::Mmap, 30_000), (IoChoice::Pread, 6000), (IoChoice::Mmap, 500)] {
-            let what = format!("seed {seed}, {threads} threads, {io:?}, chunks of {chunk_bytes}");
-            let replay = replay.clone().io(io).chunk_bytes(chunk_bytes);
-            let outcome = load_one(&replay.threads(NonZero::new(threads).expect("threads")));
+            let what = format!("seed {seed}, {count} threads, {io:?}, chunks of {chunk_bytes}");
+            let outcome = load_one(&replay.clone().io(io).chunk_bytes(chunk_bytes).threads(threads(count)));
             assert_state(&outcome, &model, &what);
             assert!(description(&outcome) == unfiltered, "{what}");
         }
@@ -153,9 +149,9 @@ fn long_random_logs_equal_the_model_on_any_number_of_threads() {
 fn offsets_that_fit_the_budget_of_one_thread_load_on_many() {
     let batches = repeating_batches(0, 300);
     let replay = root(&segments(&batches, 100)).replay().chunk_bytes(1000);
-    let needed = replay.clone().threads(NonZero::<usize>::MIN).run_offsets().expect("a load").peak_map_bytes;
+    let needed = replay.clone().threads(threads(1)).run_offsets().expect("a load").peak_map_bytes;
 
-    let replay = replay.memory_budget(Some(needed)).threads(NonZero::new(64).expect("threads"));
+    let replay = replay.memory_budget(Some(needed)).threads(threads(64));
     let loaded = replay.run_offsets().expect("a load");
     assert_state(&loaded.partitions[0], &expected(&batches), "within the budget");
     assert_eq!(loaded.threads, 1, "even the empty tables of 64 threads exceed that budget");

@@ -249,6 +249,11 @@ pub(super) fn random_batches(seed: u64, count: usize) -> Vec<Written> {
     (0..count).map(batch).collect()
 }
 
+/// The log end offset after these batches.
+pub(super) fn end_of(batches: &[Written]) -> i64 {
+    batches.last().map_or(0, |(batch, _)| batch.last_offset() + 1)
+}
+
 pub(super) fn segments(batches: &[Written], per_segment: usize) -> Vec<SegmentFile> {
     let segment = |part: &[Written]| SegmentFile {
         base_offset: part[0].0.base_offset,

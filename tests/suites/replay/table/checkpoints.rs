@@ -1,7 +1,5 @@
 //! A table's checkpoint is a cache: a valid one shortens the load, and a stale or damaged one changes no answer.
 
-use std::fs;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use redrive::internals::{TableCheckpoint, TableSettings, TableSnapshot};
@@ -14,6 +12,7 @@ use redrive_tests::harness::log::{Fixture, NOW, every_batch, log_name, memory, o
 use redrive_tests::logs::{BatchSpec, Codec, TRANSACTIONAL};
 
 use super::model::{CHECKPOINT, Model, append, checkpointed, key, keyed};
+use crate::support::overwrite;
 
 /// The producer of the transaction in [`batches`].
 const PRODUCER: i64 = 7;
@@ -158,11 +157,8 @@ fn damage_that_a_checkpoint_skips_is_found_by_the_lookup() {
     log.close().expect("a clean shutdown");
     drop(log);
 
-    // Damage the first record as a disk would, without a new modification time.
-    let file = fs::File::options().write(true).open(dir.path(log_name(0))).expect("a segment");
-    let modified = file.metadata().and_then(|metadata| metadata.modified()).expect("a time");
-    file.write_all_at(b"X", 70).expect("a write");
-    file.set_modified(modified).expect("a time");
+    // This byte is in the first record.
+    overwrite(&dir.path(log_name(0)), 70, b"X");
 
     // As a tool opens it, through an overlay.
     let root = LogDir::open(Arc::new(FileSystem), &dir.directory).expect("a directory");

@@ -3,9 +3,6 @@
 //! A load does not check all of a large checkpoint, nor the log that it covers. The checkpoint has checksums for blocks of
 //! both. Damage in the checkpoint must change no answer, and damage in the log must fail the reads that depend on it.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt;
-
 use redrive::internals::{TableSettings, TableSnapshot};
 use redrive::log::{Log, LogConfig};
 use redrive::{Error, Isolation, Offset};
@@ -13,7 +10,7 @@ use redrive_tests::harness::log::{Fixture, NOW, log_name, memory, on_disk};
 use redrive_tests::logs::{BatchSpec, Codec};
 
 use super::model::{CHECKPOINT, Model, append, checkpointed, key, keyed};
-use crate::support::{BASE_OFFSET, HEADER_BYTES, LENGTH};
+use crate::support::{BASE_OFFSET, HEADER_BYTES, batch_starts, overwrite};
 
 const KEYS: i64 = 4000;
 /// The bytes that one checksum covers.
@@ -35,14 +32,6 @@ fn written(dir: &Fixture) -> (Log, Vec<BatchSpec>, TableSettings) {
 
     let settings = checkpointed(dir, &log);
     (log, batches, settings)
-}
-
-/// Changes a segment as a disk would, without a new modification time.
-fn overwrite(dir: &Fixture, base_offset: i64, position: usize, bytes: &[u8]) {
-    let file = File::options().write(true).open(dir.path(log_name(base_offset))).expect("a segment");
-    let modified = file.metadata().and_then(|metadata| metadata.modified()).expect("a time");
-    file.write_all_at(bytes, position as u64).expect("a write");
-    file.set_modified(modified).expect("a time");
 }
 
 #[derive(Clone, Copy)]
@@ -116,7 +105,7 @@ fn damage_in_the_log_fails_exactly_the_records_that_touch_its_block() {
     let table = TableSnapshot::load(&log, &settings).expect("a table");
     let second_batch = batches[0].encode().len();
     let damaged_block = second_batch / BLOCK + 2;
-    overwrite(&dir, 0, damaged_block * BLOCK + 2000, b"X");
+    overwrite(&dir.path(log_name(0)), damaged_block * BLOCK + 2000, b"X");
 
     let mut position = second_batch + HEADER_BYTES;
     let mut failed = 0;
@@ -145,7 +134,7 @@ fn a_change_that_no_batch_crc_shows_fails_only_the_lookups_in_its_block() {
         let dir = on_disk();
         let (log, _, settings) = written(&dir);
         let table = TableSnapshot::load(&log, &settings).expect("a table");
-        overwrite(&dir, 0, position, &[dir.file(log_name(0))[position] ^ 1]);
+        overwrite(&dir.path(log_name(0)), position, &[dir.file(log_name(0))[position] ^ 1]);
 
         let found = table.get(&key(0));
         assert!(matches!(found, Err(Error::Changed { position: 0, .. })), "{field}: {found:?}");
@@ -165,10 +154,8 @@ fn a_base_offset_that_has_dropped_below_the_log_start_fails_the_load() {
         log.increment_log_start_offset(Offset(1500)).expect("a log start offset");
 
         // The second batch now seems to have the offsets 488 to 1,487.
-        let bytes = dir.file(log_name(0));
-        let second =
-            LENGTH.end + u32::from_be_bytes(*bytes[LENGTH].first_chunk().expect("a length")) as usize;
-        overwrite(&dir, 0, second, &488_i64.to_be_bytes());
+        let second = batch_starts(&dir.file(log_name(0))).nth(1).expect("a second batch");
+        overwrite(&dir.path(log_name(0)), second, &488_i64.to_be_bytes());
 
         let found = TableSnapshot::load(&log, &settings).and_then(|table| table.get(&key(1700)));
         assert!(matches!(found, Err(Error::Corrupt(_))), "with a checkpoint: {has_checkpoint}: {found:?}");
@@ -185,7 +172,7 @@ fn a_changed_base_offset_fails_the_reads_that_depend_on_it() {
         let settings = checkpointed(&dir, &log);
 
         let table = TableSnapshot::load(&log, &settings).expect("a table");
-        overwrite(&dir, 0, IN_BASE_OFFSET, &[1]);
+        overwrite(&dir.path(log_name(0)), IN_BASE_OFFSET, &[1]);
 
         let found = table.record(&key(900)).map(|record| record.map(|record| record.offset()));
         assert!(matches!(found, Err(Error::Changed { .. })), "{codec:?}: {found:?}");
@@ -201,7 +188,7 @@ fn a_segment_that_has_changed_gets_no_new_checksums_in_place_of_damaged_ones() {
     // The last block has the checksums of the log.
     dir.edit(CHECKPOINT, |bytes| bytes[(CHECKPOINT_BLOCKS - 1) * BLOCK] ^= 1);
     let table = TableSnapshot::load(&log, &settings).expect("a table");
-    overwrite(&dir, 0, IN_BASE_OFFSET, &[1]);
+    overwrite(&dir.path(log_name(0)), IN_BASE_OFFSET, &[1]);
 
     let written = table.write_checkpoint(settings.checkpoint.as_ref().expect("a path"));
     assert!(matches!(written, Err(Error::Changed { .. })), "{written:?}");
@@ -218,7 +205,7 @@ fn a_merge_checks_the_older_keys_that_it_compares() {
     let table = TableSnapshot::load(&log, &settings).expect("a table");
     // This maps the segment, after which its keys could be compared in place.
     assert!(table.changes(Offset(1999)).expect("changes").all(|record| record.is_ok()));
-    overwrite(&dir, 0, older, b"X");
+    overwrite(&dir.path(log_name(0)), older, b"X");
 
     let written = table.write_checkpoint(settings.checkpoint.as_ref().expect("a path"));
     assert!(matches!(&written, Err(Error::Corrupt(at)) if at.position == 0), "{written:?}");

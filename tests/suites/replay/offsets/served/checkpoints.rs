@@ -62,8 +62,7 @@ fn a_load_and_a_fetch_each_read_a_few_pages_of_a_large_checkpoint() -> Outcome {
 
     let replica = Replica::open(&disk, NEVER)?;
     replica.replicate(&[])?;
-    replica.partition.become_leader(1)?;
-    let served = block_on(replica.store.broker().group_partition(""))?;
+    let served = replica.lead(1)?;
     let bytes_read = || replica.observed.checkpoint_bytes_read.swap(0, SeqCst);
     assert!(bytes_read() < 4096);
 
@@ -97,8 +96,7 @@ fn damage_that_a_request_finds_in_any_block_gives_a_replay_and_the_right_answer(
 
         // In every second round, a listing of the groups meets the damage before a fetch does.
         if number % 2 == 0 {
-            replica.partition.become_leader(LEADER_EPOCH)?;
-            let served = block_on(replica.store.broker().group_partition(""))?;
+            let served = replica.lead(LEADER_EPOCH)?;
             assert_eq!(block_on(served.groups())?.len(), 52, "50 groups, `large` and `last`");
             replica.partition.become_follower()?;
         }
@@ -119,8 +117,7 @@ fn damage_that_a_new_record_or_a_close_finds_is_replaced_by_an_intact_checkpoint
         damaged[1000..9000].fill(0);
         put_checkpoint(&disk, &damaged)?;
 
-        let replica = Replica::open(&disk, ALWAYS)?;
-        replica.wait_until_warm();
+        let replica = Replica::open_warm(&disk, ALWAYS)?;
         history.push(after(&history, change));
         replica.replicate(&history[history.len() - 1..])?;
         replica.store.close()?;
@@ -157,8 +154,7 @@ fn a_checkpoint_of_records_that_were_replaced_is_not_used() -> Outcome {
     let mut history = short_history();
     history[5] = commits(7, NO_PRODUCER, "g", &[(1, 41)]);
 
-    let replica = Replica::open(&disk, NEVER)?;
-    replica.wait_until_warm();
+    let replica = Replica::open_warm(&disk, NEVER)?;
     replica.partition.truncate_to(Offset(7))?;
     replica.append(&history[5..])?;
     replica.check(&history, "after the truncation")?;
@@ -210,8 +206,7 @@ fn a_checkpoint_whose_segment_is_compacted_is_written_again_and_passes_verify() 
     replica.check(&history, "before the compaction")?;
     replica.store.close()?;
 
-    let replica = Replica::open(&disk, ALWAYS)?;
-    replica.wait_until_warm();
+    let replica = Replica::open_warm(&disk, ALWAYS)?;
     replica.topic.compact()?;
     replica.check(&history, "after the compaction")?;
     replica.store.close()?;

@@ -11,7 +11,8 @@ use redrive_tests::logs::{BatchSpec, RecordSpec};
 use super::replica::{ALWAYS, CHECKPOINT, NEVER, NOW_MS, Outcome, Replica};
 use crate::offsets::model::Step;
 use crate::offsets::writer::{
-    CLASSIC_GROUP, COMMIT, NO_PRODUCER, Written, commits, empty_classic_group, group_key, marker, of_producer,
+    CLASSIC_GROUP, COMMIT, NO_PRODUCER, Written, commits, empty_classic_group, end_of, group_key, marker,
+    of_producer,
 };
 
 /// The log end offset of [`short_history`].
@@ -21,10 +22,6 @@ pub(super) const OPEN_PRODUCER: i64 = 8;
 const COMMITTED_PRODUCER: i64 = 7;
 /// The number of its batches that [`written`] puts in the first segment.
 pub(super) const FIRST_SEGMENT_BATCHES: usize = 4;
-
-pub(super) fn end_of(history: &[Written]) -> i64 {
-    history.last().map_or(0, |(batch, _)| batch.last_offset() + 1)
-}
 
 /// Moves a batch to the end of a history, and closes the gaps between its records.
 pub(super) fn after(history: &[Written], (mut batch, steps): Written) -> Written {

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit};
-use redrive::store::{FetchedOffset, block_on};
+use redrive::store::{FetchedOffset, GroupPartition, block_on};
 use redrive::testing::{CrashFault, CrashStorage, ManualClock};
 use redrive::{Durability, Partition, Store, Topic, TopicConfig, TopicPartition};
 use redrive_tests::harness::hooked::{Hooks, with_hooks};
+use redrive_tests::thread_probe::eventually;
 
 use crate::offsets::model::{Key, State, Step};
 use crate::offsets::writer::{Written, expected};
@@ -110,6 +110,11 @@ impl Replica {
         Self::open_throttled(disk, checkpoint_bytes_min, 1 << 30)
     }
 
+    /// Opens a store, and waits until it has loaded its offsets.
+    pub(super) fn open_warm(disk: &CrashStorage, checkpoint_bytes_min: i64) -> Outcome<Self> {
+        Self::open(disk, checkpoint_bytes_min).inspect(Self::wait_until_warm)
+    }
+
     pub(super) fn open_throttled(
         disk: &CrashStorage,
         checkpoint_bytes_min: i64,
@@ -145,18 +150,27 @@ impl Replica {
 
     /// Waits until the follower has loaded its offsets, so that an election needs no load.
     pub(super) fn wait_until_warm(&self) {
-        let started = Instant::now();
-        while !self.store.broker().are_offsets_loaded() {
-            assert!(started.elapsed() < Duration::from_secs(60), "the follower never loaded its offsets");
-            thread::yield_now();
-        }
+        eventually(|| self.store.broker().are_offsets_loaded());
+    }
+
+    /// Elects the replica, and returns its offsets.
+    pub(super) fn lead(&self, epoch: i32) -> Outcome<GroupPartition> {
+        self.partition.become_leader(epoch)?;
+        Ok(block_on(self.store.broker().group_partition(""))?)
+    }
+
+    /// Stops the store as a power loss does. The disk can then be opened again.
+    pub(super) fn lose_power(self, disk: &CrashStorage, seed: u64) {
+        disk.set_fault(disk.operations(), CrashFault::Stop);
+        drop(self.store.close());
+        disk.power_loss(seed);
+        disk.clear_fault();
     }
 
     /// Compares every kind of read with the model's state after a history.
     pub(super) fn check(&self, history: &[Written], context: &str) -> Outcome {
         self.replicate(&[])?;
-        self.partition.become_leader(LEADER_EPOCH)?;
-        let served = block_on(self.store.broker().group_partition(""))?;
+        let served = self.lead(LEADER_EPOCH)?;
         let model = expected(history);
 
         // Every key and group that the history mentions, including deleted ones.

@@ -5,14 +5,14 @@ use std::thread;
 
 use redrive::offsets_log::OffsetCommit;
 use redrive::store::block_on;
-use redrive::testing::{CrashFault, CrashStorage};
+use redrive::testing::CrashStorage;
 use redrive::{Offset, TopicPartition};
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
 
-use super::logs::{HISTORY_END, OPEN_PRODUCER, after, end_of, is_replayed, short_history, written};
+use super::logs::{HISTORY_END, OPEN_PRODUCER, after, is_replayed, short_history, written};
 use super::replica::{ALWAYS, NEVER, NOW_MS, Outcome, Replica, STABLE_ONLY};
-use crate::offsets::writer::{COMMIT, NO_PRODUCER, commits, marker, random_batches};
+use crate::offsets::writer::{COMMIT, NO_PRODUCER, commits, end_of, marker, random_batches};
 
 /// What happens to a follower before it gets more batches.
 #[derive(Clone, Copy)]
@@ -65,10 +65,7 @@ fn random_appends_truncations_and_restarts_of_a_follower_equal_the_model() -> Ou
                 }
                 Event::PowerLoss => {
                     replica.partition.log().sync()?;
-                    disk.set_fault(disk.operations(), CrashFault::Stop);
-                    drop(replica.store.close());
-                    disk.power_loss(seed);
-                    disk.clear_fault();
+                    replica.lose_power(&disk, seed);
                     replica = Replica::open(&disk, ALWAYS)?;
                 }
                 Event::SometimesReset | Event::Nothing => {}
@@ -94,8 +91,7 @@ fn random_appends_truncations_and_restarts_of_a_follower_equal_the_model() -> Ou
 
 #[test]
 fn a_follower_that_drops_only_unreplicated_records_is_elected_without_a_load() -> Outcome {
-    let replica = Replica::open(&written(NEVER)?, NEVER)?;
-    replica.wait_until_warm();
+    let replica = Replica::open_warm(&written(NEVER)?, NEVER)?;
     replica.append(&[commits(HISTORY_END, NO_PRODUCER, "g", &[(0, 99)])])?;
     replica.partition.truncate_to(Offset(HISTORY_END))?;
 
@@ -115,9 +111,7 @@ fn a_follower_that_drops_only_unreplicated_records_is_elected_without_a_load() -
 
 #[test]
 fn a_follower_that_restarts_its_log_at_a_later_offset_forgets_the_old_offsets() -> Outcome {
-    let replica = Replica::open(&written(ALWAYS)?, NEVER)?;
-    replica.wait_until_warm();
-
+    let replica = Replica::open_warm(&written(ALWAYS)?, NEVER)?;
     replica.partition.reset(Offset(HISTORY_END))?;
     let snapshot = [commits(HISTORY_END, NO_PRODUCER, "g", &[(3, 1)])];
     replica.append(&snapshot)?;
@@ -127,8 +121,7 @@ fn a_follower_that_restarts_its_log_at_a_later_offset_forgets_the_old_offsets() 
 #[test]
 fn a_long_backlog_is_replayed_and_checkpointed_by_a_follower_that_closes() -> Outcome {
     let disk = written(ALWAYS)?;
-    let replica = Replica::open(&disk, ALWAYS)?;
-    replica.wait_until_warm();
+    let replica = Replica::open_warm(&disk, ALWAYS)?;
     let offsets = Vec::from_iter((0..1000).map(|number| (number % 40, number.into())));
     let backlog = Vec::from_iter(
         (0..30).map(|n| commits(HISTORY_END + 1000 * n, NO_PRODUCER, &format!("group-{n}"), &offsets)),
@@ -147,8 +140,7 @@ fn a_long_backlog_is_replayed_and_checkpointed_by_a_follower_that_closes() -> Ou
 #[test]
 fn a_leader_keeps_its_state_through_a_burst_of_commits() -> Outcome {
     let replica = Replica::open(&written(ALWAYS)?, NEVER)?;
-    replica.partition.become_leader(1)?;
-    let served = block_on(replica.store.broker().group_partition(""))?;
+    let served = replica.lead(1)?;
 
     let offsets =
         Vec::from_iter((0..1000).map(|n| (TopicPartition::new("orders", n), OffsetCommit::new(1, 1))));

@@ -3,19 +3,18 @@
 use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{io, thread};
 
 use redrive::io::Storage;
 use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use redrive::testing::{CrashFault, CrashStorage};
+use redrive::testing::CrashStorage;
 use redrive_tests::scale::scaled;
+use redrive_tests::thread_probe::eventually;
 
-use super::logs::{
-    HISTORY_END, end_of, is_replayed, put_checkpoint, short_history, written, written_in_blocks,
-};
+use super::logs::{HISTORY_END, is_replayed, put_checkpoint, short_history, written, written_in_blocks};
 use super::replica::{ALWAYS, CHECKPOINT, NEVER, Outcome, Replica};
-use crate::offsets::writer::{COMMIT, NO_PRODUCER, Written, commits, marker};
+use crate::offsets::writer::{COMMIT, NO_PRODUCER, Written, commits, end_of, marker};
 
 /// The bytes of the link to the newest header.
 const LINK: Range<usize> = 20..36;
@@ -31,12 +30,8 @@ fn checkpoint_len(disk: &CrashStorage) -> usize {
 /// Replicates a transaction that commits `count` offsets of a group.
 fn commit(replica: &Replica, history: &mut Vec<Written>, group: &str, count: i32) -> Outcome {
     let end = end_of(history);
-    history.push(commits(
-        end,
-        PRODUCER,
-        group,
-        &Vec::from_iter((0..count).map(|partition| (partition, end))),
-    ));
+    let offsets = Vec::from_iter((0..count).map(|partition| (partition, end)));
+    history.push(commits(end, PRODUCER, group, &offsets));
     history.push(marker(end_of(history), PRODUCER, COMMIT));
     replica.replicate(&history[history.len() - 2..])
 }
@@ -46,19 +41,11 @@ fn sync_checkpoint_name(disk: &CrashStorage) -> io::Result<()> {
     disk.sync_directory(Path::new(CHECKPOINT).parent().expect("a partition"))
 }
 
-fn lose_power(disk: &CrashStorage, replica: Replica, seed: u64) {
-    disk.set_fault(disk.operations(), CrashFault::Stop);
-    drop(replica.store.close());
-    disk.power_loss(seed);
-    disk.clear_fault();
-}
-
 #[test]
 fn a_small_change_reads_and_appends_a_few_blocks() -> Outcome {
     let (disk, mut history) = written_in_blocks(600)?;
     let before = checkpoint_len(&disk);
-    let replica = Replica::open(&disk, ALWAYS)?;
-    replica.wait_until_warm();
+    let replica = Replica::open_warm(&disk, ALWAYS)?;
     commit(&replica, &mut history, "group-300", 10)?;
     replica.store.close()?;
 
@@ -73,18 +60,13 @@ fn a_small_change_reads_and_appends_a_few_blocks() -> Outcome {
 fn a_running_store_updates_the_file_and_replaces_it_once_it_is_mostly_dead() -> Outcome {
     let (disk, mut history) = written_in_blocks(80)?;
     let live_bytes = checkpoint_len(&disk);
-    let replica = Replica::open(&disk, ALWAYS)?;
+    let replica = Replica::open_warm(&disk, ALWAYS)?;
     let update_syncs = || replica.observed.update_syncs.load(SeqCst);
     let replacements = || replica.observed.checkpoints.load(SeqCst);
-    replica.wait_until_warm();
 
     for round in 1..=7 {
         commit(&replica, &mut history, "large", 400)?;
-        let started = Instant::now();
-        while update_syncs() / SYNCS_PER_UPDATE + replacements() < round {
-            assert!(started.elapsed() < Duration::from_secs(60), "no checkpoint in round {round}");
-            thread::sleep(Duration::from_millis(1));
-        }
+        eventually(|| update_syncs() / SYNCS_PER_UPDATE + replacements() >= round);
         assert!(checkpoint_len(&disk) < 2 * live_bytes + 2000);
     }
 
@@ -94,7 +76,7 @@ fn a_running_store_updates_the_file_and_replaces_it_once_it_is_mostly_dead() -> 
 
     replica.partition.log().sync()?;
     sync_checkpoint_name(&disk)?;
-    lose_power(&disk, replica, 0);
+    replica.lose_power(&disk, 0);
     assert!(!is_replayed(&disk, &history, "after a power loss")?);
     Ok(())
 }
@@ -117,7 +99,7 @@ fn a_power_loss_during_an_update_leaves_the_right_offsets() -> Outcome {
             drop(replica.store.close());
             assert_eq!(replica.observed.update_steps.load(SeqCst), step + 1, "{name}");
 
-            lose_power(&disk, replica, seed);
+            replica.lose_power(&disk, seed);
             let has_replayed = is_replayed(&disk, &history, &format!("{name}, seed {seed}"))?;
             // The simulated disk may keep any prefix of the interrupted write, which can tear the link.
             assert!(name == "link" || !has_replayed, "{name}, seed {seed}");
@@ -130,8 +112,7 @@ fn a_power_loss_during_an_update_leaves_the_right_offsets() -> Outcome {
 fn a_torn_link_gives_a_replay_and_the_right_offsets() -> Outcome {
     let (disk, mut history) = written_in_blocks(50)?;
     let old = disk.content(CHECKPOINT).ok_or("no checkpoint")?;
-    let replica = Replica::open(&disk, ALWAYS)?;
-    replica.wait_until_warm();
+    let replica = Replica::open_warm(&disk, ALWAYS)?;
     commit(&replica, &mut history, "group-7", 10)?;
     replica.store.close()?;
     let new = disk.content(CHECKPOINT).ok_or("no checkpoint")?;
@@ -175,8 +156,7 @@ fn a_close_or_a_deletion_ends_a_throttled_merge() -> Outcome {
 
 #[test]
 fn a_transaction_of_a_whole_group_does_not_replace_a_later_plain_commit() -> Outcome {
-    let replica = Replica::open(&written(ALWAYS)?, NEVER)?;
-    replica.wait_until_warm();
+    let replica = Replica::open_warm(&written(ALWAYS)?, NEVER)?;
     let all = Vec::from_iter((0..8).map(|partition| (partition, 50)));
     let tail = vec![
         commits(HISTORY_END, PRODUCER, "g", &all),
