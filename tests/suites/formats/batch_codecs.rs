@@ -41,6 +41,14 @@ fn build(compression: Compression, values: &[Vec<u8>]) -> Vec<u8> {
     builder.build().expect("built")
 }
 
+/// The values of a batch's records, as the engine reads them.
+fn values_of(frame: BatchFrame<'_>) -> Vec<Vec<u8>> {
+    let mut decompressor = Decompressor::new();
+    let batch = frame.verify().expect("a right CRC");
+    let records = batch.records(&mut decompressor, &Limits::default()).expect("records");
+    records.map(|record| record.expect("a record").value.expect("a value").to_vec()).collect()
+}
+
 #[test]
 fn every_codec_round_trips() {
     for compression in Compression::ALL.into_iter().filter(|codec| codec.is_supported()) {
@@ -49,27 +57,13 @@ fn every_codec_round_trips() {
             let (frame, rest) = BatchFrame::parse(&bytes).expect("a frame");
             assert!(rest.is_empty());
             assert_eq!(frame.compression(), Ok(compression));
-
-            let mut decompressor = Decompressor::new();
-            let batch = frame.verify().expect("a right CRC");
-            let records = batch.records(&mut decompressor, &Limits::default()).expect("records");
-            let read: Vec<_> =
-                records.map(|record| record.expect("a record").value.expect("a value")).collect();
-            assert!(read.iter().eq(values.iter()), "{compression}");
+            assert!(values_of(frame) == values, "{compression}");
 
             // The reference model reads the same.
             let reference = naive::next_batch(&bytes, bytes.len() as u64).expect("valid").expect("a batch");
             let payload = reference.decompress(64 << 20).expect("decompressed");
-            let reference_read: Vec<_> = reference
-                .records(&payload)
-                .expect("records")
-                .into_iter()
-                .map(|record| record.value)
-                .collect();
-            assert!(
-                reference_read.iter().copied().eq(values.iter().map(|value| Some(&value[..]))),
-                "{compression}"
-            );
+            let read = reference.records(&payload).expect("records").into_iter().map(|record| record.value);
+            assert!(read.eq(values.iter().map(|value| Some(&value[..]))), "{compression}");
         }
     }
 }
@@ -88,11 +82,7 @@ fn the_independent_writers_output_is_read_in_every_framing() {
             let bytes = BatchSpec { codec, records, ..BatchSpec::default() }.encode();
 
             let (frame, _) = BatchFrame::parse(&bytes).expect("a frame");
-            let mut decompressor = Decompressor::new();
-            let batch = frame.verify().expect("a right CRC");
-            let read = batch.records(&mut decompressor, &Limits::default()).expect("records");
-            let read: Vec<_> = read.map(|record| record.expect("a record").value.expect("a value")).collect();
-            assert!(read.iter().eq(values.iter()), "{codec:?}");
+            assert!(values_of(frame) == values, "{codec:?}");
         }
     }
 }

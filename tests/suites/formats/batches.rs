@@ -10,15 +10,10 @@ use redrive_tests::logs::{BatchSpec, RecordSpec, reseal};
 use redrive_tests::{naive, vectors};
 use serde_json::{Value, json};
 
-use crate::support::{ATTRIBUTES_AT, HEADER_BYTES, LENGTH_FIELD, MAGIC_AT, bytes_of, int};
-
-fn name(vector: &Value) -> &str {
-    vector["name"].as_str().expect("a name")
-}
-
-fn records_of(vector: &Value) -> &[Value] {
-    vector["decoded"]["records"].as_array().expect("records")
-}
+use crate::support::{
+    ATTRIBUTES_AT, HEADER_BYTES, LENGTH_FIELD, MAGIC_AT, bytes_of, headers_of, int, name, records_of,
+    stored_timestamps, text,
+};
 
 /// A batch's records in the vectors' format, or the error.
 fn records_json(batch: &Batch<'_>) -> Result<Vec<Value>, String> {
@@ -104,12 +99,8 @@ fn batch_headers_and_records_decode_as_in_kafka() {
 fn push_record(builder: &mut BatchBuilder, record: &Value, timestamp: i64) {
     let key = vectors::bytes(record, "key_hex");
     let value = vectors::bytes(record, "value_hex");
-    let mut owned_headers = Vec::new();
-    for header in record["headers"].as_array().expect("headers") {
-        owned_headers
-            .push((header[0].as_str().expect("a key").as_bytes(), header[1].as_str().map(vectors::hex)));
-    }
-    let headers: Vec<_> = owned_headers.iter().map(|(key, value)| (*key, value.as_deref())).collect();
+    let owned_headers = headers_of(record);
+    let headers: Vec<_> = owned_headers.iter().map(|(key, value)| (&key[..], value.as_deref())).collect();
 
     let new = NewRecord { timestamp, key: key.as_deref(), value: value.as_deref(), headers: &headers };
     builder.push_at(Offset(int(record, "offset")), &new).expect("fits");
@@ -142,20 +133,15 @@ fn uncompressed_batches_are_rebuilt_byte_for_byte() {
         if let Some(horizon) = decoded["delete_horizon_ms"].as_i64() {
             builder.delete_horizon(horizon);
         }
-
-        // With LogAppendTime, a reader reports that time for every record. The stored times are those of `plain_three`.
-        let is_append_time = decoded["timestamp_type"] == "LogAppendTime";
-        let times = if is_append_time {
+        if decoded["timestamp_type"] == "LogAppendTime" {
             builder.log_append_time(int(decoded, "max_timestamp"));
-            records_of(vectors::named("record_batches", "plain_three"))
-        } else {
-            records_of(vector)
-        };
+        }
         if records_of(vector).is_empty() {
             builder.max_timestamp(int(decoded, "max_timestamp"));
         }
-        for (record, time) in records_of(vector).iter().zip(times) {
-            push_record(&mut builder, record, int(time, "timestamp"));
+
+        for (record, timestamp) in records_of(vector).iter().zip(stored_timestamps(vector)) {
+            push_record(&mut builder, record, timestamp);
         }
 
         let built = builder.build().expect("built");
@@ -290,11 +276,7 @@ fn compressed_variants_are_read_or_refused_as_by_kafka() {
         let kafka = vector["kafka_file_reader"][0].as_str().expect("an outcome");
         match &batches[0] {
             Ok(count) => {
-                assert!(
-                    kafka.ends_with(&format!("valid, records read={count}")),
-                    "{}: {kafka}",
-                    name(vector)
-                );
+                assert_eq!(kafka_record_counts(vector)[0], Some(*count), "{}: {kafka}", name(vector));
                 read += 1;
             }
             Err(fault) => {
@@ -397,45 +379,40 @@ fn read_deltas(timestamp_delta: &[u8], offset_delta: &[u8]) -> Result<(i64, i64)
 fn record_varints_decode_and_encode_as_in_kafka() {
     let varints = vectors::group("varints");
 
-    let list = |member: &str| varints[member].as_array().unwrap_or_else(|| panic!("{member}")).clone();
-    for vector in list("zigzag_varlong64") {
-        assert_eq!(read_deltas(&bytes_of(&vector), &[0]), Ok((int(&vector, "value"), 0)), "{vector}");
-    }
-    for vector in list("zigzag_varint32") {
-        assert_eq!(read_deltas(&[0], &bytes_of(&vector)), Ok((0, int(&vector, "value"))), "{vector}");
-    }
+    let list = |member: &str| varints[member].as_array().unwrap_or_else(|| panic!("{member}"));
 
-    for group in ["non_minimal_accepted", "overflow_bits_dropped"] {
-        for vector in list(group) {
-            let value = int(&vector, "value");
-            match vector["kind"].as_str().expect("a kind") {
-                "zigzag_varlong64" => {
-                    assert_eq!(read_deltas(&bytes_of(&vector), &[0]), Ok((value, 0)), "{vector}")
-                }
-                "zigzag_varint32" => {
-                    assert_eq!(read_deltas(&[0], &bytes_of(&vector)), Ok((0, value)), "{vector}")
-                }
-                // The same groups of seven bits, read with a sign.
-                "unsigned_varint32" => {
-                    let zigzag = (value >> 1) ^ -(value & 1);
-                    assert_eq!(read_deltas(&[0], &bytes_of(&vector)), Ok((0, zigzag)), "{vector}");
-                }
-                other => panic!("{other}"),
-            }
-        }
-    }
-
-    for vector in list("rejected") {
-        let bytes = bytes_of(&vector);
-        // A truncated varint continues into the next field, so only overlong ones are certain to be refused.
-        if bytes.len() < 5 {
-            continue;
-        }
-        let result = if vector["kind"] == "zigzag_varlong64" {
-            read_deltas(&bytes, &[0])
+    // Reads a vector's bytes as the delta of this kind. The other delta must not be affected.
+    let read = |kind: &str, vector: &Value| {
+        let (delta, other) = if kind == "zigzag_varlong64" {
+            read_deltas(&bytes_of(vector), &[0])?
         } else {
-            read_deltas(&[0], &bytes)
+            let (timestamp, offset) = read_deltas(&[0], &bytes_of(vector))?;
+            (offset, timestamp)
         };
+        assert_eq!(other, 0, "{vector}");
+        Ok::<_, String>(delta)
+    };
+
+    for kind in ["zigzag_varlong64", "zigzag_varint32"] {
+        for vector in list(kind) {
+            assert_eq!(read(kind, vector), Ok(int(vector, "value")), "{vector}");
+        }
+    }
+
+    for vector in list("non_minimal_accepted").iter().chain(list("overflow_bits_dropped")) {
+        let value = int(vector, "value");
+        let expected = match text(vector, "kind") {
+            "zigzag_varlong64" | "zigzag_varint32" => value,
+            // The same groups of seven bits, read with a sign.
+            "unsigned_varint32" => (value >> 1) ^ -(value & 1),
+            other => panic!("{other}"),
+        };
+        assert_eq!(read(text(vector, "kind"), vector), Ok(expected), "{vector}");
+    }
+
+    // A truncated varint continues into the next field, so only overlong ones are certain to be refused.
+    for vector in list("rejected").iter().filter(|vector| bytes_of(vector).len() >= 5) {
+        let result = read(text(vector, "kind"), vector);
         assert!(result.is_err(), "{vector}: {result:?}");
     }
 

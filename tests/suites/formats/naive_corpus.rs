@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use redrive_tests::corpus::{self, Case, TRANSACTION_STATE};
-use redrive_tests::files::files_below;
+use redrive_tests::files::{files_below, read_tree};
 use redrive_tests::naive::{self, NaiveMap, NaiveOptions, Reason};
 
 /// The one case whose transaction log ends within a batch.
@@ -55,22 +55,17 @@ fn every_count_equals_kafkas() {
 
         let loaded = load(&case, &options(&case));
         let sum = |count: fn(&NaiveMap) -> u64| -> Option<u64> { Some(loaded.values().map(count).sum()) };
-        assert_eq!(sum(|map| map.segments), expected["segments"].as_u64(), "{}: segments", case.name);
-        assert_eq!(sum(|map| map.batches), expected["batches"].as_u64(), "{}: batches", case.name);
-        assert_eq!(sum(|map| map.empty_batches), expected["emptyBatches"].as_u64(), "{}: empty", case.name);
-        assert_eq!(sum(|map| map.records), expected["records"].as_u64(), "{}: records", case.name);
-        assert_eq!(
-            sum(|map| map.tombstones),
-            expected["tombstoneRecords"].as_u64(),
-            "{}: tombstones",
-            case.name
-        );
-        assert_eq!(
-            sum(|map| map.control_batches + map.unknown_keys + map.unknown_values),
-            Some(0),
-            "{}",
-            case.name
-        );
+        for (member, found) in [
+            ("segments", sum(|map| map.segments)),
+            ("batches", sum(|map| map.batches)),
+            ("emptyBatches", sum(|map| map.empty_batches)),
+            ("records", sum(|map| map.records)),
+            ("tombstoneRecords", sum(|map| map.tombstones)),
+        ] {
+            assert_eq!(found, expected[member].as_u64(), "{}: {member}", case.name);
+        }
+        let unusual = sum(|map| map.control_batches + map.unknown_keys + map.unknown_values);
+        assert_eq!(unusual, Some(0), "{}", case.name);
 
         let gaps = sum(|map| map.offset_gaps);
         let kafkas_gaps = expected["offsetGaps"].as_u64();
@@ -91,11 +86,8 @@ fn a_small_buffer_gives_the_same_map() {
         let case = corpus::case(name);
         let whole = load(&case, &options(&case));
         for read_bytes in [1, 100, 4096] {
-            assert_eq!(
-                load(&case, &NaiveOptions { read_bytes, ..options(&case) }),
-                whole,
-                "{name}, {read_bytes}"
-            );
+            let in_pieces = load(&case, &NaiveOptions { read_bytes, ..options(&case) });
+            assert_eq!(in_pieces, whole, "{name}, {read_bytes}");
         }
     }
 }
@@ -158,16 +150,11 @@ fn a_copy_of_a_case_is_complete_and_writable() {
     assert_eq!(copies, [dir.path().join("data"), dir.path().join("data-broker-2")]);
 
     for (copy, original) in copies.iter().zip(&case.data_dirs) {
-        let copied = names_below(copy);
-        let originals = names_below(original);
+        let originals = read_tree(original);
         assert!(!originals.is_empty());
-        assert_eq!(copied, originals);
+        assert!(read_tree(copy) == originals, "{}", copy.display());
 
-        for name in originals {
-            assert_eq!(
-                fs::read(copy.join(&name)).expect("a copy"),
-                fs::read(original.join(&name)).expect("a file")
-            );
+        for name in originals.into_keys() {
             fs::write(copy.join(&name), b"changed").expect("copies are writable");
         }
     }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::support::{
     TAG_CLIENT_TRANSACTION_VERSION, TAG_NEXT_PRODUCER_EPOCH, TAG_NEXT_PRODUCER_ID, TAG_PREVIOUS_PRODUCER_ID,
-    bytes_of, int,
+    bytes_of, headers_of, int, records_of, stored_timestamps,
 };
 
 const BYTES_MAX: usize = 1 << 20;
@@ -102,26 +102,14 @@ fn the_writer_reproduces_kafkas_batches() {
 
         let base_offset = int(decoded, "base_offset");
         let base_timestamp = int(decoded, "base_timestamp");
-        // With LogAppendTime, the vectors report that time for every record. The stored times are those of
-        // `plain_three`.
-        let is_append_time = decoded["timestamp_type"] == "LogAppendTime";
-        let stored = if is_append_time {
-            &vectors::named("record_batches", "plain_three")["decoded"]
-        } else {
-            decoded
-        };
-        let times =
-            stored["records"].as_array().expect("records").iter().map(|record| int(record, "timestamp"));
         let records =
-            decoded["records"].as_array().expect("records").iter().zip(times).map(|(record, time)| {
-                RecordSpec {
-                    attributes: 0,
-                    timestamp_delta: time - base_timestamp,
-                    offset_delta: (int(record, "offset") - base_offset) as i32,
-                    key: vectors::bytes(record, "key_hex"),
-                    value: vectors::bytes(record, "value_hex"),
-                    headers: record["headers"].as_array().expect("headers").iter().map(header).collect(),
-                }
+            records_of(vector).iter().zip(stored_timestamps(vector)).map(|(record, time)| RecordSpec {
+                attributes: 0,
+                timestamp_delta: time - base_timestamp,
+                offset_delta: (int(record, "offset") - base_offset) as i32,
+                key: vectors::bytes(record, "key_hex"),
+                value: vectors::bytes(record, "value_hex"),
+                headers: headers_of(record),
             });
 
         let batch = BatchSpec {
@@ -141,10 +129,6 @@ fn the_writer_reproduces_kafkas_batches() {
         reproduced += 1;
     }
     assert_eq!(reproduced, 19);
-}
-
-fn header(header: &Value) -> (Vec<u8>, Option<Vec<u8>>) {
-    (header[0].as_str().expect("a header key").as_bytes().to_vec(), header[1].as_str().map(vectors::hex))
 }
 
 #[test]
@@ -175,11 +159,8 @@ fn codec_variants_are_read_or_refused_as_in_kafka() {
             }
             None => {
                 assert!(outcome.contains("records -> "), "{outcome}");
-                assert!(
-                    matches!(read, Err(Reason::Codec(_) | Reason::Record(_))),
-                    "{}: {read:?}",
-                    vector["name"]
-                );
+                let is_refused = matches!(read, Err(Reason::Codec(_) | Reason::Record(_)));
+                assert!(is_refused, "{}: {read:?}", vector["name"]);
             }
         }
     }

@@ -11,12 +11,14 @@ use redrive::io::FileSystem;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::producer_state::Isolation;
 use redrive::replay::Checkpoints;
-use redrive::store::{Store, StoreError, block_on};
+use redrive::store::{Record, Store, StoreError, Topic, block_on};
 use redrive::transaction_log::TransactionState;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive::{Logs, LogsOptions};
 use redrive_tests::files::copy_tree;
 use tempfile::TempDir;
+
+type Outcome = Result<(), Box<dyn std::error::Error>>;
 
 fn copy(name: &str) -> TempDir {
     let copy = tempfile::tempdir().expect("a directory");
@@ -61,13 +63,9 @@ fn assert_contents_and_recover(path: &Path) -> LogDirRecovery {
     let log = root.log(&orders).expect("a log");
     assert_eq!((state.log_end_offset(), log.log_end_offset()), (Offset(62), Offset(40)));
     assert_eq!((log.producer_state().unwrap().len(), log.leader_epochs().latest_epoch()), (2, Some(0)));
-    let (mut records, mut values) = (log.records(Offset(0), Isolation::ReadCommitted), Vec::new());
-    while let Some(record) = records.next().expect("readable") {
-        values.push(String::from_utf8_lossy(record.value.expect("a value")).into_owned());
-    }
     let committed =
         [0, 1].map(|client| [0, 1, 2, 3, 5, 6, 7, 8].map(|n| format!("billing-{client} {n} true")));
-    assert_eq!(values, committed.concat());
+    assert_eq!(committed_values(&log), committed.concat());
 
     let ids = ProducerIdFile::open(Arc::new(FileSystem), &path.join("producer-ids"), ProducerId(0));
     assert_eq!(ids.expect("opened").next(), Some(ProducerId(1000)));
@@ -107,6 +105,17 @@ const FIRST_STORES: [&str; 2] = ["released-56e8cf9/store-clean", "released-56e8c
 const RELEASES_WITH_TABLES: [&str; 8] =
     ["49cd147e", "5ba78d9e", "a07e51fe", "03efdfc9", "bb092c73", "e254acb6", "b56e8656", "26bd1c9d"];
 
+/// The directories that each release with a journal has written.
+fn stores_of(release: &str) -> [String; 3] {
+    ["store-clean", "store-killed", "backup"].map(|name| format!("released-{release}/{name}"))
+}
+
+/// The values that a store's reader with `read_committed` gets from a partition.
+fn stored_values(topic: &Topic, partition: i32) -> Result<Vec<String>, StoreError> {
+    let text = |record: Record| String::from_utf8_lossy(record.value().expect("a value")).into_owned();
+    topic.read_committed(partition, ..)?.map(|record| record.map(text)).collect()
+}
+
 /// The clock stands still, so that no transaction times out and no id expires.
 fn open_with_transactions_kept(path: &Path) -> Result<Store, StoreError> {
     Store::options()
@@ -116,7 +125,7 @@ fn open_with_transactions_kept(path: &Path) -> Result<Store, StoreError> {
 }
 
 #[test]
-fn a_replay_uses_the_checkpoint_of_a_store() -> Result<(), Box<dyn std::error::Error>> {
+fn a_replay_uses_the_checkpoint_of_a_store() -> Outcome {
     for name in FIRST_STORES {
         let dir = copy(name);
         let loaded = redrive::replay(&dir)?.checkpoints(Checkpoints::Auto).run()?;
@@ -129,7 +138,7 @@ fn a_replay_uses_the_checkpoint_of_a_store() -> Result<(), Box<dyn std::error::E
 }
 
 #[test]
-fn a_store_opens_with_its_transactions() -> Result<(), Box<dyn std::error::Error>> {
+fn a_store_opens_with_its_transactions() -> Outcome {
     for name in FIRST_STORES {
         let dir = copy(name);
         let store = open_with_transactions_kept(dir.path())?;
@@ -151,7 +160,7 @@ fn a_store_opens_with_its_transactions() -> Result<(), Box<dyn std::error::Error
 }
 
 #[test]
-fn a_store_opens_with_its_settings() -> Result<(), Box<dyn std::error::Error>> {
+fn a_store_opens_with_its_settings() -> Outcome {
     for name in FIRST_STORES {
         let dir = copy(name);
         let store = open_with_transactions_kept(dir.path())?;
@@ -181,8 +190,7 @@ fn a_store_opens_with_its_settings() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 #[test]
-fn a_store_opens_with_its_records_and_takes_more_from_a_new_producer()
--> Result<(), Box<dyn std::error::Error>> {
+fn a_store_opens_with_its_records_and_takes_more_from_a_new_producer() -> Outcome {
     for name in FIRST_STORES {
         let dir = copy(name);
         let store = open_with_transactions_kept(dir.path())?;
@@ -195,17 +203,9 @@ fn a_store_opens_with_its_records_and_takes_more_from_a_new_producer()
         txn.send(&orders, 0, "order-4", "4 apples")?;
         txn.commit()?;
 
-        let values = |partition| -> Vec<_> {
-            let records = orders
-                .read_committed(partition, ..)
-                .expect("readable")
-                .map(|record| record.expect("a record"));
-            records
-                .map(|record| String::from_utf8_lossy(record.value().expect("a value")).into_owned())
-                .collect()
-        };
-        assert_eq!(values(0), ["0 apples", "1 apples", "2 apples", "3 apples", "4 apples"], "{name}");
-        assert_eq!(values(1), ["0 pears", "1 pears", "2 pears"], "{name}");
+        let apples = ["0 apples", "1 apples", "2 apples", "3 apples", "4 apples"];
+        assert_eq!(stored_values(&orders, 0)?, apples, "{name}");
+        assert_eq!(stored_values(&orders, 1)?, ["0 pears", "1 pears", "2 pears"], "{name}");
 
         let id = |id: &[u8]| {
             block_on(store.broker().describe_transaction(id)).map(|found| found.producer().producer_id)
@@ -217,22 +217,17 @@ fn a_store_opens_with_its_records_and_takes_more_from_a_new_producer()
 }
 
 #[test]
-fn a_store_with_a_journal_and_its_backup_open_with_their_records_and_positions()
--> Result<(), Box<dyn std::error::Error>> {
-    let names =
-        |release| ["store-clean", "store-killed", "backup"].map(|name| format!("released-{release}/{name}"));
-    for name in ["8f83a6d"].into_iter().chain(RELEASES_WITH_TABLES).flat_map(names) {
+fn a_store_with_a_journal_and_its_backup_open_with_their_records_and_positions() -> Outcome {
+    for name in ["8f83a6d"].into_iter().chain(RELEASES_WITH_TABLES).flat_map(stores_of) {
         let dir = copy(&name);
         let store = Store::open(&dir)?;
         let orders = store.get_topic("orders").ok_or("no topic")?;
-        let values = |partition| -> Result<Vec<_>, StoreError> {
-            let text = |record: redrive::store::Record| {
-                String::from_utf8_lossy(record.value().unwrap_or_default()).into_owned()
-            };
-            orders.read_committed(partition, ..)?.map(|record| record.map(text)).collect()
-        };
-        assert_eq!(values(0)?, ["0 apples", "1 apples", "2 apples", "3 apples"], "{name}");
-        assert_eq!(values(1)?, ["0 pears", "1 pears", "2 pears", "3 pears", "4 pears"], "{name}");
+        assert_eq!(stored_values(&orders, 0)?, ["0 apples", "1 apples", "2 apples", "3 apples"], "{name}");
+        assert_eq!(
+            stored_values(&orders, 1)?,
+            ["0 pears", "1 pears", "2 pears", "3 pears", "4 pears"],
+            "{name}"
+        );
         assert_eq!(store.position("shipping", &orders, 0)?, Some(3), "{name}");
         assert_eq!(orders.config().properties()["segment.bytes"], "400", "{name}");
         let billing = block_on(store.broker().describe_transaction(b"billing"))?;
@@ -243,10 +238,8 @@ fn a_store_with_a_journal_and_its_backup_open_with_their_records_and_positions()
 }
 
 #[test]
-fn a_compacted_table_opens_with_its_latest_values() -> Result<(), Box<dyn std::error::Error>> {
-    let names =
-        |release| ["store-clean", "store-killed", "backup"].map(|name| format!("released-{release}/{name}"));
-    for name in RELEASES_WITH_TABLES.into_iter().flat_map(names) {
+fn a_compacted_table_opens_with_its_latest_values() -> Outcome {
+    for name in RELEASES_WITH_TABLES.into_iter().flat_map(stores_of) {
         let dir = copy(&name);
         let table = Store::open(&dir)?.get_topic("stock").ok_or("no topic")?.table()?;
         assert_eq!(table.len()?, 3, "{name}");
@@ -270,7 +263,7 @@ fn committed_values(log: &Log) -> Vec<String> {
 }
 
 #[test]
-fn a_replica_opens_with_every_record_and_can_lead() -> Result<(), Box<dyn std::error::Error>> {
+fn a_replica_opens_with_every_record_and_can_lead() -> Outcome {
     for name in ["released-26bd1c9d/replica-clean", "released-26bd1c9d/replica-killed"] {
         let dir = copy(name);
         let store = Store::options().replicated().open(&dir)?;
@@ -300,8 +293,7 @@ fn a_replica_opens_with_every_record_and_can_lead() -> Result<(), Box<dyn std::e
 }
 
 #[test]
-fn a_replica_that_has_not_recorded_its_owner_is_refused_by_a_single_store()
--> Result<(), Box<dyn std::error::Error>> {
+fn a_replica_that_has_not_recorded_its_owner_is_refused_by_a_single_store() -> Outcome {
     for name in ["released-26bd1c9d/replica-clean", "released-26bd1c9d/replica-killed"] {
         let dir = copy(name);
         let refusal = Store::open(&dir).expect_err(name).to_string();
@@ -315,8 +307,7 @@ fn a_replica_that_has_not_recorded_its_owner_is_refused_by_a_single_store()
 
 /// Like a replica, it has neither a journal nor a file of producer ids.
 #[test]
-fn a_first_store_that_has_never_had_a_producer_is_not_taken_for_a_replica()
--> Result<(), Box<dyn std::error::Error>> {
+fn a_first_store_that_has_never_had_a_producer_is_not_taken_for_a_replica() -> Outcome {
     let dir = copy("released-56e8cf9/store-clean");
     for name in ["redrive-producer-ids", "recovery-point-offset-checkpoint", "replication-offset-checkpoint"]
     {
@@ -331,7 +322,7 @@ fn a_first_store_that_has_never_had_a_producer_is_not_taken_for_a_replica()
 }
 
 #[test]
-fn bare_logs_open_with_their_records_and_transactions() -> Result<(), Box<dyn std::error::Error>> {
+fn bare_logs_open_with_their_records_and_transactions() -> Outcome {
     let kept = LogConfig { retention_ms: -1, ..LogConfig::default() };
     let compacted = LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..kept.clone() };
     for name in ["released-26bd1c9d/logs-clean", "released-26bd1c9d/logs-killed"] {
@@ -358,7 +349,7 @@ fn bare_logs_open_with_their_records_and_transactions() -> Result<(), Box<dyn st
 }
 
 #[test]
-fn a_follower_that_has_rolled_at_its_leaders_gap_opens_whole() -> Result<(), Box<dyn std::error::Error>> {
+fn a_follower_that_has_rolled_at_its_leaders_gap_opens_whole() -> Outcome {
     for options in [Store::options(), Store::options().read_only(), Store::options().replicated()] {
         let dir = copy("released-bb092c73/follower-gap");
         let store = options.open(&dir)?;

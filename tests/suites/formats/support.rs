@@ -34,3 +34,26 @@ pub(crate) fn int(vector: &Value, member: &str) -> i64 {
 pub(crate) fn text<'a>(vector: &'a Value, member: &str) -> &'a str {
     vector[member].as_str().unwrap_or_else(|| panic!("{member} of {vector}"))
 }
+
+pub(crate) fn name(vector: &Value) -> &str {
+    text(vector, "name")
+}
+
+/// The records of a vector that describes a batch.
+pub(crate) fn records_of(vector: &Value) -> &[Value] {
+    vector["decoded"]["records"].as_array().expect("records")
+}
+
+/// The timestamps that are stored in those records.
+pub(crate) fn stored_timestamps(vector: &Value) -> impl Iterator<Item = i64> {
+    // With LogAppendTime, a reader reports that time for every record. The stored times are those of `plain_three`.
+    let is_append_time = vector["decoded"]["timestamp_type"] == "LogAppendTime";
+    let stored = if is_append_time { vectors::named("record_batches", "plain_three") } else { vector };
+    records_of(stored).iter().map(|record| int(record, "timestamp"))
+}
+
+/// The key and value of each header of such a record.
+pub(crate) fn headers_of(record: &Value) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
+    let header = |pair: &Value| (pair[0].as_str().expect("a key").into(), pair[1].as_str().map(vectors::hex));
+    record["headers"].as_array().expect("headers").iter().map(header).collect()
+}
