@@ -1,11 +1,12 @@
 //! Changes to single bytes of real brokers' files are reported, unless the file is still valid.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::ops::Range;
+use std::path::PathBuf;
 
 use redrive::internals::verify::FindingKind;
 use redrive_tests::corpus;
+use redrive_tests::files::{files_in, paths_in, read_tree};
 use redrive_tests::naive;
 use redrive_tests::scale::scaled;
 
@@ -16,14 +17,10 @@ const TIME_ENTRY_BYTES: usize = 12;
 
 /// A cleanly shut down log directory with one partition of a corpus case.
 fn partition_of(case: &str, partition: &str) -> Root {
-    let dir = corpus::case(case).data_dirs[0].join(partition);
-    let mut root = Root::default().clean();
-    for entry in fs::read_dir(dir).expect("a partition") {
-        let path = entry.expect("a file").path();
-        let name = path.file_name().expect("a name").to_str().expect("text");
-        root = root.file(&format!("{partition}/{name}"), fs::read(&path).expect("a readable file"));
-    }
-    root
+    let files = read_tree(&corpus::case(case).data_dirs[0].join(partition));
+    files.into_iter().fold(Root::default().clean(), |root, (name, bytes)| {
+        root.file(&format!("{partition}/{}", name.display()), bytes)
+    })
 }
 
 /// The entries that the indexes of a segment may have.
@@ -117,15 +114,11 @@ fn a_changed_index_byte_is_reported_exactly_if_the_model_rejects_it() {
 
             for at in 0..root.0[&name].len() {
                 for mask in [0x01, 0x04, 0x80, 0xff] {
-                    let mut damaged = root.clone();
-                    damaged.0.get_mut(&name).expect("a file")[at] ^= mask;
+                    let damaged = root.flipped(&name, at, mask);
                     let is_valid = model.is_valid(&name, base, &damaged.0[&name]);
                     let findings = damaged.findings_of(&name);
-                    assert_eq!(
-                        findings.is_empty(),
-                        is_valid,
-                        "{case} {name}, byte {at} ^ {mask}: {findings:?}"
-                    );
+                    let what = format!("{case} {name}, byte {at} ^ {mask}: {findings:?}");
+                    assert_eq!(findings.is_empty(), is_valid, "{what}");
                     changes += 1;
                     harmless += usize::from(is_valid);
                 }
@@ -154,22 +147,11 @@ fn check_wrong_sizes(root: &Root, name: &str) {
 
 /// The smallest partition that has entries in an offset index.
 fn partition_with_index(case: &str) -> String {
-    let root = &corpus::case(case).data_dirs[0];
-    let mut found: Vec<(u64, String)> = Vec::new();
-    for entry in fs::read_dir(root).expect("a root").flatten().filter(|entry| entry.path().is_dir()) {
-        let files = fs::read_dir(entry.path()).unwrap().flatten();
-        let mut bytes = 0;
-        let mut has_index = false;
-        for file in files {
-            let len = file.metadata().expect("a file").len();
-            bytes += len;
-            has_index |= len > 0 && file.path().extension().is_some_and(|suffix| suffix == "index");
-        }
-        if has_index {
-            found.push((bytes, entry.file_name().into_string().expect("text")));
-        }
-    }
-    found.into_iter().min().expect("a partition with an index").1
+    let len = |path: &PathBuf| path.metadata().expect("a file").len();
+    let has_index = |dir: &PathBuf| dir.is_dir() && files_in(dir, "index").iter().any(|index| len(index) > 0);
+    let partitions = paths_in(&corpus::case(case).data_dirs[0]).into_iter().filter(has_index);
+    let smallest = partitions.min_by_key(|dir| paths_in(dir).iter().map(len).sum::<u64>());
+    smallest.expect("a partition with an index").file_name().expect("a name").display().to_string()
 }
 
 /// The byte positions to change in a segment, a snapshot or a leader epoch file. Other files have none.
@@ -204,10 +186,7 @@ fn a_changed_byte_of_a_log_snapshot_or_epoch_file_is_reported() {
     let mut changes = 0;
     for (name, bytes) in &root.0 {
         for at in positions_to_change(name, bytes) {
-            let mut damaged = root.clone();
-            damaged.0.get_mut(name).expect("a file")[at] ^= 0x05;
-
-            let report = damaged.verify();
+            let report = root.flipped(name, at, 0x05).verify();
             assert!(
                 // A broker does without a snapshot that it cannot read.
                 report.errors() > 0 || name.ends_with(".snapshot") && report.notes() > 0,
@@ -233,14 +212,14 @@ fn a_changed_byte_of_a_real_transaction_index_is_reported() {
             assert_eq!(root.findings_of(&name), [], "{case} {name}");
 
             for at in (0..root.0[&name].len()).step_by(scaled(21, 3)) {
-                let mut damaged = root.clone();
-                damaged.0.get_mut(&name).expect("a file")[at] ^= 0x05;
-                assert!(!damaged.findings_of(&name).is_empty(), "{case} {name}, byte {at}");
+                assert!(
+                    !root.flipped(&name, at, 0x05).findings_of(&name).is_empty(),
+                    "{case} {name}, byte {at}"
+                );
                 changes += 1;
             }
 
-            let mut without = root.clone();
-            without.0.remove(&name);
+            let without = root.clone().without(&name);
             let kinds: Vec<_> =
                 without.findings_of(&name).iter().map(|finding| finding.kind.name()).collect();
             assert_eq!(kinds, ["missing-transaction-index"], "{case} {name}");

@@ -6,7 +6,7 @@ use redrive::internals::verify::Severity;
 use redrive_tests::logs::{BatchSpec, RecordSpec, reseal};
 
 use super::orders::*;
-use super::root::Root;
+use super::root::{Root, found};
 
 // Byte positions in a batch, whose header has 61 bytes.
 const LAST_OFFSET_DELTA: Range<usize> = 23..27;
@@ -21,13 +21,7 @@ fn check(cases: Vec<Damage<'_>>) {
     let mut wrong = Vec::new();
     for (label, root, expected) in cases {
         let report = root.verify();
-        let found: Vec<(String, &str)> = report
-            .all_findings()
-            .map(|finding| {
-                let path = finding.path.strip_prefix("/logs").expect("below the root");
-                (path.to_str().expect("text").to_owned(), finding.kind.name())
-            })
-            .collect();
+        let found = found(&report);
         let expected: Vec<_> = expected.into_iter().map(|(file, kind)| (file.to_owned(), kind)).collect();
         if found != expected {
             let messages: Vec<_> = report.all_findings().map(|finding| finding.to_string()).collect();
@@ -35,6 +29,16 @@ fn check(cases: Vec<Damage<'_>>) {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// These findings, and those of the files that describe the lost end of [`small`].
+fn with_lost_end<'a>(findings: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
+    let beyond_the_log = [
+        (SNAPSHOT, "snapshot-beyond-log"),
+        (RECOVERY_POINTS, "checkpoint-beyond-log"),
+        (HIGH_WATERMARKS, "checkpoint-beyond-log"),
+    ];
+    [findings, &beyond_the_log].concat()
 }
 
 /// The small log with one batch changed, under a valid checksum.
@@ -50,27 +54,13 @@ fn a_damaged_log_is_an_error_unless_its_tail_is_torn() {
     let (second, third) = positions();
     let second = second as usize;
     let third = third as usize;
-    let with_bytes = |change: &dyn Fn(&mut Vec<u8>)| {
-        let mut bytes = whole.clone();
-        change(&mut bytes);
-        bytes
-    };
+    let mut too_short = whole.clone();
+    too_short[second + 8..second + 12].copy_from_slice(&[0, 0, 0, 5]);
 
     check(vec![
         ("nothing", small(), vec![]),
-        (
-            "a checksum",
-            small().file(LOG, with_bytes(&|bytes| bytes[second + IN_MARKER_RECORD] ^= 1)),
-            vec![(LOG, "crc")],
-        ),
-        (
-            "a length of 5 in the middle",
-            small().file(
-                LOG,
-                with_bytes(&|bytes| bytes[second + 8..second + 12].copy_from_slice(&[0, 0, 0, 5])),
-            ),
-            vec![(LOG, "bad-frame")],
-        ),
+        ("a checksum", small().flipped(LOG, second + IN_MARKER_RECORD, 1), vec![(LOG, "crc")]),
+        ("a length of 5 in the middle", small().file(LOG, too_short), vec![(LOG, "bad-frame")]),
         (
             "trailing zeros after a clean shutdown",
             small().file(LOG, [&whole[..], &[0; 100]].concat()),
@@ -88,28 +78,18 @@ fn a_damaged_log_is_an_error_unless_its_tail_is_torn() {
         ),
         (
             "a corrupt last batch that was flushed",
-            small().crashed().file(LOG, with_bytes(&|bytes| bytes[third + IN_DATA_RECORD] ^= 1)),
-            vec![
-                (LOG, "crc"),
-                (SNAPSHOT, "snapshot-beyond-log"),
-                (RECOVERY_POINTS, "checkpoint-beyond-log"),
-                (HIGH_WATERMARKS, "checkpoint-beyond-log"),
-            ],
+            small().crashed().flipped(LOG, third + IN_DATA_RECORD, 1),
+            with_lost_end(&[(LOG, "crc")]),
         ),
         (
             "a bad batch before a good one, after a crash",
-            small().crashed().file(LOG, with_bytes(&|bytes| bytes[second + IN_MARKER_RECORD] ^= 1)),
+            small().crashed().flipped(LOG, second + IN_MARKER_RECORD, 1),
             vec![(LOG, "crc")],
         ),
         (
             "a flushed log that lost its end",
             small().file(LOG, whole[..third].to_vec()),
-            vec![
-                (INDEX, "index-beyond-log"),
-                (SNAPSHOT, "snapshot-beyond-log"),
-                (RECOVERY_POINTS, "checkpoint-beyond-log"),
-                (HIGH_WATERMARKS, "checkpoint-beyond-log"),
-            ],
+            with_lost_end(&[(INDEX, "index-beyond-log")]),
         ),
     ]);
 }
@@ -195,13 +175,7 @@ fn inconsistent_batch_fields_are_reported() {
         (
             "a batch outside of its transaction",
             small().file(LOG, log(&[batches()[0].clone(), BatchSpec { attributes: 0, ..data(2, 7, 1) }])),
-            vec![
-                (INDEX, "index-beyond-log"),
-                (LOG, "producer"),
-                (SNAPSHOT, "snapshot-beyond-log"),
-                (RECOVERY_POINTS, "checkpoint-beyond-log"),
-                (HIGH_WATERMARKS, "checkpoint-beyond-log"),
-            ],
+            with_lost_end(&[(INDEX, "index-beyond-log"), (LOG, "producer")]),
         ),
         (
             "an older leader epoch",
@@ -216,13 +190,7 @@ fn inconsistent_batch_fields_are_reported() {
         (
             "offsets that repeat",
             with_batch(2, |batch| batch.base_offset = 2),
-            vec![
-                (INDEX, "index-beyond-log"),
-                (LOG, "offset-goes-back"),
-                (SNAPSHOT, "snapshot-beyond-log"),
-                (RECOVERY_POINTS, "checkpoint-beyond-log"),
-                (HIGH_WATERMARKS, "checkpoint-beyond-log"),
-            ],
+            with_lost_end(&[(INDEX, "index-beyond-log"), (LOG, "offset-goes-back")]),
         ),
     ]);
 }
@@ -430,48 +398,31 @@ fn after_compaction_a_snapshot_may_be_newer_than_the_log_but_not_older() {
 fn malformed_checkpoints_and_foreign_names_are_reported() {
     let log_start = "log-start-offset-checkpoint";
     let checkpoint = |text: &'static str| small().file(RECOVERY_POINTS, text.as_bytes());
+    // A case in which the finding is about the file that is written.
+    let with_file =
+        |label, name, content: &str, kind| (label, small().file(name, content), vec![(name, kind)]);
     check(vec![
-        ("version", checkpoint("1\n0\n"), vec![(RECOVERY_POINTS, "checkpoint")]),
-        (
-            "twice",
-            checkpoint("0\n2\norders 0 3\norders 0 4\n"),
-            vec![(RECOVERY_POINTS, "repeated-partition")],
-        ),
-        ("negative", checkpoint("0\n1\norders 0 -1\n"), vec![(RECOVERY_POINTS, "negative-offset")]),
-        ("beyond", checkpoint("0\n1\norders 0 5\n"), vec![(RECOVERY_POINTS, "checkpoint-beyond-log")]),
+        with_file("version", RECOVERY_POINTS, "1\n0\n", "checkpoint"),
+        with_file("twice", RECOVERY_POINTS, "0\n2\norders 0 3\norders 0 4\n", "repeated-partition"),
+        with_file("negative", RECOVERY_POINTS, "0\n1\norders 0 -1\n", "negative-offset"),
+        with_file("beyond", RECOVERY_POINTS, "0\n1\norders 0 5\n", "checkpoint-beyond-log"),
         ("empty", checkpoint(""), vec![]),
         (
             "start",
             small().file(log_start, *b"0\n1\norders 0 9\n"),
             vec![("orders-0", "ends-below-log-start")],
         ),
-        ("meta", small().file("meta.properties", *b"version=x\n"), vec![("meta.properties", "identity")]),
-        (
-            "id",
-            small().file("orders-0/partition.metadata", *b"version: 0\ntopic_id: x\n"),
-            vec![("orders-0/partition.metadata", "identity")],
-        ),
-        ("epochs", small().file(EPOCHS, *b"0\n1\n0 x\n"), vec![(EPOCHS, "checkpoint")]),
-        ("not rising", small().file(EPOCHS, *b"0\n2\n0 0\n0 2\n"), vec![(EPOCHS, "epochs-not-rising")]),
-        ("beyond", small().file(EPOCHS, *b"0\n2\n0 0\n1 5\n"), vec![(EPOCHS, "epoch-beyond-log")]),
+        with_file("meta", "meta.properties", "version=x\n", "identity"),
+        with_file("id", "orders-0/partition.metadata", "version: 0\ntopic_id: x\n", "identity"),
+        with_file("epochs", EPOCHS, "0\n1\n0 x\n", "checkpoint"),
+        with_file("not rising", EPOCHS, "0\n2\n0 0\n0 2\n", "epochs-not-rising"),
+        with_file("beyond", EPOCHS, "0\n2\n0 0\n1 5\n", "epoch-beyond-log"),
         ("at the end", small().file(EPOCHS, *b"0\n2\n0 0\n1 4\n"), vec![]),
-        (
-            "leftover",
-            small().file("orders-0/00000000000000000000.log.deleted", *b"x"),
-            vec![("orders-0/00000000000000000000.log.deleted", "leftover")],
-        ),
-        (
-            "tmp",
-            small().file("orders-0/leader-epoch-checkpoint.tmp", *b"x"),
-            vec![("orders-0/leader-epoch-checkpoint.tmp", "leftover")],
-        ),
-        ("foreign", small().file("orders-0/notes.txt", *b"x"), vec![("orders-0/notes.txt", "foreign-name")]),
-        ("short", small().file("orders-0/42.log", *b""), vec![("orders-0/42.log", "misleading-name")]),
-        (
-            "alone",
-            small().file("orders-0/00000000000000000042.index", *b""),
-            vec![("orders-0/00000000000000000042.index", "no-segment")],
-        ),
+        with_file("leftover", "orders-0/00000000000000000000.log.deleted", "x", "leftover"),
+        with_file("tmp", "orders-0/leader-epoch-checkpoint.tmp", "x", "leftover"),
+        with_file("foreign", "orders-0/notes.txt", "x", "foreign-name"),
+        with_file("short", "orders-0/42.log", "", "misleading-name"),
+        with_file("alone", "orders-0/00000000000000000042.index", "", "no-segment"),
         (
             "stray",
             small().file("orders-1.0123456789abcdef-stray/x", *b""),

@@ -3,18 +3,13 @@
 //! The fast path checks runs of plain single-record batches. Each random log is written twice, with and without a detail
 //! that rules it out.
 
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use redrive::internals::verify::Verify;
-use redrive::producer_state::ProducerStateManager;
-use redrive::testing::MemoryStorage;
 use redrive_tests::logs::BatchSpec;
 
-use super::orders::{index, time_index};
+use super::orders::{index, snapshot, time_index};
+use super::root::Root;
 
 /// An irregularity of one batch, or an entry that another file gets for it.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -62,14 +57,14 @@ enum CodePath {
 }
 
 /// Writes a partition with one batch for each step.
-fn write(steps: &[Step], path: CodePath) -> MemoryStorage {
+fn write(steps: &[Step], path: CodePath) -> Root {
     // A timestamp delta rules out the fast path and changes nothing else.
     let timestamp_delta = match path {
         CodePath::Fast => 0,
         CodePath::Slow => 1,
     };
 
-    let storage = MemoryStorage::new();
+    let mut root = Root::default();
     let mut log = vec![];
     let mut offset_entries = vec![];
     let mut time_entries = vec![];
@@ -93,10 +88,7 @@ fn write(steps: &[Step], path: CodePath) -> MemoryStorage {
             Step::IndexEntryWithWrongOffset => offset_entries.push((offset + 2, position)),
             Step::IndexEntryWithWrongPosition => offset_entries.push((offset, position + 1)),
             Step::TimeIndexEntry => time_entries.push((time, offset)),
-            Step::Snapshot => storage.write(
-                format!("/d/t-0/{offset:020}.snapshot"),
-                ProducerStateManager::new(1).snapshot().encode().unwrap(),
-            ),
+            Step::Snapshot => root = root.file(&format!("t-0/{offset:020}.snapshot"), snapshot(&[])),
             Step::WrongMaxTimestamp => max_timestamp_error = 1,
             Step::BadCrc => crc_flip = 1,
         }
@@ -114,22 +106,15 @@ fn write(steps: &[Step], path: CodePath) -> MemoryStorage {
         time += 1;
     }
 
-    for (extension, bytes) in
-        [("log", log), ("index", index(&offset_entries)), ("timeindex", time_index(&time_entries))]
-    {
-        storage.write(format!("/d/t-0/{:020}.{extension}", 0), bytes);
-    }
-    storage.write(
-        "/d/t-0/leader-epoch-checkpoint",
-        format!("0\n{}\n{}", epochs.len(), epochs.concat()).into_bytes(),
-    );
-    storage
+    root.file("t-0/00000000000000000000.log", log)
+        .file("t-0/00000000000000000000.index", index(&offset_entries))
+        .file("t-0/00000000000000000000.timeindex", time_index(&time_entries))
+        .file("t-0/leader-epoch-checkpoint", format!("0\n{}\n{}", epochs.len(), epochs.concat()))
 }
 
 /// The place and kind of each finding, then the counts and the log end offset.
-fn report(storage: MemoryStorage) -> Vec<String> {
-    let report =
-        Verify::open(Arc::new(storage), ["/d"]).unwrap().run(&AtomicBool::new(false), &mut |_| {}).unwrap();
+fn report(root: Root) -> Vec<String> {
+    let report = root.verify();
     let findings = report
         .all_findings()
         .map(|one| format!("{:?}", (&one.path, one.position, one.offset, one.kind.name())));

@@ -15,33 +15,18 @@ use redrive::testing::MemoryStorage;
 use redrive_tests::files::{files_below, read_tree};
 use redrive_tests::{corpus, vectors};
 
+use super::root::{Root, found};
+
 fn run(storage: Arc<dyn Storage>, root: &Path) -> VerifyReport {
     let verify = Verify::open(storage, [root]).expect("a log directory");
     verify.run(&AtomicBool::new(false), &mut |_| {}).expect("a report")
 }
 
-/// The path, relative to `/logs`, and the kind of each finding.
-fn found(report: &VerifyReport) -> Vec<(String, &'static str)> {
-    report
-        .all_findings()
-        .map(|finding| {
-            let path = finding.path.strip_prefix("/logs").expect("below the root");
-            (path.display().to_string(), finding.kind.name())
-        })
-        .collect()
-}
-
-fn mark_clean(storage: &MemoryStorage) {
-    storage.write("/logs/.kafka_cleanshutdown", &b"{\"version\":0,\"brokerEpoch\":1}"[..]);
-}
-
-/// A storage with the partition `/logs/orders-0`, from a test vector's file names and hex contents.
-fn partition_from_hex(files: &serde_json::Map<String, serde_json::Value>) -> MemoryStorage {
-    let storage = MemoryStorage::new();
-    for (file, hex) in files {
-        storage.write(format!("/logs/orders-0/{file}"), vectors::hex(hex.as_str().expect("hex")));
-    }
-    storage
+/// Adds files to the partition `orders-0`, from a test vector's file names and hex contents.
+fn with_hex_files(root: Root, files: &serde_json::Value) -> Root {
+    files.as_object().expect("files").iter().fold(root, |root, (name, hex)| {
+        root.file(&format!("orders-0/{name}"), vectors::hex(hex.as_str().expect("hex")))
+    })
 }
 
 /// Whether the file is an index whose last entry is all zeros.
@@ -228,10 +213,8 @@ fn segments_that_kafka_truncates_or_refuses_are_reported() {
     for vector in cases {
         let name = vector["name"].as_str().expect("a name");
         let segment = vector["segment_file"].as_str().expect("a file name");
-        let storage = MemoryStorage::new();
         let log = vectors::bytes(vector, "hex").expect("a segment");
-        storage.write(format!("/logs/orders-0/{segment}"), log);
-        let report = run(Arc::new(storage), Path::new("/logs"));
+        let report = Root::default().file(&format!("orders-0/{segment}"), log).verify();
 
         // Only the log file was written, so its indexes are always missing.
         let kinds: Vec<_> = report
@@ -247,10 +230,10 @@ fn segments_that_kafka_truncates_or_refuses_are_reported() {
         }
 
         // The recovered files have errors only if recovery kept an invalid batch.
-        let Some(after) = vector["files_after"].as_object() else { continue };
-        let storage = partition_from_hex(after);
-        mark_clean(&storage);
-        let report = run(Arc::new(storage), Path::new("/logs"));
+        if !vector["files_after"].is_object() {
+            continue;
+        }
+        let report = with_hex_files(Root::default().clean(), &vector["files_after"]).verify();
 
         let keeps_invalid_batch = [
             "codec_5",
@@ -288,12 +271,8 @@ fn interrupted_swaps_and_odd_names_are_errors_only_if_kafka_cannot_load_them() {
     let mut seen = 0;
     for vector in vectors::list("directory_cases") {
         let name = vector["name"].as_str().expect("a name");
-        let storage = partition_from_hex(vector["files_before"].as_object().expect("files"));
-        if vector["clean_shutdown"] == true {
-            mark_clean(&storage);
-        }
-
-        let report = run(Arc::new(storage), Path::new("/logs"));
+        let root = with_hex_files(Root::default(), &vector["files_before"]);
+        let report = if vector["clean_shutdown"] == true { root.clean() } else { root }.verify();
         let found = found(&report);
         match expected.get(name) {
             Some(expected) => {
@@ -321,27 +300,10 @@ fn interrupted_swaps_and_odd_names_are_errors_only_if_kafka_cannot_load_them() {
 
 #[test]
 fn preallocated_indexes_are_errors_only_after_a_clean_shutdown() {
-    const CLEAN_SHUTDOWN: bool = true;
-    const CRASH: bool = false;
-
     let golden = vectors::group("golden_log_dir");
-    let files = |part: &str| -> BTreeMap<String, Vec<u8>> {
-        let files = golden[part].as_object().expect("files");
-        files.iter().map(|(name, hex)| (name.clone(), vectors::hex(hex.as_str().expect("hex")))).collect()
-    };
-    let closed = files("closed");
-    let storage = |files: &BTreeMap<String, Vec<u8>>, is_clean: bool| {
-        let storage = MemoryStorage::new();
-        for (name, bytes) in files {
-            storage.write(format!("/logs/orders-0/{name}"), bytes.clone());
-        }
-        if is_clean {
-            mark_clean(&storage);
-        }
-        Arc::new(storage)
-    };
+    let closed = with_hex_files(Root::default().clean(), &golden["closed"]);
 
-    let report = run(storage(&closed, CLEAN_SHUTDOWN), Path::new("/logs"));
+    let report = closed.verify();
     assert_eq!(found(&report), []);
     let counts = report.counts();
     assert!(
@@ -350,15 +312,13 @@ fn preallocated_indexes_are_errors_only_after_a_clean_shutdown() {
     );
 
     // The same directory while its log was open, with preallocated indexes.
-    let live = files("live");
-    let mut open = closed.clone();
-    open.extend(live.clone());
-    let padded = live.iter().filter(|(name, bytes)| is_padded(Path::new(name), bytes)).count();
+    let open = with_hex_files(closed, &golden["live"]);
+    let padded = open.0.iter().filter(|(name, bytes)| is_padded(Path::new(name), bytes)).count();
     assert!(padded > 0);
-    let kinds = |report: &VerifyReport| found(report).into_iter().map(|(_, kind)| kind).collect::<Vec<_>>();
-    assert_eq!(kinds(&run(storage(&open, CRASH), Path::new("/logs"))), vec!["preallocated"; padded]);
+    let kinds = |root: Root| Vec::from_iter(found(&root.verify()).into_iter().map(|(_, kind)| kind));
+    assert_eq!(kinds(open.clone().crashed()), vec!["preallocated"; padded]);
     // After a clean shutdown a broker would read the zeros as entries.
-    assert_eq!(kinds(&run(storage(&open, CLEAN_SHUTDOWN), Path::new("/logs"))), vec!["padding"; padded]);
+    assert_eq!(kinds(open), vec!["padding"; padded]);
 }
 
 #[test]

@@ -33,6 +33,13 @@ impl Root {
         self.without(CLEAN.0)
     }
 
+    /// A copy in which the bits of `mask` are flipped in one byte of a file.
+    pub(super) fn flipped(&self, name: &str, at: usize, mask: u8) -> Self {
+        let mut root = self.clone();
+        root.0.get_mut(name).expect("an existing file")[at] ^= mask;
+        root
+    }
+
     pub(super) fn verify(&self) -> VerifyReport {
         let storage = MemoryStorage::new();
         for (name, bytes) in &self.0 {
@@ -48,4 +55,13 @@ impl Root {
         let path = Path::new("/logs").join(name);
         self.verify().all_findings().filter(|finding| finding.path == path).cloned().collect()
     }
+}
+
+/// The relative path and the kind of each finding in a [`Root`].
+pub(super) fn found(report: &VerifyReport) -> Vec<(String, &'static str)> {
+    let describe = |finding: &Finding| {
+        let path = finding.path.strip_prefix("/logs").expect("below the root");
+        (path.display().to_string(), finding.kind.name())
+    };
+    report.all_findings().map(describe).collect()
 }
