@@ -11,7 +11,7 @@ use redrive::types::Offset;
 use redrive_tests::harness::log::{NOW, on_disk};
 use redrive_tests::isolation::ran_in_child;
 
-use crate::ALLOCATOR;
+use crate::peak_of;
 
 /// The limit on allocations other than the key map.
 const OVERHEAD_MAX: usize = 64 << 20;
@@ -57,11 +57,10 @@ fn a_compaction_pass_allocates_at_most_64_mib_besides_its_key_map() {
     let range =
         CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: log.log_end_offset() };
 
-    let before = ALLOCATOR.current_usage();
-    ALLOCATOR.reset_peak_usage();
-    let mut cleaner = Cleaner::new(&config).expect("a cleaner");
-    let report = cleaner.clean(&log, range, NOW, &|_| ControlFlow::Continue(())).expect("a compaction pass");
-    let peak = ALLOCATOR.peak_usage() - before;
+    let (report, peak) = peak_of(|| {
+        let mut cleaner = Cleaner::new(&config).expect("a cleaner");
+        cleaner.clean(&log, range, NOW, &|_| ControlFlow::Continue(())).expect("a compaction pass")
+    });
     assert_eq!(report.keys as u64, keys, "{report:?}");
     assert_eq!(report.records_after, keys, "{report:?}");
 

@@ -7,7 +7,7 @@ use redrive::types::Offset;
 use redrive_tests::isolation::ran_in_child;
 use redrive_tests::logs::BatchSpec;
 
-use crate::ALLOCATOR;
+use crate::{ALLOCATOR, peak_of};
 
 /// `producer.id.expiration.ms`.
 const EXPIRATION_MS: i64 = 1000;
@@ -25,9 +25,8 @@ fn measure<T>(work: impl FnOnce() -> T) -> Measured<T> {
     drop(state_of(1, 2));
 
     let before = ALLOCATOR.current_usage();
-    ALLOCATOR.reset_peak_usage();
-    let value = work();
-    Measured { value, bytes: ALLOCATOR.current_usage() - before, peak: ALLOCATOR.peak_usage() - before }
+    let (value, peak) = peak_of(work);
+    Measured { value, bytes: ALLOCATOR.current_usage() - before, peak }
 }
 
 fn batches(producer_id: i64, count: i32) -> Vec<Vec<u8>> {

@@ -6,22 +6,14 @@ use redrive::Error;
 use redrive::batch::{CompressionError, Limits};
 use redrive::replay::{IoChoice, Replay};
 use redrive::testing::MemoryStorage;
-use redrive_tests::harness::replay::{ROOT, Root};
+use redrive_tests::harness::replay::{self as harness, ROOT, Root, run_one};
 use redrive_tests::isolation::ran_in_child;
 use redrive_tests::logs::{
     BatchSpec, Codec, RecordSpec, Rng, SegmentFile, Shape, TransactionValue, encode_key, random_log,
 };
 use redrive_tests::scale::scaled;
 
-use crate::ALLOCATOR;
-
-/// Bytes that the heap grew by at most while `work` ran.
-fn peak_of<T>(work: impl FnOnce() -> T) -> (T, usize) {
-    let before = ALLOCATOR.current_usage();
-    ALLOCATOR.reset_peak_usage();
-    let result = work();
-    (result, ALLOCATOR.peak_usage().saturating_sub(before))
-}
+use crate::peak_of;
 
 #[test]
 fn replay_memory_grows_with_live_ids_not_with_records() {
@@ -60,13 +52,8 @@ fn replay_memory_grows_with_live_ids_not_with_records() {
     }
 
     for io in [IoChoice::Pread, IoChoice::Mmap] {
-        let replay = Replay::open(std::sync::Arc::new(storage.clone()), [ROOT])
-            .expect("a log directory")
-            .skip_refused();
-        let replay = replay
-            .threads(NonZero::new(workers as usize).expect("workers"))
-            .io(io)
-            .chunk_bytes(buffer_bytes as usize);
+        let replay = harness::open(storage.clone()).io(io).chunk_bytes(buffer_bytes as usize);
+        let replay = replay.threads(NonZero::new(workers as usize).expect("workers"));
         let (loaded, peak) = peak_of(|| replay.run().expect("a load"));
 
         let stats = || loaded.partitions.iter().map(|outcome| outcome.stats().expect("loaded"));
@@ -142,7 +129,7 @@ fn corrupt_length_fields_allocate_only_a_small_multiple_of_the_input() {
         for (io, lenient) in [(IoChoice::Mmap, false), (IoChoice::Pread, false), (IoChoice::Pread, true)] {
             let limits = Limits::default().with_decompressed_bytes_max(1 << 20);
             let replay = root.replay().io(io).lenient(lenient).chunk_bytes(4096).limits(limits);
-            let (_, peak) = peak_of(|| redrive_tests::harness::replay::run_one(&replay));
+            let (_, peak) = peak_of(|| run_one(&replay));
             // The tail search has a window of at most the input, and threads and channels take their part.
             let limit = 8 * input + (1 << 20) + (256 << 10);
             assert!(peak <= limit, "seed {seed}, {io:?}, lenient {lenient}: {peak} bytes for {input}");
@@ -187,7 +174,7 @@ fn a_decompression_bomb_is_refused_at_the_limit() {
         let root = Root::of(&[SegmentFile { base_offset: 0, bytes }]);
 
         let replay = root.replay().limits(Limits::default().with_decompressed_bytes_max(limit));
-        let (outcome, peak) = peak_of(|| redrive_tests::harness::replay::run_one(&replay));
+        let (outcome, peak) = peak_of(|| run_one(&replay));
         match outcome.error() {
             Some(Error::Unsupported { reason, .. }) => {
                 assert_eq!(*reason, CompressionError::TooLarge { limit }.to_string());

@@ -13,15 +13,7 @@ use redrive_tests::harness::log::{every_batch, lead, on_disk, range};
 use redrive_tests::isolation::ran_in_child;
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
 
-use crate::ALLOCATOR;
-
-/// The peak allocation of `work`.
-fn peak_of(work: impl FnOnce()) -> usize {
-    let before = ALLOCATOR.current_usage();
-    ALLOCATOR.reset_peak_usage();
-    work();
-    ALLOCATOR.peak_usage() - before
-}
+use crate::peak_of;
 
 /// 64 batches of one record each, all of the same size.
 struct ReusedBatches {
@@ -70,13 +62,13 @@ fn appends_allocate_only_index_entries() {
     let mut writer = create_segment(dir.path(), u32::MAX);
     let mut batches = ReusedBatches::new();
     // Take the least of four runs, because the test harness may allocate during one.
-    let least = (0..4).map(|_| peak_of(|| batches.append_to(&mut writer, 50))).min();
+    let least = (0..4).map(|_| peak_of(|| batches.append_to(&mut writer, 50)).1).min();
     assert_eq!(least, Some(0), "without index entries");
 
     // Index entries take 8 bytes (offset) and 16 bytes (time), in blocks that double.
     let mut writer = create_segment(dir.path(), 4096);
     batches.append_to(&mut writer, 10);
-    let peak = peak_of(|| batches.append_to(&mut writer, 100));
+    let ((), peak) = peak_of(|| batches.append_to(&mut writer, 100));
     let entries = writer.segment().offset_index().expect("an index").len();
     assert!(entries > 200 && peak <= entries * 2 * 24, "{peak} bytes for {entries} entries");
 }
@@ -93,7 +85,7 @@ fn reads_allocate_a_fixed_amount() {
 
     let segment = writer.segment();
     assert!(segment.find(Offset(100)).expect("a search").is_some());
-    let peak = peak_of(|| {
+    let ((), peak) = peak_of(|| {
         for offset in 0..6000 {
             let read = segment.read(Offset(offset), 1 << 20, Some(segment.size()), true).expect("a read");
             assert!(!read.expect("a batch").bytes.is_empty());
@@ -117,7 +109,7 @@ fn only_the_first_fetch_of_a_thread_creates_a_decompressor() {
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
         let fetched = log.fetch(Offset(offset), &FetchLimits::default(), Isolation::ReadCommitted);
         let fetched = fetched.expect("a fetch");
-        peak_of(|| assert!(fetched.records().has_next().expect("a readable batch")))
+        peak_of(|| assert!(fetched.records().has_next().expect("a readable batch"))).1
     });
 
     // Only the decompressor's buffer counts here, because zstd allocates its context itself.

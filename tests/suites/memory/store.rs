@@ -7,7 +7,7 @@ use redrive::store::block_on;
 use redrive::{Durability, Store, TopicConfig, TopicPartition};
 use redrive_tests::isolation::ran_in_child;
 
-use crate::ALLOCATOR;
+use crate::{ALLOCATOR, peak_of};
 
 #[test]
 fn a_full_transaction_uses_little_more_than_buffer_memory() -> Result<(), Box<dyn std::error::Error>> {
@@ -81,10 +81,9 @@ fn committed_offsets_are_packed_and_deleted_ones_are_freed() -> Result<(), Box<d
 fn least_peak(mut call: impl FnMut(usize) -> redrive::Result<()>) -> redrive::Result<usize> {
     let mut least = usize::MAX;
     for number in 0..10 {
-        let before = ALLOCATOR.current_usage();
-        ALLOCATOR.reset_peak_usage();
-        call(number)?;
-        least = least.min(ALLOCATOR.peak_usage().saturating_sub(before));
+        let (result, peak) = peak_of(|| call(number));
+        result?;
+        least = least.min(peak);
     }
     Ok(least)
 }

@@ -7,14 +7,12 @@ use redrive::types::Offset;
 use redrive_tests::isolation::ran_in_child;
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
 
-use crate::ALLOCATOR;
+use crate::peak_of;
 
 /// Panics if `work` allocates, even if it frees it again.
 fn without_allocation(what: &str, work: impl FnOnce()) {
-    let before = ALLOCATOR.current_usage();
-    ALLOCATOR.reset_peak_usage();
-    work();
-    assert_eq!(ALLOCATOR.peak_usage(), before, "{what}");
+    let ((), peak) = peak_of(work);
+    assert_eq!(peak, 0, "{what}");
 }
 
 #[test]
