@@ -13,14 +13,15 @@ use std::{mem, thread};
 use kafka_protocol::messages::ApiVersionsRequest;
 use kafka_protocol::protocol::Request;
 use parking_lot::Mutex;
+use redrive::internals::lift_memory_bound;
 use redrive::replay::Cancel;
+use redrive_security::sasl::{Command, Opening, Sasl};
 use redrive_security::socket::{CANCEL_INTERVAL, Socket, Wait};
 use redrive_wire::{ClientError, Connection};
 use rustls::StreamOwned;
 
 use super::error::ClusterError;
 use super::properties::Properties;
-use super::sasl::{Command, Opening, Sasl};
 use super::tls::{Peer, Tls};
 
 const DEFAULT_REQUEST_TIMEOUT_MS: u32 = 10_000;
@@ -120,7 +121,11 @@ impl Client {
             is_librdkafka: properties.is_librdkafka,
             id: properties.take("client.id").unwrap_or_else(|| "redrive".to_owned()),
             protocol,
-            sasl: if uses_sasl { Some(Sasl::new(properties, token_command, request_timeout)?) } else { None },
+            sasl: if uses_sasl {
+                Some(Sasl::new(properties, token_command, request_timeout, lift_memory_bound)?)
+            } else {
+                None
+            },
             tls: if uses_tls { Some(Tls::new(properties, Peer::BROKER)?) } else { None },
             idle: Mutex::default(),
         })
@@ -275,16 +280,10 @@ impl Broker<'_> {
     /// Gets the credentials, connects and logs in. It also updates `lacks_credentials`.
     fn open(&mut self) -> Result<Session, ClusterError> {
         let client = self.client;
-        let opening = match &client.sasl {
-            Some(sasl) => match sasl.prepare(host(&self.channel.address), &client.cancel) {
-                Ok(opening) => Some(opening),
-                Err(error) => {
-                    self.lacks_credentials = true;
-                    return Err(error);
-                }
-            },
-            None => None,
-        };
+        // The credentials come before the connection, because a token may take long to get.
+        let cancel = client.cancel.flag().into();
+        let prepared = client.sasl.as_ref().map(|sasl| sasl.prepare(host(&self.channel.address), &cancel));
+        let opening = prepared.transpose().inspect_err(|_| self.lacks_credentials = true)?;
 
         let session = client.open(&self.channel.address, opening, self.wait(), self.channel.has_answered);
         // Amazon MSK has no error code for its limit on logins, so look for its message.

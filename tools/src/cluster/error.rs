@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 
 use kafka_protocol::ResponseError;
+use redrive_security::{ExchangeError, LoginError};
 use redrive_wire::ClientError;
 
 use super::tls;
@@ -90,6 +91,24 @@ impl ClusterError {
                  controller's listener, or services with older APIs, such as Azure Event Hubs"
             )),
             _ => Self::Fatal(format!("invalid response: {error}")),
+        }
+    }
+}
+
+impl From<LoginError> for ClusterError {
+    fn from(error: LoginError) -> Self {
+        match error {
+            LoginError::Retriable(text) => Self::Retriable(text),
+            LoginError::Fatal(text) => Self::Fatal(text),
+        }
+    }
+}
+
+impl From<ExchangeError> for ClusterError {
+    fn from(error: ExchangeError) -> Self {
+        match error {
+            ExchangeError::Connection(error) => error.into(),
+            ExchangeError::Login(error) => error.into(),
         }
     }
 }

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use redrive::internals::java_properties;
+use redrive_security::sasl::Command;
 
 use super::client::Client;
 use super::properties::{Properties, read_file};
-use super::sasl::Command;
 use crate::failure::Failure;
 use crate::input::values::parse_duration;
 use crate::output::console::{Console, Style};

@@ -5,14 +5,13 @@ use std::num::NonZero;
 use std::time::Instant;
 
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
-use kafka_protocol::messages::{MetadataRequest, MetadataResponse};
+use kafka_protocol::messages::MetadataResponse;
 use redrive::internals::ColdCollect;
 use redrive::types::TopicPartition;
 
 use super::client::{Broker, Client};
 use super::error::ClusterError;
-use super::topology::{Bootstrap, Leader, broker_addresses, topic_name};
+use super::topology::{Bootstrap, Leader, broker_addresses};
 use crate::failure::Failure;
 use crate::parallel::parallel_map;
 
@@ -36,15 +35,7 @@ pub(crate) struct Leaders<'a> {
 impl Leaders<'_> {
     /// Describes these topics, or all that the user may see. Creates none.
     pub(crate) fn metadata(&mut self, topics: Option<BTreeSet<&str>>) -> LeaderAnswer<MetadataResponse> {
-        self.client.retry(|| self.metadata_once(topics.clone()))
-    }
-
-    fn metadata_once(&mut self, topics: Option<BTreeSet<&str>>) -> LeaderAnswer<MetadataResponse> {
-        let topic = |name| MetadataRequestTopic::default().with_name(Some(topic_name(name)));
-        let request = MetadataRequest::default()
-            .with_topics(topics.map(|names| names.into_iter().map(topic).collect()))
-            .with_allow_auto_topic_creation(false);
-        self.bootstrap.ask_any(|broker| broker.call(&request, 9..=12))
+        self.client.retry(|| self.bootstrap.ask_any(|broker| broker.metadata(topics.clone())))
     }
 
     /// Calls `request` for the partitions of each leader, and repeats it for those that fail with a retriable error.
@@ -84,8 +75,8 @@ impl Leaders<'_> {
         partitions: &BTreeSet<TopicPartition>,
         answers: &mut LeaderAnswers<T>,
     ) -> Vec<(String, Vec<(TopicPartition, Leader)>)> {
-        let metadata = self.metadata_once(Some(partitions.iter().map(|name| &*name.topic).cold_collect()));
-        let metadata = match metadata {
+        let topics: BTreeSet<_> = partitions.iter().map(|name| &*name.topic).cold_collect();
+        let metadata = match self.bootstrap.ask_any(|broker| broker.metadata(Some(topics.clone()))) {
             Ok(metadata) => metadata,
             Err(error) => {
                 answers.extend(partitions.iter().map(|name| (name.clone(), Err(error.clone()))));
@@ -145,12 +136,10 @@ fn ask_leader<T>(
 pub(crate) fn leaders(metadata: &MetadataResponse) -> impl Iterator<Item = (TopicPartition, Leader)> {
     metadata.topics.iter().flat_map(|topic| {
         let name = topic.name.as_ref().map_or("", |name| name.as_str());
-        topic.partitions.iter().map(move |one| {
-            (
-                TopicPartition::new(name, one.partition_index),
-                Leader { id: one.leader_id.0, epoch: one.leader_epoch },
-            )
-        })
+        topic
+            .partitions
+            .iter()
+            .map(move |one| (TopicPartition::new(name, one.partition_index), Leader::from(one)))
     })
 }
 

@@ -8,7 +8,7 @@ use kafka_protocol::messages::describe_log_dirs_request::DescribableLogDirTopic;
 
 use super::client::Broker;
 use super::error::ClusterError;
-use super::topology::topic_name;
+use super::requests::topic_name;
 
 /// A replica on a broker's disk.
 #[derive(Clone, Debug)]

@@ -3,27 +3,16 @@
 use std::collections::BTreeMap;
 
 use kafka_protocol::ResponseError::NotLeaderOrFollower;
-use kafka_protocol::messages::ListOffsetsRequest;
-use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 
 use super::client::Broker;
 use super::error::ClusterError;
-use super::topology::topic_name;
-
-/// Makes ListOffsets return the end of the log: the high watermark, or for `read_committed` the last stable offset.
-pub(crate) const LATEST: i64 = -1;
-/// Makes ListOffsets return the log start offset.
-pub(crate) const EARLIEST: i64 = -2;
-/// Makes ListOffsets return the record with the largest timestamp (KIP-734).
-pub(crate) const MAX_TIMESTAMP: i64 = -3;
-/// The replica id with which a client that is not a broker asks.
-pub(crate) const CONSUMER_REPLICA_ID: i32 = ReplicaId::Consumer as i32;
+use super::requests::{CONSUMER_REPLICA_ID, EARLIEST, UNCHECKED_EPOCH, list_offsets_request};
 
 /// The replica id of a ListOffsets request.
 #[derive(Clone, Copy)]
 pub(crate) enum ReplicaId {
     /// Only leaders answer.
-    Consumer = -1,
+    Consumer = CONSUMER_REPLICA_ID as isize,
     /// Followers answer too. This is Kafka's `DEBUGGING_REPLICA_ID`.
     Debugging = -2,
 }
@@ -41,15 +30,9 @@ impl Broker<'_> {
         partitions: &[i32],
         starts: &mut BTreeMap<i32, i64>,
     ) -> Result<Vec<i32>, ClusterError> {
-        let earliest = |number: &i32| {
-            ListOffsetsPartition::default().with_partition_index(*number).with_timestamp(EARLIEST)
-        };
-        let asked = ListOffsetsTopic::default()
-            .with_name(topic_name(topic))
-            .with_partitions(partitions.iter().map(earliest).collect());
-        let request = ListOffsetsRequest::default()
-            .with_replica_id((replica_id as i32).into())
-            .with_topics(vec![asked]);
+        let partitions = partitions.iter().map(|number| (*number, UNCHECKED_EPOCH));
+        let request =
+            list_offsets_request(topic, partitions, EARLIEST).with_replica_id((replica_id as i32).into());
         let response = self.call(&request, 1..=7)?;
         self.throttle(response.throttle_time_ms);
 

@@ -6,7 +6,8 @@
 //!
 //! `flags` makes a `client`, which has the connections and the retry policy. `topology` finds the brokers and the leaders, and
 //! `configs`, `log_dirs`, `log_starts` and `topic_ids` each ask one broker one question. `leaders` routes and retries the
-//! requests of `partitions` and `ranges`, which go to the leaders of many partitions.
+//! requests of `partitions` and `ranges`, which go to the leaders of many partitions. `requests` builds the
+//! requests that are sent from several places.
 
 mod client;
 pub(crate) mod configs;
@@ -17,7 +18,7 @@ mod log_dirs;
 mod log_starts;
 pub(crate) mod partitions;
 mod ranges;
-mod sasl;
+mod requests;
 mod topic_ids;
 mod topology;
 
@@ -28,10 +29,13 @@ pub(crate) use configs::Configs;
 pub(crate) use error::ClusterError;
 pub(crate) use flags::{ClusterFlags, conflicts_with_files};
 pub(crate) use log_dirs::StoredReplica;
-pub(crate) use log_starts::{CONSUMER_REPLICA_ID, EARLIEST, LATEST, MAX_TIMESTAMP, ReplicaId};
+pub(crate) use log_starts::ReplicaId;
 pub(crate) use ranges::log_ranges;
 pub(crate) use redrive_security::socket::Wait;
+pub(crate) use requests::{
+    CONSUMER_REPLICA_ID, EARLIEST, LATEST, MAX_TIMESTAMP, UNCHECKED_EPOCH, list_offsets_request, topic_name,
+};
 pub(crate) use topic_ids::topic_ids;
 pub(crate) use topology::{
-    BROKERS_MAX, Bootstrap, Leader, NamedTopic, Replicas, Topic, Topology, broker_addresses, topic_name,
+    BROKERS_MAX, Bootstrap, Leader, NamedTopic, Replicas, Topic, Topology, broker_addresses,
 };

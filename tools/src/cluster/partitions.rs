@@ -11,8 +11,7 @@ use redrive::types::{Offset, ProducerId, TopicPartition};
 
 use super::client::Broker;
 use super::leaders::{LeaderAnswer, LeaderAnswers, LedPartitions, check_data, retriable};
-use super::log_starts::{CONSUMER_REPLICA_ID, EARLIEST, LATEST};
-use super::topology::topic_name;
+use super::requests::{CONSUMER_REPLICA_ID, EARLIEST, LATEST, topic_name};
 
 const READ_UNCOMMITTED: i8 = 0;
 const READ_COMMITTED: i8 = 1;

@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::MetadataResponse;
 use kafka_protocol::messages::metadata_response::{MetadataResponsePartition, MetadataResponseTopic};
-use kafka_protocol::messages::{MetadataRequest, MetadataResponse, TopicName};
 use redrive::internals::{ColdCollect, ColdSort};
 use redrive::log_dir::files::Uuid;
 
 use super::client::{Broker, Client};
 use super::configs::Configs;
 use super::error::ClusterError;
+use super::requests::topic_name;
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::output::console::Console;
@@ -111,10 +111,6 @@ pub(crate) struct Bootstrap<'a> {
     settings: Arc<OnceLock<Configs>>,
 }
 
-pub(crate) fn topic_name(name: &str) -> TopicName {
-    TopicName(name.to_owned().into())
-}
-
 /// The `host:port` of each live broker, by node id.
 pub(crate) fn broker_addresses(metadata: &MetadataResponse) -> BTreeMap<i32, String> {
     let addresses = metadata.brokers.iter().map(|broker| match broker.host.contains(':') {
@@ -136,12 +132,8 @@ fn fetch_metadata(
     coordinators: &[Coordinator],
     named: &[String],
 ) -> Result<MetadataResponse, ClusterError> {
-    let names = coordinators.iter().map(|coordinator| topic_name(coordinator.topic()));
-    let names = names.chain(named.iter().map(|name| topic_name(name)));
-    let topics = names.map(|name| MetadataRequestTopic::default().with_name(Some(name)));
-    let request =
-        MetadataRequest::default().with_topics(Some(topics.collect())).with_allow_auto_topic_creation(false);
-    let response = broker.call(&request, 9..=12)?;
+    let internal = coordinators.iter().map(|coordinator| coordinator.topic());
+    let response = broker.metadata(Some(internal.chain(named.iter().map(String::as_str))))?;
     broker.throttle(response.throttle_time_ms);
     Ok(response)
 }
@@ -260,17 +252,6 @@ impl Topology {
         let response = fetch_metadata(broker, coordinators, &[])?;
         let settings = None;
         Self::parse(response, coordinators, &[], settings).map_err(|error| error.at(broker.address()))
-    }
-
-    fn fetch_with(
-        broker: &mut Broker<'_>,
-        coordinators: &[Coordinator],
-        named: &[String],
-        settings: &OnceLock<Configs>,
-    ) -> Result<Self, ClusterError> {
-        let response = fetch_metadata(broker, coordinators, named)?;
-        let settings = settings_if_absent(broker, &response, coordinators, settings);
-        Self::parse(response, coordinators, named, settings).map_err(|error| error.at(broker.address()))
     }
 
     /// Like [`Self::fetch`] for both coordinators, but leaves out one whose topic is absent or denied, and says why.
@@ -515,8 +496,13 @@ impl<'a> Bootstrap<'a> {
         let coordinators = self.coordinators.clone();
         let named = self.named.clone();
         let settings = Arc::clone(&self.settings);
-        self.ask_any(|broker| Topology::fetch_with(broker, &coordinators, &named, &settings))
-            .inspect(|topology| self.add_brokers(topology))
+        let fetch = |broker: &mut Broker<'_>| {
+            let response = fetch_metadata(broker, &coordinators, &named)?;
+            let settings = settings_if_absent(broker, &response, &coordinators, &settings);
+            Topology::parse(response, &coordinators, &named, settings)
+                .map_err(|error| error.at(broker.address()))
+        };
+        self.ask_any(fetch).inspect(|topology| self.add_brokers(topology))
     }
 
     /// Finds the coordinators that the cluster has and that the user may access. Later topologies have the same ones.

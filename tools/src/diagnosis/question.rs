@@ -7,21 +7,22 @@ use std::num::NonZero;
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
-use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
 use kafka_protocol::messages::offset_for_leader_epoch_request::{
     OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
 use kafka_protocol::messages::{
-    DescribeTransactionsRequest, FetchRequest, ListOffsetsRequest, OffsetFetchRequest,
-    OffsetForLeaderEpochRequest,
+    DescribeTransactionsRequest, FetchRequest, OffsetFetchRequest, OffsetForLeaderEpochRequest,
 };
 use kafka_protocol::protocol::StrBytes;
 use redrive::internals::ColdCollect;
 use redrive::transaction_log::partition_for;
 use serde::{Serialize, Serializer};
 
-use crate::cluster::{Broker, CONSUMER_REPLICA_ID, ClusterError, LATEST, MAX_TIMESTAMP, topic_name};
+use crate::cluster::{
+    Broker, CONSUMER_REPLICA_ID, ClusterError, LATEST, MAX_TIMESTAMP, UNCHECKED_EPOCH, list_offsets_request,
+    topic_name,
+};
 use crate::input::coordinator::Coordinator;
 
 /// The start of the ids that are asked about, unless `--id-prefix` names another.
@@ -142,14 +143,8 @@ pub(crate) fn last_write_ms(
     of: Coordinator,
     partitions: &[i32],
 ) -> Result<Option<u64>, ClusterError> {
-    let newest = |number: &i32| {
-        ListOffsetsPartition::default().with_partition_index(*number).with_timestamp(MAX_TIMESTAMP)
-    };
-    let topic = ListOffsetsTopic::default()
-        .with_name(topic_name(of.topic()))
-        .with_partitions(partitions.iter().map(newest).collect());
-    let request =
-        ListOffsetsRequest::default().with_replica_id(CONSUMER_REPLICA_ID.into()).with_topics(vec![topic]);
+    let partitions = partitions.iter().map(|number| (*number, UNCHECKED_EPOCH));
+    let request = list_offsets_request(of.topic(), partitions, MAX_TIMESTAMP);
     let response = broker.call(&request, 7..=7)?;
     broker.throttle(response.throttle_time_ms);
 
@@ -161,11 +156,8 @@ pub(crate) fn last_write_ms(
 /// Reads up to [`FETCH_BYTES`] of a partition of `__consumer_offsets`, from so many `records` before its end. Returns
 /// `None` after any error, such as a missing ACL.
 pub(crate) fn newest_batches(leader: &mut Broker<'_>, partition: i32, records: u64) -> Option<NewestBatches> {
-    let name = topic_name(Coordinator::Group.topic());
-    let latest = ListOffsetsPartition::default().with_partition_index(partition).with_timestamp(LATEST);
-    let topic = ListOffsetsTopic::default().with_name(name.clone()).with_partitions(vec![latest]);
-    let request =
-        ListOffsetsRequest::default().with_replica_id(CONSUMER_REPLICA_ID.into()).with_topics(vec![topic]);
+    let name = Coordinator::Group.topic();
+    let request = list_offsets_request(name, [(partition, UNCHECKED_EPOCH)], LATEST);
     let response = leader.call(&request, 7..=7).ok()?;
     leader.throttle(response.throttle_time_ms);
     let end = response.topics.first()?.partitions.first().filter(|found| found.error_code == 0)?.offset;
@@ -174,7 +166,7 @@ pub(crate) fn newest_batches(leader: &mut Broker<'_>, partition: i32, records: u
         .with_partition(partition)
         .with_fetch_offset(end.saturating_sub_unsigned(records).max(0))
         .with_partition_max_bytes(FETCH_BYTES);
-    let topic = FetchTopic::default().with_topic(name).with_partitions(vec![newest]);
+    let topic = FetchTopic::default().with_topic(topic_name(name)).with_partitions(vec![newest]);
     let request = FetchRequest::default().with_max_bytes(FETCH_BYTES).with_topics(vec![topic]);
     let response = leader.call(&request, FETCH_VERSION..=FETCH_VERSION).ok()?;
     leader.throttle(response.throttle_time_ms);

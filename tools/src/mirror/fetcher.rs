@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
-use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::offset_for_leader_epoch_request::{
     OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
@@ -31,7 +30,8 @@ use redrive::types::Offset;
 use super::gaps::Compaction;
 use super::replica::{CatchUpTarget, FetchContext, PartitionCopy};
 use crate::cluster::{
-    Broker, CONSUMER_REPLICA_ID, Client, ClusterError, EARLIEST, LATEST, MAX_TIMESTAMP, topic_name,
+    Broker, CONSUMER_REPLICA_ID, Client, ClusterError, EARLIEST, LATEST, MAX_TIMESTAMP, list_offsets_request,
+    topic_name,
 };
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
@@ -460,17 +460,8 @@ fn list_offsets(
     if copies.is_empty() {
         return Ok(());
     }
-    let partitions = copies.iter().map(|copy| {
-        ListOffsetsPartition::default()
-            .with_partition_index(copy.state.partition)
-            .with_current_leader_epoch(copy.leader_epoch)
-            .with_timestamp(timestamp)
-    });
-    let topic = ListOffsetsTopic::default()
-        .with_name(topic_name(copies[0].topic()))
-        .with_partitions(partitions.collect());
-    let request =
-        ListOffsetsRequest::default().with_replica_id(CONSUMER_REPLICA_ID.into()).with_topics(vec![topic]);
+    let partitions = copies.iter().map(|copy| (copy.state.partition, copy.leader_epoch));
+    let request = list_offsets_request(copies[0].topic(), partitions, timestamp);
 
     let versions = match timestamp {
         EARLIEST_LOCAL => EARLIEST_LOCAL_VERSION..=EARLIEST_LOCAL_VERSION,

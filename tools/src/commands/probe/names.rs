@@ -6,8 +6,7 @@ use std::num::NonZero;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
-use kafka_protocol::messages::{FindCoordinatorRequest, MetadataRequest, MetadataResponse};
+use kafka_protocol::messages::{FindCoordinatorRequest, MetadataResponse};
 use kafka_protocol::protocol::StrBytes;
 use redrive::log_dir::files::Uuid;
 use redrive::transaction_log::partition_for;
@@ -53,11 +52,7 @@ impl Names {
         let wanted = coordinators
             .iter()
             .filter(|&&of| !self.is_denied[of as usize].load(Relaxed) && !self.ids(of).is_empty());
-        let wanted = wanted.map(|of| MetadataRequestTopic::default().with_name(Some(topic_name(of.topic()))));
-        let request = MetadataRequest::default()
-            .with_topics(Some(wanted.collect()))
-            .with_allow_auto_topic_creation(false);
-        let metadata = broker.call(&request, 9..=12)?;
+        let metadata = broker.metadata(Some(wanted.map(|of| of.topic())))?;
         broker.throttle(metadata.throttle_time_ms);
         if metadata.brokers.len() > BROKERS_MAX {
             return Err(ClusterError::Fatal(format!(

@@ -8,17 +8,16 @@ use std::num::NonZero;
 use std::path::Path;
 
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
 use kafka_protocol::messages::{
-    DescribeTransactionsRequest, GroupId, ListGroupsRequest, ListTransactionsRequest, MetadataRequest,
-    OffsetFetchRequest, TransactionalId,
+    DescribeTransactionsRequest, GroupId, ListGroupsRequest, ListTransactionsRequest, OffsetFetchRequest,
+    TransactionalId,
 };
 use redrive::internals::ColdCollect;
 use redrive::transaction_log::partition_for;
 use redrive::types::TopicPartition;
 
-use crate::cluster::{Bootstrap, Broker, Client, ClusterError, topic_name};
+use crate::cluster::{Bootstrap, Broker, Client, ClusterError};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::mirror::{self, Scope};
@@ -208,11 +207,8 @@ fn list_groups(broker: &mut Broker<'_>) -> Result<(Vec<String>, BTreeSet<String>
 /// Returns a key for each offset that the groups have committed.
 fn fetch_offsets(broker: &mut Broker<'_>, groups: &[String]) -> Result<Vec<Key>, ClusterError> {
     // First test that the ACLs hide no topic, because Kafka would leave its offsets out.
-    let unused = MetadataRequestTopic::default().with_name(Some(topic_name(UNUSED_NAME)));
-    let request =
-        MetadataRequest::default().with_topics(Some(vec![unused])).with_allow_auto_topic_creation(false);
     let denied = ResponseError::TopicAuthorizationFailed.code();
-    if broker.call(&request, 9..=12)?.topics.iter().any(|topic| topic.error_code == denied) {
+    if broker.metadata(Some([UNUSED_NAME]))?.topics.iter().any(|topic| topic.error_code == denied) {
         return Err(describe_denied("topic"));
     }
 
