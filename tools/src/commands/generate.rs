@@ -4,12 +4,9 @@ use std::io::{self, Write};
 use std::num::NonZero;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use redrive::internals::ColdCollect;
-use redrive::io::FileSystem;
-use redrive::log_dir::LogDir;
 use redrive::replay::{self, Cancel, Observer as _};
 use redrive::transaction_log::TransactionState;
 use serde::Serialize;
@@ -22,6 +19,7 @@ use crate::generator::{
 };
 use crate::input::coordinator::{Coordinator, Coordinators};
 use crate::input::load::{Format, shown_path};
+use crate::input::log_dir::{open_log_dir, partitions_in};
 use crate::input::preflight::Consent;
 use crate::input::values::{parse_count, parse_size, parse_time};
 use crate::output::console::{Console, Paint, Style};
@@ -340,16 +338,15 @@ pub(crate) fn run(args: &GenerateArgs, console: &mut Console) -> Result<Status, 
 
 /// Says what `--into` would remove from a log directory, if anything.
 fn loss_in(broker_dir: &Path, topic: &str) -> Result<Option<String>, Failure> {
-    let dir = LogDir::open(Arc::new(FileSystem), broker_dir)?;
+    let dir = open_log_dir(broker_dir)?;
     // No consent helps while the broker runs, as the generator will say.
     if dir.is_held() {
         return Ok(None);
     }
 
     // The files are listed directly, because a damaged log can be replaced too.
-    let partitions = dir.partitions().iter().filter(|one| one.topic_partition.topic == topic);
     let mut bytes = 0;
-    for partition in partitions {
+    for partition in partitions_in(&dir, topic) {
         bytes += log_bytes(&partition.path)?;
     }
     Ok((bytes > 0).then(|| {

@@ -15,6 +15,7 @@ use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, decode_utf8};
 use super::connection::Connection;
 use super::step::Step;
 use crate::input::journal::has_unapplied_records;
+use crate::input::log_dir::partitions_in;
 use crate::output::row::ranges;
 use crate::output::shell::CommandLine;
 use crate::output::text::{counted, cut, utc};
@@ -110,9 +111,7 @@ pub(crate) fn commit_warning(open: &Diagnosis) -> Option<String> {
 pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
     let Diagnosis { partition, transaction, .. } = open;
     let name = &partition.topic_partition;
-    let has_transaction_log = |dir: &&LogDir| {
-        dir.partitions().iter().any(|one| one.topic_partition.topic == TRANSACTION_STATE_TOPIC)
-    };
+    let has_transaction_log = |dir: &&LogDir| partitions_in(dir, TRANSACTION_STATE_TOPIC).next().is_some();
     let mut coordinator_dirs: Vec<_> = dirs.iter().filter(has_transaction_log).map(LogDir::root).collect();
     coordinator_dirs.dedup();
     let connection = Connection::unknown();

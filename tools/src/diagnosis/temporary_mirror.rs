@@ -7,10 +7,7 @@ use std::env;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::sync::Arc;
 
-use redrive::io::FileSystem;
-use redrive::log_dir::LogDir;
 use tempfile::TempDir;
 
 use super::facts::{Directories, LostStart};
@@ -19,6 +16,7 @@ use crate::exit::DeleteOnExit;
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::load::{LoadArgs, Loader};
+use crate::input::log_dir::open_log_dir;
 use crate::mirror::{self, Scope};
 use crate::output::console::Console;
 use crate::output::destination::{PRIVATE, check_outside_logs};
@@ -78,7 +76,7 @@ impl TemporaryMirror {
         groups: &[String],
         console: &mut Console,
     ) -> Result<Option<LostStart>, Failure> {
-        let dir = LogDir::open(Arc::new(FileSystem), &self.path)?;
+        let dir = open_log_dir(&self.path)?;
         // A partition that was not fetched is empty, and starts at 0.
         let Some(mut lost) = LostStart::find(of, &Directories::new(vec![dir]).facts(of, of.topic())) else {
             return Ok(None);

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redrive::internals::{OffsetCheckpoint, PartitionMetadata, SegmentFileName, SegmentFileState};
-use redrive::io::{FileSystem, Storage};
+use redrive::io::Storage;
 use redrive::log_dir::files::LeaderEpochCheckpoint;
 use redrive::log_dir::files::layout::{
     CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOCK, LOG_STARTS, PARTITION_METADATA,
@@ -37,6 +37,7 @@ use super::segments::{Destination, KINDS, sync, write_file};
 use super::spec::Spec;
 use super::summary::Summary;
 use super::workload::Workload;
+use crate::input::log_dir::{open_log_dir, partitions_in};
 use crate::input::preflight::preflight;
 use crate::output::backup::back_up;
 
@@ -80,7 +81,7 @@ fn replace(
     observer: &mut dyn Observer,
 ) -> Result<Summary, GenerateError> {
     let layout = workload.layout();
-    let dir = LogDir::open(Arc::new(FileSystem), broker_dir)?;
+    let dir = open_log_dir(broker_dir)?;
     let partitions = find_partitions(&dir, layout)?;
 
     let held_error = || GenerateError::Held { path: broker_dir.to_path_buf() };
@@ -125,8 +126,8 @@ fn replace(
 /// # Errors
 /// [`GenerateError::Engine`].
 pub(crate) fn partitions_of(broker_dir: &Path, topic: &str) -> Result<usize, GenerateError> {
-    let dir = LogDir::open(Arc::new(FileSystem), broker_dir)?;
-    Ok(dir.partitions().iter().filter(|directory| directory.topic_partition.topic == topic).count())
+    let dir = open_log_dir(broker_dir)?;
+    Ok(partitions_in(&dir, topic).count())
 }
 
 /// The size of a partition's `.log` files.
@@ -138,8 +139,7 @@ pub(crate) fn log_bytes(partition: &Path) -> Result<u64, GenerateError> {
 /// The directories of the topic, in the order of their partitions. Fails unless it has exactly the planned partitions.
 fn find_partitions(dir: &LogDir, layout: LogLayout) -> Result<Vec<&Path>, GenerateError> {
     let topic = layout.topic;
-    let directories: Vec<&PartitionDir> =
-        dir.partitions().iter().filter(|directory| directory.topic_partition.topic == topic).collect();
+    let directories: Vec<&PartitionDir> = partitions_in(dir, topic).collect();
     if directories.is_empty() {
         let action =
             if topic == CONSUMER_OFFSETS_TOPIC { "commit one offset" } else { "run one transaction" };

@@ -12,6 +12,7 @@ use redrive::log_dir::LogDir;
 use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use redrive::transaction_log::Value;
 
+use crate::input::log_dir::partitions_in;
 use crate::output::text::{now_ms, utc};
 
 /// The size of the first read from the end of a segment.
@@ -49,11 +50,9 @@ impl Clock {
         if dirs.iter().any(LogDir::is_held) {
             return Some(Self::wall());
         }
-        let snapshots = dirs.iter().flat_map(|dir| {
-            let partitions =
-                dir.partitions().iter().filter(|partition| partition.topic_partition.topic == topic);
-            partitions.filter_map(|partition| dir.listing(partition).ok())
-        });
+        let snapshots = dirs
+            .iter()
+            .flat_map(|dir| partitions_in(dir, topic).filter_map(|partition| dir.listing(partition).ok()));
         let is_offsets_log = topic == CONSUMER_OFFSETS_TOPIC;
         let times = snapshots.filter_map(|(log, _)| {
             log.segments.iter().rev().find_map(|segment| last_write_ms(storage, segment, is_offsets_log))

@@ -10,6 +10,7 @@ use redrive::internals::inspect::Assignments;
 use redrive::internals::{DirectoryName, DirectoryState};
 use redrive::log_dir::{LogDir, PartitionDir};
 
+use super::log_dir::partitions_in;
 use crate::output::console::{Console, Style};
 
 /// A partition directory that is not part of its topic.
@@ -62,14 +63,15 @@ fn split_by_topic_id<'a>(
     dirs: &'a [LogDir],
     topic: &str,
 ) -> (Vec<InactiveReplica<'a>>, Vec<InactiveReplica<'a>>) {
-    let is_of_topic = |partition: &PartitionDir| partition.topic_partition.topic == topic;
     let is_current = |topic_id| {
         dirs.iter().any(|dir| {
-            let mut active = dir.partitions().iter().filter(|partition| is_of_topic(partition));
-            active.any(|partition| Assignments::topic_id(dir, partition) == Some(topic_id))
+            partitions_in(dir, topic).any(|partition| Assignments::topic_id(dir, partition) == Some(topic_id))
         })
     };
-    let replicas = dirs.iter().flat_map(inactive_replicas).filter(|replica| is_of_topic(&replica.partition));
+    let replicas = dirs
+        .iter()
+        .flat_map(inactive_replicas)
+        .filter(|replica| replica.partition.topic_partition.topic == topic);
     replicas.partition(|replica| {
         if replica.state != DirectoryState::Stray {
             return false;

@@ -5,16 +5,15 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use redrive::Error;
 use redrive::internals::DirectoryName;
 use redrive::internals::inspect::Origin;
-use redrive::io::FileSystem;
 use redrive::log_dir::{JournalStatus, LogDir};
 use redrive::types::TopicPartition;
 
 use crate::failure::Status;
+use crate::input::log_dir::open_log_dir;
 use crate::output::console::{Console, Style};
 use crate::output::shell::CommandLine;
 use crate::output::text::counted;
@@ -97,7 +96,7 @@ pub(crate) fn status_of<'a>(dir: &LogDir, mut names: impl Iterator<Item = &'a To
 /// Reports each log directory that has unapplied records. `paths` are log or partition directories.
 pub(super) fn warn_about_unapplied(paths: &[PathBuf], console: &mut Console) {
     let mut seen = HashSet::new();
-    let dirs = paths.iter().filter_map(|path| LogDir::open(Arc::new(FileSystem), path).ok());
+    let dirs = paths.iter().filter_map(|path| open_log_dir(path).ok());
     for dir in dirs.filter(|dir| seen.insert(dir.root().to_owned())) {
         if let Some(unapplied) = Unapplied::of(&dir) {
             console.say(Style::Warning, unapplied.describe(dir.root()));
@@ -114,7 +113,7 @@ pub(crate) fn check_files<'a>(files: impl Iterator<Item = &'a Path>, console: &m
     for partition in &partitions {
         let name = partition.file_name().and_then(|name| DirectoryName::parse(name.to_str()?));
         let (Some(name), Some(root)) = (name, partition.parent()) else { continue };
-        let read = || Unapplied::of(&LogDir::open(Arc::new(FileSystem), partition).ok()?);
+        let read = || Unapplied::of(&open_log_dir(partition).ok()?);
 
         // Taking the value out reports each log directory only once.
         let unapplied = by_root.entry(root).or_insert_with(read);

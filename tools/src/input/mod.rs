@@ -1,7 +1,7 @@
 //! Input shared by the commands: paths, option values and log loading.
 //!
 //! `paths` turns arguments into directories. `load` replays a coordinator's topic from them, `partition` opens a single log, and
-//! `coverage` says what either did not see.
+//! `coverage` says what either did not see. `log_dir` opens a directory for any other use.
 
 pub(crate) mod clock;
 pub(crate) mod coordinator;
@@ -9,6 +9,7 @@ pub(crate) mod coverage;
 pub(crate) mod inactive;
 pub(crate) mod journal;
 pub(crate) mod load;
+pub(crate) mod log_dir;
 pub(crate) mod manifest;
 pub(crate) mod memory_flags;
 pub(crate) mod partition;

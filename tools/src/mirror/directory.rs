@@ -6,14 +6,12 @@
 use std::fmt::Display;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use redrive::Error;
 use redrive::internals::inspect::Origin;
 use redrive::internals::{FileUsers, LockedDirectory, LogManager, OpenOptions, discard_manifest};
 use redrive::io::FileSystem;
 use redrive::log::LogConfig;
-use redrive::log_dir::LogDir;
 use redrive::log_dir::files::layout::PARTITION_METADATA;
 use redrive::types::TopicPartition;
 
@@ -21,6 +19,7 @@ use super::replica::PartitionCopy;
 use crate::cluster::{NamedTopic, Topology};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
+use crate::input::log_dir::open_log_dir;
 use crate::input::manifest::{Manifest, Manifests, PartitionState, read_manifests, write_manifests};
 use crate::input::partition::cuts;
 use crate::input::preflight::{check_unused, within_file_limit};
@@ -236,7 +235,7 @@ fn log_config(partition: &TopicPartition) -> LogConfig {
 fn check_earlier_mirror(path: &Path, manifests: &Manifests) -> Result<(), Failure> {
     check_parent_outside_logs(path, &[])?;
     // The open that follows reports a directory that cannot be read, or that another process holds.
-    let Ok(dir) = LogDir::open(Arc::new(FileSystem), path) else { return Ok(()) };
+    let Ok(dir) = open_log_dir(path) else { return Ok(()) };
     if dir.is_held() {
         return Ok(());
     }
@@ -268,7 +267,7 @@ fn check_earlier_mirror(path: &Path, manifests: &Manifests) -> Result<(), Failur
 }
 
 fn damaged_partitions(path: &Path) -> Vec<TopicPartition> {
-    let Ok(dir) = LogDir::open(Arc::new(FileSystem), path) else { return Vec::new() };
+    let Ok(dir) = open_log_dir(path) else { return Vec::new() };
     let damaged = dir.partitions().iter().filter(|partition| dir.check_complete(partition).is_err());
     damaged.map(|partition| partition.topic_partition.clone()).collect()
 }

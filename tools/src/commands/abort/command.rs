@@ -13,7 +13,7 @@ use redrive::Error;
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
 use redrive::internals::inspect::{Inspector, Origin, Verdict, assigned_replicas};
 use redrive::internals::{can_salvage, is_replicated_by_servers};
-use redrive::io::{FileSystem, Storage};
+use redrive::io::Storage;
 use redrive::log::{AppendError, MarkerRequest};
 use redrive::log_dir::files::layout::CLEAN_SHUTDOWN;
 use redrive::log_dir::{LogDir, PartitionDir, StoppedLog};
@@ -26,6 +26,7 @@ use super::{json, text};
 use crate::diagnosis::hanging::{commit_warning, reason, state_of, withhold_verdicts};
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, warn_about_running_broker};
+use crate::input::log_dir::open_log_dir;
 use crate::input::partition::PartitionArgs;
 use crate::input::preflight::{Consent, in_memory, preflight};
 use crate::input::values::{LimitFlags, parse_offset};
@@ -162,7 +163,7 @@ impl From<AppendError> for NotAborted {
 pub(crate) fn run(args: &AbortArgs, console: &mut Console) -> Result<Status, Failure> {
     // The marker is written atomically, so an interruption is safe.
     end_on_interrupt()?;
-    let dir = LogDir::open(Arc::new(FileSystem), &args.place.directory)?;
+    let dir = open_log_dir(&args.place.directory)?;
     let partition = args.place.find(&dir)?;
 
     let result = abort(args, &dir, partition, console)
@@ -248,8 +249,7 @@ fn abort(
     }
 
     let paths: Vec<_> = [root.to_path_buf()].into_iter().chain(args.coordinator.iter().cloned()).collect();
-    let dirs = paths.iter().map(|path| LogDir::open(Arc::new(FileSystem), path));
-    let dirs = dirs.collect::<Result<Vec<_>, _>>()?;
+    let dirs = paths.iter().map(open_log_dir).collect::<Result<Vec<_>, _>>()?;
     if dirs.iter().any(LogDir::is_held) {
         warn_about_running_broker(console);
     }

@@ -27,6 +27,7 @@ use crate::failure::{Failure, Status};
 use crate::input::coordinator::Coordinator;
 use crate::input::journal;
 use crate::input::load::{Format, warn_about_running_broker};
+use crate::input::log_dir::{open_log_dir, partitions_in};
 use crate::input::partition::open_root;
 use crate::input::preflight::{Consent, check_unused};
 use crate::input::values::{LimitFlags, parse_millis, parse_partition_number, parse_size};
@@ -270,8 +271,7 @@ impl CompactArgs {
 
     /// The selected partitions.
     fn choose(&self, dir: &LogDir) -> Result<Vec<PartitionDir>, Failure> {
-        let of_topic = dir.partitions().iter().filter(|one| one.topic_partition.topic == self.topic);
-        let mut chosen: Vec<_> = of_topic.cloned().collect();
+        let mut chosen: Vec<_> = partitions_in(dir, &self.topic).cloned().collect();
         let is_there = |number: &i32| chosen.iter().any(|one| one.topic_partition.partition == *number);
         let absent: Vec<i32> = self.partition.iter().filter(|number| !is_there(number)).copied().collect();
         if chosen.is_empty() || !absent.is_empty() {
@@ -381,7 +381,7 @@ impl CompactionRun<'_> {
 
         // The copy is consistent only if no broker has run since planning began.
         let root = self.dir.root();
-        if last_use(self.dir) != used_at || LogDir::open(Arc::new(FileSystem), root)?.is_held() {
+        if last_use(self.dir) != used_at || open_log_dir(root)?.is_held() {
             let root = root.display();
             return Err(Failure::Input(format!(
                 "{root} changed during the copy: stop the broker and run this again"

@@ -5,7 +5,6 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use redrive::Error;
 use redrive::internals::{
@@ -13,14 +12,15 @@ use redrive::internals::{
     open_like_kafka, read_small, replace_file,
 };
 use redrive::io::FileSystem;
+use redrive::log_dir::PartitionDir;
 use redrive::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS,
     META_PROPERTIES, PARTITION_METADATA, RECOVERY_POINTS,
 };
-use redrive::log_dir::{LogDir, PartitionDir};
 
 use super::cleaning::{Cleaned, Cleaning};
 use super::work::{CompactionPhase, CompactionPhases};
+use crate::input::log_dir::open_log_dir;
 use crate::input::preflight::within_file_limit;
 use crate::parallel::parallel_map;
 
@@ -177,7 +177,7 @@ impl PartitionsCopy<'_> {
 
     /// Marks each copy as compacted, so that a store does not take its new size for a loss.
     fn mark_for_store(&self, cleaned: &[Cleaned]) -> Result<(), Error> {
-        let dir = LogDir::open(Arc::new(FileSystem), self.to)?;
+        let dir = open_log_dir(self.to)?;
         for (source, cleaned) in self.partitions.iter().zip(cleaned) {
             let topic_partition = source.topic_partition.clone();
             let path = self.to.join(topic_partition.to_string());

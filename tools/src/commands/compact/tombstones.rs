@@ -16,6 +16,7 @@ use super::work::CompactionPhases;
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::TopicPartitions;
+use crate::input::log_dir::partitions_in;
 use crate::input::partition::cuts;
 use crate::output::console::{Console, Style};
 use crate::output::row::ranges;
@@ -129,7 +130,7 @@ impl TombstoneSearch<'_> {
         mut unsearched: BTreeSet<i32>,
         console: &mut Console,
     ) -> Result<(), Failure> {
-        for other in self.dir.partitions().iter().filter(|other| other.topic_partition.topic == self.topic) {
+        for other in partitions_in(self.dir, self.topic) {
             let number = other.topic_partition.partition;
             let is_searched = match self.check_against(other, found) {
                 Ok(has_seen_all) => has_seen_all,

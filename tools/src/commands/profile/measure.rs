@@ -8,11 +8,9 @@
 use std::cell::{Cell, OnceCell};
 use std::num::NonZero;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use redrive::internals::inspect::Assignments;
-use redrive::io::FileSystem;
 use redrive::log_dir::{LogDir, PinnedLog};
 use redrive::replay::{Cancel, Checkpoints, IoChoice};
 
@@ -37,6 +35,7 @@ use crate::failure::Failure;
 use crate::input::clock::Clock;
 use crate::input::coordinator::Coordinator;
 use crate::input::load::{LoadArgs, Loader, RUNNING_BROKER, warn_about_partitions};
+use crate::input::log_dir::open_log_dir;
 use crate::input::manifest::Manifest;
 use crate::input::view::LoadView;
 use crate::load_model::Loader as KafkaLoader;
@@ -361,7 +360,7 @@ fn cluster_id(dir: &LogDir, of: Coordinator) -> Option<String> {
 
 /// Opens the directories. One that cannot be opened is skipped here, because the load reports it.
 fn open(directories: &[PathBuf]) -> Vec<LogDir> {
-    directories.iter().flat_map(|path| LogDir::open(Arc::new(FileSystem), path)).collect()
+    directories.iter().flat_map(open_log_dir).collect()
 }
 
 /// The node id in each directory that a running broker holds, which is unknown without `meta.properties`.

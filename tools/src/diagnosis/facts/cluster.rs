@@ -8,17 +8,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::Arc;
 
 use redrive::internals::ColdCollect;
-use redrive::io::FileSystem;
-use redrive::log_dir::LogDir;
 
 use super::directories::Directories;
 use super::topic::{Facts, PartitionFacts, Subject, broker_names};
 use crate::cluster::{Bootstrap, Broker, Client, ClusterError, ReplicaId, Topology};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
+use crate::input::log_dir::open_log_dir;
 use crate::output::console::Console;
 
 /// The reason given when a broker *disowns* a partition: it has a replica assigned, but answers NOT_LEADER_OR_FOLLOWER.
@@ -82,7 +80,7 @@ impl Facts {
     /// Adds the leaders' log start offsets from a fresh mirror, which is a local copy of the leaders' logs. The mirror
     /// has those offsets even if ListOffsets has just failed.
     pub(crate) fn add_mirror(&mut self, mirror: &Path, of: Coordinator) -> Result<(), Failure> {
-        let dir = LogDir::open(Arc::new(FileSystem), mirror)?;
+        let dir = open_log_dir(mirror)?;
         for (number, copied) in Directories::new(vec![dir]).facts(of, of.topic()).partitions {
             if let Some(partition) = self.partitions.get_mut(&number) {
                 partition.add_log_start(copied.leader, copied.highest_log_start());

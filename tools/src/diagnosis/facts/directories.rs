@@ -18,6 +18,7 @@ use super::topic::{Facts, Subject};
 use crate::cluster::Configs;
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::Evidence;
+use crate::input::log_dir::partitions_in;
 use crate::mirror;
 
 pub(crate) const METADATA_TOPIC: &str = "__cluster_metadata";
@@ -73,7 +74,7 @@ impl Directories {
         let mut has_every_replica = true;
 
         for dir in &self.dirs {
-            for partition in dir.partitions().iter().filter(|one| one.topic_partition.topic == topic) {
+            for partition in partitions_in(dir, topic) {
                 let name = &partition.topic_partition;
                 let partition_facts = facts.partitions.entry(name.partition).or_default();
                 partition_facts.leader = leaders.get(&name.partition).copied();

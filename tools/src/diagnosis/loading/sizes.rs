@@ -8,6 +8,7 @@ use super::excerpt::Excerpt;
 use super::pace::TimeRange;
 use crate::cluster::{Broker, ClusterError, StoredReplica};
 use crate::input::coordinator::Coordinator;
+use crate::input::log_dir::partitions_in;
 use crate::load_model::{Loader, PARTITION_SECONDS};
 
 /// A partition of this size can take seconds to load.
@@ -53,7 +54,7 @@ impl Sizes {
         let mut sizes = Self::default();
         let mut logs = BTreeMap::new();
         for dir in dirs {
-            for partition in dir.partitions().iter().filter(|one| one.topic_partition.topic == of.topic()) {
+            for partition in partitions_in(dir, of.topic()) {
                 // The full read reports a partition that cannot be listed.
                 let Ok((log, _)) = dir.listing(partition) else { continue };
                 let number = partition.topic_partition.partition;

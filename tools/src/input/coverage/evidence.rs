@@ -8,7 +8,6 @@ use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use redrive::Error;
 use redrive::internals::inspect::{Assignments, CheckedReplica, Origin};
@@ -24,6 +23,7 @@ use super::account::{Coverage, Reason};
 use crate::failure::Status;
 use crate::input::coordinator::Coordinator;
 use crate::input::journal::Unapplied;
+use crate::input::log_dir::open_log_dir;
 use crate::input::manifest::{Manifests, MissedCause, read_manifests};
 use crate::input::resume::offset_after_damage;
 use crate::output::text::numbered;
@@ -224,8 +224,7 @@ impl Directory {
     fn read(root: &Path, partition: &Path) -> Self {
         // The partition is tried first, because the parent of a copied partition need not be a log directory. An empty
         // partition cannot be opened alone, so the parent is the fallback.
-        let open = |path| LogDir::open(Arc::new(FileSystem), path);
-        let Ok(dir) = open(partition).or_else(|_| open(root)) else { return Self::default() };
+        let Ok(dir) = open_log_dir(partition).or_else(|_| open_log_dir(root)) else { return Self::default() };
         let is_clean_shutdown = dir.is_clean_shutdown();
         let log_starts = read_checkpoint(&root.join(LOG_STARTS), OffsetCheckpoint::parse);
         Self {

@@ -12,6 +12,7 @@ use redrive::types::TopicPartition;
 
 use crate::failure::{Failure, Status};
 use crate::input::inactive::warn_about_absent_partitions;
+use crate::input::log_dir::partitions_in;
 use crate::input::manifest::read_manifests;
 use crate::output::console::{Console, Style};
 use crate::output::row::ranges;
@@ -37,7 +38,7 @@ impl TopicPartitions {
         // The first topic id that was found, with the path of its partition.
         let mut topic_id = None;
         for dir in dirs {
-            for partition in dir.partitions().iter().filter(|one| one.topic_partition.topic == topic) {
+            for partition in partitions_in(dir, topic) {
                 present.insert(partition.topic_partition.partition);
                 let Some(id) = Assignments::topic_id(dir, partition) else { continue };
                 let (first_id, first_path) = *topic_id.get_or_insert((id, &partition.path));

@@ -15,6 +15,7 @@ use redrive::log::SegmentInfo;
 use redrive::log_dir::LogDir;
 
 use crate::input::load::{IoArg, LoadArgs};
+use crate::input::log_dir::partitions_in;
 
 /// The number of pages that are sampled to find out whether a segment is cached.
 const SAMPLED_PAGES: usize = 4;
@@ -28,15 +29,13 @@ pub(crate) fn should_fill_cache(args: &LoadArgs, dirs: &[LogDir]) -> bool {
 
     let mut segments = Vec::new();
     for dir in dirs {
-        for partition in dir.partitions() {
-            let name = &partition.topic_partition;
-            let is_selected = args.partition.is_empty() || args.partition.contains(&name.partition);
-            if name.topic != args.topic || !is_selected {
-                continue;
-            }
+        for partition in partitions_in(dir, &args.topic) {
+            let is_selected =
+                args.partition.is_empty() || args.partition.contains(&partition.topic_partition.partition);
             // The load reports a partition that cannot be listed.
-            let Ok((log, _)) = dir.listing(partition) else { continue };
-            segments.extend(log.segments);
+            if is_selected && let Ok((log, _)) = dir.listing(partition) {
+                segments.extend(log.segments);
+            }
         }
     }
 
