@@ -8,6 +8,7 @@ use std::io;
 use std::path::Path;
 
 use redrive::Error;
+use redrive::replay::Cancel;
 
 /// The result of a command that ran to completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,8 +135,20 @@ impl fmt::Display for Failure {
     }
 }
 
+impl std::error::Error for Failure {}
+
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         Self::Engine(error)
     }
+}
+
+/// Fails if a signal has set `cancel`.
+pub(crate) fn check_interrupt(cancel: &Cancel) -> Result<(), Failure> {
+    if cancel.is_cancelled() { Err(Failure::Interrupted) } else { Ok(()) }
+}
+
+/// Returns a `map_err` adapter that builds the engine's I/O error.
+pub(crate) fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
+    move |source| Error::Io { operation, path: path.to_path_buf(), source }
 }

@@ -6,6 +6,7 @@ use std::thread;
 use redrive::Error;
 pub(crate) use redrive::internals::pool;
 
+use crate::failure::Failure;
 use crate::process::memory::cap_threads;
 
 /// Returns the value of `--threads`, or the number of available cores, as far as the memory bound allows.
@@ -20,4 +21,13 @@ pub(crate) fn parallel_map<T: Sync, R: Send>(
     work: impl Fn(&T) -> R + Sync,
 ) -> Result<Vec<R>, Error> {
     redrive::internals::parallel_map(items, threads, |_| {}, work)
+}
+
+/// Starts a thread in `scope`. Unlike `Scope::spawn`, it does not panic if the system refuses one.
+pub(crate) fn spawn<'scope>(
+    scope: &'scope thread::Scope<'scope, '_>,
+    work: impl FnOnce() + Send + 'scope,
+) -> Result<(), Failure> {
+    let spawned = thread::Builder::new().spawn_scoped(scope, work);
+    spawned.map(drop).map_err(|error| Failure::Input(format!("cannot start a thread: {error}")))
 }

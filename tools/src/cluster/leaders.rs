@@ -12,7 +12,7 @@ use redrive::types::TopicPartition;
 use super::client::{Broker, Client};
 use super::error::ClusterError;
 use super::topology::{Bootstrap, Leader, broker_addresses};
-use crate::failure::Failure;
+use crate::failure::{Failure, check_interrupt};
 use crate::parallel::parallel_map;
 
 /// The number of threads does not depend on the cores, because these threads mostly wait for brokers.
@@ -56,9 +56,7 @@ impl Leaders<'_> {
                 ask_leader(&mut client.broker(address), led, &request)
             })?;
             answers.extend(replies.into_iter().flatten());
-            if client.cancel.is_cancelled() {
-                return Err(Failure::Interrupted);
-            }
+            check_interrupt(&client.cancel)?;
 
             let since = *first_failure.get_or_insert_with(Instant::now);
             pending.retain(|name| answers[name].as_ref().is_err_and(|error| client.may_retry(error, since)));

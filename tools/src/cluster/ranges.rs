@@ -12,7 +12,7 @@ use super::error::ClusterError;
 use super::leaders::{Leaders, leaders};
 use super::partitions::offset_ranges;
 use super::topology::Bootstrap;
-use crate::failure::Failure;
+use crate::failure::{Failure, check_interrupt};
 
 /// Returns each partition's offsets, from the log start to the high watermark. A partition that does not exist, or that
 /// the user may not describe, gets an error without any retry.
@@ -22,9 +22,7 @@ pub(crate) fn log_ranges(
 ) -> Result<BTreeMap<TopicPartition, Result<Range<i64>, ClusterError>>, Failure> {
     let mut cluster = Leaders { client, bootstrap: Bootstrap::new(client, &[]) };
     let metadata = cluster.metadata(Some(partitions.iter().map(|name| &*name.topic).cold_collect()));
-    if client.cancel.is_cancelled() {
-        return Err(Failure::Interrupted);
-    }
+    check_interrupt(&client.cancel)?;
     let metadata = metadata?;
 
     let visible = leaders(&metadata).map(|(name, _)| name).filter(|name| partitions.contains(name));

@@ -11,7 +11,7 @@ use rayon::prelude::*;
 use redrive::replay::{Checkpoints, ReplayedPartition};
 use serde::Serialize;
 
-use crate::failure::{Failure, Status};
+use crate::failure::{Failure, Status, check_interrupt};
 use crate::input::coverage::Coverage;
 use crate::input::load::{Format, IdentityArg, LoadArgs, shown_path};
 use crate::input::paths::{Access, resolve};
@@ -103,7 +103,7 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
     let results: Vec<_> = with_private_files(|| {
         pool.install(|| load.loaded.partitions.par_iter().filter_map(|one| write(one)).collect())
     });
-    load.check_interrupt()?;
+    check_interrupt(&load.cancel)?;
     memory::restart_if_cause_of(results.iter().filter_map(|(_, result)| result.as_ref().err()));
 
     let mut report = CheckpointReport {

@@ -33,13 +33,14 @@ use super::out::{end_offsets, finish_partition};
 use super::plan::LogLayout;
 use super::run::{Observer, WrittenPartition, assign, summarize, write_all};
 use super::sample;
-use super::segments::{Destination, KINDS, sync, write_file};
+use super::segments::{Destination, KINDS, write_file};
 use super::spec::Spec;
 use super::summary::Summary;
 use super::workload::Workload;
 use crate::input::log_dir::{open_log_dir, partitions_in};
 use crate::input::preflight::preflight;
 use crate::output::backup::back_up;
+use crate::output::destination::sync;
 
 /// Replaces all segments of `__transaction_state` in a stopped broker's log directory, holding the broker's lock.
 ///

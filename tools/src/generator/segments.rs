@@ -11,6 +11,7 @@ use redrive::producer_state::{ProducerEntry, ProducerSnapshot};
 use redrive::types::Offset;
 
 use super::error::GenerateError;
+use crate::output::destination::sync;
 
 /// Size of each write.
 const WRITE_BYTES: usize = 1 << 20;
@@ -154,12 +155,7 @@ fn sync_files(directory: &Path, files: &[PathBuf]) -> Result<(), GenerateError> 
         let synced = File::open(directory).and_then(|directory| Ok(nix::unistd::syncfs(directory)?));
         return synced.map_err(GenerateError::io("sync", directory));
     }
-    files.iter().try_for_each(|path| sync(path))
-}
-
-/// Syncs a file or directory.
-pub(super) fn sync(path: &Path) -> Result<(), GenerateError> {
-    File::open(path).and_then(|file| file.sync_all()).map_err(GenerateError::io("sync", path))
+    Ok(files.iter().try_for_each(|path| sync(path))?)
 }
 
 /// Writes a small file atomically, and syncs it and its directory.

@@ -364,14 +364,6 @@ impl Load {
         let threads = threads_or_cores(NonZero::new(self.loaded.threads));
         pool(memory::threads_holding(ids_max * ENTRY_BYTES, threads))
     }
-
-    /// Checks for Ctrl-C.
-    ///
-    /// # Errors
-    /// [`Failure::Interrupted`] if it was pressed.
-    pub(crate) fn check_interrupt(&self) -> Result<(), Failure> {
-        if self.cancel.is_cancelled() { Err(Failure::Interrupted) } else { Ok(()) }
-    }
 }
 
 /// Like [`warn_about_partitions`], and also warns if a broker is running.

@@ -20,7 +20,7 @@ use super::inactive::warn_about_former_topic;
 use super::paths::{Access, resolve};
 use super::segment::storage_for;
 use super::values::{parse_partition_number, parse_topic_partition};
-use crate::failure::Failure;
+use crate::failure::{Failure, io_error};
 use crate::input::load::{warn_about_replicas, warn_about_running_broker};
 use crate::output::console::Console;
 use crate::output::json::write_json;
@@ -71,11 +71,7 @@ fn parse_partition(text: &str) -> Result<TopicPartition, String> {
 
 /// Opens a log directory. A partition directory is a usage error.
 pub(crate) fn open_root(storage: Arc<dyn Storage>, directory: &Path) -> Result<LogDir, Failure> {
-    let resolved = storage.resolve(directory).map_err(|source| Error::Io {
-        operation: "open",
-        path: directory.to_path_buf(),
-        source,
-    })?;
+    let resolved = storage.resolve(directory).map_err(io_error("open", directory))?;
     let found = LogDir::open(storage, directory)?;
     if found.root() == resolved {
         return Ok(found);

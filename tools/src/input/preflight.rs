@@ -16,7 +16,7 @@ use redrive::internals::{FileUsers, Overlay, is_open_elsewhere};
 use redrive::io::{FileCache, FileSystem, PreservingFileSystem, Storage};
 use redrive::log_dir::LogDir;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, io_error};
 use crate::output::console::{Console, Style};
 
 /// How long another process gets to close a file, as a scanner soon does.
@@ -66,7 +66,7 @@ pub(crate) fn preflight(
     }
     // Symlinked partitions are refused individually when they are opened.
     for path in partitions.iter().filter(|path| !path.is_symlink()) {
-        check_owner(path).map_err(|source| Error::Io { operation: "write to", path: path.into(), source })?;
+        check_owner(path).map_err(io_error("write to", path))?;
     }
     // A reader counts too, because a truncation takes away what it has mapped.
     check_unused(partitions, FileUsers::All)?;

@@ -8,7 +8,7 @@ use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::destination::OutputError;
+use super::destination::{OutputError, sync};
 
 /// Backs up files of the log directory `root`, as a durable log directory with the same owner and mode. Returns its path.
 ///
@@ -79,8 +79,4 @@ fn link_all(files: &[PathBuf], directory: &Path) -> Result<(), OutputError> {
         }
     }
     sync(directory)
-}
-
-fn sync(path: &Path) -> Result<(), OutputError> {
-    fs::File::open(path).and_then(|file| file.sync_all()).map_err(OutputError::io("sync", path))
 }

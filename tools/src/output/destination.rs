@@ -7,12 +7,13 @@
 
 use std::collections::HashSet;
 use std::fs::{self, DirBuilder, Permissions};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 
 use nix::sys::stat::{Mode, umask};
-use redrive::internals::StoreFileKind;
+use redrive::internals::{StoreFileKind, replace_file};
+use redrive::io::FileSystem;
 use redrive::log_dir::files::layout::{
     CLEAN_SHUTDOWN, LEADER_EPOCHS, META_PROPERTIES, PARTITION_METADATA, RECOVERY_POINTS,
 };
@@ -159,4 +160,20 @@ pub(crate) fn with_private_files<T>(write: impl FnOnce() -> T) -> T {
     let result = write();
     umask(usual);
     result
+}
+
+/// Replaces a file atomically with the bytes that `write` produces.
+pub(crate) fn save_file(
+    path: &Path,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> Result<(), Failure> {
+    let mut bytes = Vec::new();
+    write(&mut bytes)
+        .and_then(|()| replace_file(&FileSystem, path, &bytes).map_err(|error| error.source))
+        .map_err(|source| Failure::writing(path, source))
+}
+
+/// Makes a file or a directory durable.
+pub(crate) fn sync(path: &Path) -> Result<(), OutputError> {
+    fs::File::open(path).and_then(|file| file.sync_all()).map_err(OutputError::io("sync", path))
 }

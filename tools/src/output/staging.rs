@@ -3,13 +3,14 @@
 //! A command writes into a hidden *staging* directory, and *publishes* it when it is complete. So a failed or
 //! interrupted run leaves no partial output.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use super::destination::{
-    OutputError, PRIVATE, check_not_shared, check_parent_outside_logs, create_private_directory, make_private,
+    OutputError, PRIVATE, check_not_shared, check_parent_outside_logs, create_private_directory,
+    make_private, sync,
 };
 use crate::exit::DeleteOnExit;
 use crate::restart;
@@ -140,9 +141,7 @@ impl Staging {
         self.is_published = true;
 
         let changed = if is_inside { &path } else { &parent };
-        File::open(changed)
-            .and_then(|changed| changed.sync_all())
-            .map_err(OutputError::io("sync", changed))?;
+        sync(changed)?;
         Ok(path)
     }
 }

@@ -122,22 +122,11 @@ impl AbortArgs {
 }
 
 /// Why no marker was written.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
 enum NotAborted {
-    Refused(Refusal),
-    Failed(Failure),
-}
-
-impl From<Refusal> for NotAborted {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
-    }
-}
-
-impl From<Failure> for NotAborted {
-    fn from(failure: Failure) -> Self {
-        Self::Failed(failure)
-    }
+    Refused(#[from] Refusal),
+    Failed(#[from] Failure),
 }
 
 impl From<Error> for NotAborted {

@@ -23,7 +23,7 @@ use super::tombstones::TombstoneSearch;
 use super::work::{CompactionPhase, CompactionPhases};
 use super::{json, text};
 use crate::diagnosis::facts::{Directories, Settings};
-use crate::failure::{Failure, Status};
+use crate::failure::{Failure, Status, check_interrupt};
 use crate::input::coordinator::Coordinator;
 use crate::input::journal;
 use crate::input::load::{Format, warn_about_running_broker};
@@ -327,9 +327,7 @@ impl CompactionRun<'_> {
 
     /// Reports the plans, together with a load of the original.
     fn report(&self, plans: Vec<Plan>, console: &mut Console) -> Result<CompactionReport, Failure> {
-        if self.phases.cancel.is_cancelled() {
-            return Err(Failure::Interrupted);
-        }
+        check_interrupt(&self.phases.cancel)?;
         memory::restart_if_cause_of(plans.iter().filter_map(|plan| plan.as_ref().err()));
         // Time the load after planning, so that the page cache is as warm as it will be for the copy.
         let before = self.load(self.dir.root())?;
@@ -403,9 +401,7 @@ impl CompactionRun<'_> {
             }
         }
 
-        if self.phases.cancel.is_cancelled() {
-            return Err(Failure::Interrupted);
-        }
+        check_interrupt(&self.phases.cancel)?;
         // An `--out` that is a mount point is filled, not replaced, so it needs the input's owner too.
         let out = staging.publish()?;
         super::copy::copy_owner_and_sync(&out, root)?;

@@ -20,6 +20,7 @@ use redrive::log_dir::files::layout::{
 
 use super::cleaning::{Cleaned, Cleaning};
 use super::work::{CompactionPhase, CompactionPhases};
+use crate::failure::io_error;
 use crate::input::log_dir::open_log_dir;
 use crate::input::preflight::within_file_limit;
 use crate::parallel::parallel_map;
@@ -61,9 +62,9 @@ impl PartitionsCopy<'_> {
         for partition in self.partitions {
             let directory = PathBuf::from(partition.topic_partition.to_string());
             let copy = self.to.join(&directory);
-            fs::create_dir(&copy).map_err(io("create", &copy))?;
-            for entry in fs::read_dir(&partition.path).map_err(io("list", &partition.path))? {
-                let name = entry.map_err(io("list", &partition.path))?.file_name();
+            fs::create_dir(&copy).map_err(io_error("create", &copy))?;
+            for entry in fs::read_dir(&partition.path).map_err(io_error("list", &partition.path))? {
+                let name = entry.map_err(io_error("list", &partition.path))?.file_name();
                 if name.to_str().is_some_and(belongs_to_log) {
                     files.push(directory.join(name));
                 }
@@ -81,7 +82,7 @@ impl PartitionsCopy<'_> {
             Ok(found) if found.is_file() => Ok(Some(path)),
             Ok(_) => Err(Error::NotRead { path, reason: "not a regular file".to_owned() }),
             Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(io("stat", &path)(e)),
+            Err(e) => Err(io_error("stat", &path)(e)),
         }
     }
 
@@ -89,11 +90,11 @@ impl PartitionsCopy<'_> {
     fn copy_file(&self, name: &Path, advance: &dyn Fn(u64) -> Result<(), Error>) -> Result<(), Error> {
         let Some(from) = self.find(name)? else { return Ok(()) };
         let to = self.to.join(name);
-        let mut source = File::open(&from).map_err(io("open", &from))?;
-        let mut copy = File::create_new(&to).map_err(io("create", &to))?;
+        let mut source = File::open(&from).map_err(io_error("open", &from))?;
+        let mut copy = File::create_new(&to).map_err(io_error("create", &to))?;
         loop {
             let copied =
-                io::copy(&mut (&mut source).take(CHUNK_BYTES), &mut copy).map_err(io("copy", &from))?;
+                io::copy(&mut (&mut source).take(CHUNK_BYTES), &mut copy).map_err(io_error("copy", &from))?;
             advance(copied)?;
             if copied < CHUNK_BYTES {
                 break;
@@ -102,12 +103,12 @@ impl PartitionsCopy<'_> {
 
         // Retention uses the modification time for records without timestamps.
         let modified = source.metadata().and_then(|file| file.modified());
-        modified.and_then(|time| copy.set_modified(time)).map_err(io("copy the time of", &from))
+        modified.and_then(|time| copy.set_modified(time)).map_err(io_error("copy the time of", &from))
     }
 
     fn copy_checkpoint(&self, name: &str) -> Result<(), Error> {
         let Some(from) = self.find(Path::new(name))? else { return Ok(()) };
-        let bytes = read_small(&FileSystem, &from, CHECKPOINT_BYTES_MAX).map_err(io("read", &from))?;
+        let bytes = read_small(&FileSystem, &from, CHECKPOINT_BYTES_MAX).map_err(io_error("read", &from))?;
         let mut checkpoint = OffsetCheckpoint::parse(&bytes)
             .map_err(|fault| Error::Checkpoint { path: from, reason: fault.to_string() })?;
         checkpoint
@@ -119,7 +120,7 @@ impl PartitionsCopy<'_> {
     fn write_checkpoint(&self, name: &str, checkpoint: &OffsetCheckpoint) -> Result<(), Error> {
         let path = self.to.join(name);
         let written = replace_file(&FileSystem, &path, checkpoint.encode().as_bytes());
-        written.map_err(|fault| io("write", &path)(fault.source))
+        written.map_err(|fault| io_error("write", &path)(fault.source))
     }
 
     /// Compacts the copy, closes it cleanly and syncs it. `is_from_store` is whether the source is a store's directory,
@@ -202,8 +203,8 @@ fn belongs_to_log(name: &str) -> bool {
 /// keeps its mode.
 fn copy_owners_and_sync_tree(path: &Path, original: &Path) -> Result<(), Error> {
     if path.is_dir() {
-        for entry in fs::read_dir(path).map_err(io("list", path))? {
-            let name = entry.map_err(io("list", path))?.file_name();
+        for entry in fs::read_dir(path).map_err(io_error("list", path))? {
+            let name = entry.map_err(io_error("list", path))?.file_name();
             let counterpart = original.join(&name);
             let model = if counterpart.exists() { counterpart.as_path() } else { original };
             let copy = path.join(name);
@@ -215,7 +216,7 @@ fn copy_owners_and_sync_tree(path: &Path, original: &Path) -> Result<(), Error> 
 }
 
 fn copy_mode(path: &Path, original: &Path) -> Result<(), Error> {
-    let model = fs::metadata(original).map_err(io("stat", original))?;
+    let model = fs::metadata(original).map_err(io_error("stat", original))?;
     // The owner always gets access, and a file is never executable.
     let mode = if path.is_dir() { model.mode() | 0o700 } else { (model.mode() & 0o666) | 0o600 };
     // Best effort, as in `cp -p`: not every file system has modes.
@@ -225,14 +226,9 @@ fn copy_mode(path: &Path, original: &Path) -> Result<(), Error> {
 
 /// Gives one file or directory the owner of the `original`, and syncs it.
 pub(super) fn copy_owner_and_sync(path: &Path, original: &Path) -> Result<(), Error> {
-    let model = fs::metadata(original).map_err(io("stat", original))?;
-    let file = File::open(path).map_err(io("open", path))?;
+    let model = fs::metadata(original).map_err(io_error("stat", original))?;
+    let file = File::open(path).map_err(io_error("open", path))?;
     // Best effort, as in `cp -p`: only root can give files away.
     let _ = fchown(&file, Some(model.uid()), Some(model.gid()));
-    file.sync_all().map_err(io("sync", path))
-}
-
-fn io(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
-    let path = path.to_path_buf();
-    move |source| Error::Io { operation, path, source }
+    file.sync_all().map_err(io_error("sync", path))
 }

@@ -28,7 +28,7 @@ use crate::cluster::{ClusterFlags, conflicts_with_files};
 use crate::diagnosis::facts::Deadline;
 use crate::diagnosis::markers::Markers;
 use crate::diagnosis::temporary_mirror::{self, TemporaryMirror};
-use crate::failure::{Failure, Status};
+use crate::failure::{Failure, Status, check_interrupt};
 use crate::input::clock::Clock;
 use crate::input::coverage::{Coverage, Reason, TopicPartitions};
 use crate::input::load::{AgeFlags, Format, Load, LoadArgs};
@@ -149,7 +149,7 @@ pub(crate) fn run(args: &DescribeArgs, console: &mut Console) -> Result<Status, 
         Format::Json => describe.write_document(&view, &mut *console.out),
         Format::Ndjson => describe.write_ndjson(&mut *console.out),
     });
-    load.check_interrupt()?;
+    check_interrupt(&load.cancel)?;
 
     let Describe { missing, expired, history_errors, .. } = describe;
     let history_statuses = history_errors.iter().map(|(_, status)| *status);

@@ -15,7 +15,7 @@ use self::filters::{Filters, Selection};
 use crate::cluster::{ClusterFlags, conflicts_with_files};
 use crate::diagnosis::markers::{Markers, MarkersArgs};
 use crate::diagnosis::temporary_mirror::{self, TemporaryMirror};
-use crate::failure::{Failure, Status};
+use crate::failure::{Failure, Status, check_interrupt};
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::{Reason, TopicPartitions};
 use crate::input::load::{AgeFlags, Format, LoadArgs};
@@ -115,7 +115,7 @@ pub(crate) fn run(args: &ListArgs, console: &mut Console) -> Result<Status, Fail
     };
 
     let written = write(&mut *console.out);
-    load.check_interrupt()?;
+    check_interrupt(&load.cancel)?;
     let status = console.finish(written, status)?;
     let is_table_on_terminal = args.format == Format::Text && console.out_is_terminal;
     if selection.older_than.is_some() || is_table_on_terminal {

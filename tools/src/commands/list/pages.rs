@@ -14,6 +14,7 @@ use rayon::prelude::*;
 use redrive::Error;
 use redrive::replay::{EntryRef, PartitionMap, SortedEntries};
 
+use crate::failure::check_interrupt;
 use crate::input::load::Load;
 
 /// The rows of a page. In text output each page is a table with its own column widths.
@@ -60,10 +61,11 @@ pub(super) fn write(
 ) -> io::Result<usize> {
     let threads = pool.current_num_threads();
     let format = &format;
-    let check_interrupt = || load.check_interrupt().map_err(|_| io::Error::from(io::ErrorKind::Interrupted));
+    let stop_if_interrupted =
+        || check_interrupt(&load.cancel).map_err(|_| io::Error::from(io::ErrorKind::Interrupted));
     // Waits for a formatted page and writes it. Returns the page's buffer for reuse.
     let mut write_page = |page: Receiver<io::Result<Vec<u8>>>| -> io::Result<Vec<u8>> {
-        check_interrupt()?;
+        stop_if_interrupted()?;
         let mut buffer = page.recv().map_err(io::Error::other)??;
         out.write_all(&buffer)?;
         buffer.clear();
@@ -93,7 +95,7 @@ pub(super) fn write(
         let mut page = Page::default();
         let mut rows = 0;
         for group in load.numbered_maps().chunks(threads) {
-            check_interrupt()?;
+            stop_if_interrupted()?;
             if rows == limit {
                 break;
             }

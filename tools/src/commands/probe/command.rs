@@ -14,8 +14,6 @@ use std::time::{Duration, Instant};
 use std::{mem, thread};
 
 use clap::builder::ArgPredicate;
-use redrive::internals::replace_file;
-use redrive::io::FileSystem;
 use serde::Serialize;
 
 use super::discovery::Discovery;
@@ -33,10 +31,12 @@ use crate::failure::{Failure, Status};
 use crate::input::coordinator::Coordinators;
 use crate::input::values::parse_duration;
 use crate::output::console::{Console, Style};
+use crate::output::destination::save_file;
 use crate::output::json::write_line;
 use crate::output::staging::create_empty_directory;
 use crate::output::text::{counted, duration};
 use crate::output::wrap::Wrap;
+use crate::parallel::spawn;
 
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// How often the main thread looks at the poller's state.
@@ -487,14 +487,6 @@ impl Update {
     }
 }
 
-fn spawn<'scope>(
-    scope: &'scope thread::Scope<'scope, '_>,
-    work: impl FnOnce() + Send + 'scope,
-) -> Result<(), Failure> {
-    let spawned = thread::Builder::new().spawn_scoped(scope, work);
-    spawned.map(drop).map_err(|error| Failure::Input(format!("cannot start a thread: {error}")))
-}
-
 /// Prints windows that have ended, in the formats that have a line for each.
 fn print(
     out: &mut dyn Write,
@@ -531,11 +523,7 @@ fn print_at_end(
 /// Replaces the files of `--out`.
 fn save(dir: &Path, report: &ProbeReport) -> Result<(), Failure> {
     let file = |name: &str, write: fn(&mut dyn Write, &ProbeReport) -> io::Result<()>| {
-        let path = dir.join(name);
-        let mut bytes = Vec::new();
-        write(&mut bytes, report)
-            .and_then(|()| replace_file(&FileSystem, &path, &bytes).map_err(|error| error.source))
-            .map_err(|source| Failure::writing(&path, source))
+        save_file(&dir.join(name), |out| write(out, report))
     };
     file("probe.json", write_line)?;
     file("probe.prom", formats::prometheus)?;

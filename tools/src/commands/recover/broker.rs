@@ -16,7 +16,7 @@ use redrive::types::TopicPartition;
 
 use super::control_records;
 use super::report::{Outcome, PartitionReport, Recovered, Report, Settings, truncated_at};
-use crate::failure::{Failure, Status};
+use crate::failure::{Failure, Status, io_error};
 use crate::output::text::now_ms;
 use crate::parallel::parallel_map;
 
@@ -112,7 +112,7 @@ fn check_partition(
             log.segments.iter().rfind(|one| one.base_offset <= loss.offsets.start).filter(|one| one.has_index)
         {
             let path = shortened.path.with_extension("index");
-            storage.remove_file(&path).map_err(|source| Error::Io { operation: "remove", path, source })?;
+            storage.remove_file(&path).map_err(io_error("remove", &path))?;
         }
         return discard_manifest(storage, &partition.path);
     }

@@ -21,6 +21,7 @@ use redrive::log_dir::{JournalStatus, LogDir, NoticeKind, PartitionDir};
 use redrive::types::Offset;
 
 use super::report::{Report, Settings};
+use crate::failure::io_error;
 use crate::input::load::shown_path;
 use crate::output::text::{count, first_few};
 
@@ -268,9 +269,4 @@ fn unused_path(directory: &Path, name: &str) -> PathBuf {
         path = directory.join(format!("redrive-removed-{name}.{number}"));
     }
     path
-}
-
-fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
-    let path = path.to_path_buf();
-    move |source| Error::Io { operation, path, source }
 }

@@ -14,10 +14,11 @@ use super::sizes::{LARGE_BYTES, Sizes};
 use super::watch::LoadWatch;
 use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Topic, Topology};
 use crate::diagnosis::question::{DEFAULT_ID_PREFIX, ask, last_write_ms, probe_ids};
-use crate::failure::Failure;
+use crate::failure::{Failure, check_interrupt};
 use crate::input::coordinator::Coordinator;
 use crate::output::console::{Console, Style};
 use crate::output::text::now_ms;
+use crate::parallel::spawn;
 
 /// Explains error 14 from a cluster that has nothing to load.
 pub(crate) const NO_TRANSACTION_LOG: &str = "without __transaction_state, no load delays a producer; an idempotent \
@@ -119,17 +120,13 @@ impl<'a> Survey<'a> {
             // The scope waits for its threads, so they must be told to stop, also after an error or a panic.
             let _stop = CancelOnDrop(self.client);
             for (&id, address) in &self.topology.brokers {
-                thread::Builder::new()
-                    .spawn_scoped(scope, move || self.follow(id, address))
-                    .map_err(|error| Failure::Input(format!("cannot start a thread: {error}")))?;
+                spawn(scope, move || self.follow(id, address))?;
             }
 
             while !self.has_first_result() {
                 self.client.sleep(TICK);
             }
-            if self.client.cancel.is_cancelled() {
-                return Err(Failure::Interrupted);
-            }
+            check_interrupt(&self.client.cancel)?;
             let done = work(self.result())?;
             Ok((done, self.result()))
         })

@@ -28,7 +28,7 @@ use crate::diagnosis::connection::Connection;
 use crate::diagnosis::facts::Deadline;
 use crate::diagnosis::hanging::{NO_OWNER, shown_id};
 use crate::diagnosis::step::Step;
-use crate::failure::Failure;
+use crate::failure::{Failure, check_interrupt};
 use crate::input::coordinator::Coordinator;
 use crate::output::console::{Console, Style};
 use crate::output::json::ErrorJson;
@@ -69,9 +69,7 @@ pub(in crate::commands::find_hanging) fn check(
 
     let selection = check.select();
     // An interrupt makes requests fail, so report it instead of their error.
-    if client.cancel.is_cancelled() {
-        return Err(Failure::Interrupted);
-    }
+    check_interrupt(&client.cancel)?;
     let (selected, hides_topics) = selection?;
 
     let mut partitions = 0;

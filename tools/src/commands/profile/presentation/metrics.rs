@@ -4,24 +4,19 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use redrive::internals::replace_file;
-use redrive::io::FileSystem;
-
 use super::content::LogContent;
 use super::report::Report;
 use super::summary::Profile;
 use super::verdict::Section;
 use crate::failure::Failure;
+use crate::output::destination::save_file;
 use crate::output::metrics::{Dialect, Kind, Metrics};
 use crate::output::text::now_ms;
 
 /// Writes the metrics file, and replaces the old one atomically. If a profile fails before this call, the old file
 /// stays, and its ageing timestamp raises an alert.
 pub(crate) fn save(path: &Path, profile: &Profile, max_window: Option<Duration>) -> Result<(), Failure> {
-    let mut bytes = Vec::new();
-    write(&mut bytes, profile, max_window)
-        .and_then(|()| replace_file(&FileSystem, path, &bytes).map_err(|error| error.source))
-        .map_err(|source| Failure::writing(path, source))
+    save_file(path, |out| write(out, profile, max_window))
 }
 
 fn write(out: &mut dyn Write, profile: &Profile, max_window: Option<Duration>) -> io::Result<()> {

@@ -23,7 +23,7 @@ use super::latest::Context;
 use super::scan::{STALLED_AFTER, Scan};
 use super::threads::{ScanThreads, counter_bytes};
 use super::transactions;
-use crate::failure::Failure;
+use crate::failure::{Failure, check_interrupt};
 use crate::input::load::Load;
 use crate::load_model::Work;
 use crate::output::text::age;
@@ -123,9 +123,7 @@ impl Scanner<'_> {
         largest_first.cold_sort_by_key(|index| Reverse(jobs[*index].stats.bytes));
         let mut scans =
             parallel_map(&largest_first, plan.partitions_at_once, |index| (*index, scan(&jobs[*index])))?;
-        if self.context.cancel.is_cancelled() {
-            return Err(Failure::Interrupted);
-        }
+        check_interrupt(self.context.cancel)?;
         restart_if_cause_of(scans.iter().flat_map(|(_, scan)| &scan.error));
 
         scans.cold_sort_by_key(|(index, _)| *index);
