@@ -11,8 +11,8 @@ use crate::input::coverage::Coverage;
 use crate::input::load::Format;
 use crate::input::partition::{OpenPartition, PartitionArgs};
 use crate::output::console::Console;
-use crate::output::json::{Elements, write_json, write_line};
-use crate::output::text::{aligned, count, counted, utc};
+use crate::output::json::{write_field, write_line};
+use crate::output::text::{aligned, count, counted, or_none, utc};
 use crate::process::signals::end_on_interrupt;
 
 /// Options of `redrive describe-producers`.
@@ -95,12 +95,9 @@ fn write_document(
     producers: &[ProducerJson],
 ) -> io::Result<()> {
     partition.write_head(out)?;
-    out.write_all(b",\"coverage\":")?;
-    write_json(out, coverage)?;
-    out.write_all(b",\"activeProducers\":[")?;
-    let mut elements = Elements::default();
-    producers.iter().try_for_each(|producer| elements.push(out, producer))?;
-    out.write_all(b"]}\n")
+    write_field(out, "coverage", coverage)?;
+    write_field(out, "activeProducers", &producers)?;
+    out.write_all(b"}\n")
 }
 
 const COLUMNS: [&str; 6] =
@@ -118,7 +115,6 @@ fn write_table(out: &mut dyn Write, producers: &[ProducerJson], total: usize) ->
 }
 
 fn cells(producer: &ProducerJson) -> [String; COLUMNS.len()] {
-    let or_none = |number: i64| if number < 0 { "none".to_owned() } else { number.to_string() };
     let last_timestamp = producer.last_timestamp;
     [
         producer.producer_id.to_string(),

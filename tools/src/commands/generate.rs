@@ -24,7 +24,7 @@ use crate::input::preflight::Consent;
 use crate::input::values::{parse_count, parse_size, parse_time};
 use crate::output::console::{Console, Paint, Style};
 use crate::output::json::write_line;
-use crate::output::text::{count, counted, duration, now_ms, size};
+use crate::output::text::{count, counted, duration, nonzero_counts, now_ms, size};
 use crate::parallel::threads_or_cores;
 use crate::process::signals::cancel_on_interrupt;
 use crate::progress::Bar;
@@ -427,10 +427,8 @@ fn write_text(
     if coordinator == Coordinator::Group {
         return Ok(());
     }
-    let counts = TransactionState::ALL.into_iter().map(|state| (state, total.in_state(state)));
-    let states: Vec<String> =
-        counts.filter(|&(_, ids)| ids > 0).map(|(state, ids)| format!("{state} {}", count(ids))).collect();
-    writeln!(out, "  states  {}", if states.is_empty() { "none".to_owned() } else { states.join(" · ") })
+    let states = nonzero_counts(TransactionState::ALL.map(|state| (state.name(), total.in_state(state))));
+    writeln!(out, "  states  {}", states.as_deref().unwrap_or("none"))
 }
 
 /// The document of `--format json`.

@@ -23,7 +23,7 @@ use super::values::{parse_partition_number, parse_topic_partition};
 use crate::failure::{Failure, io_error};
 use crate::input::load::{warn_about_replicas, warn_about_running_broker};
 use crate::output::console::Console;
-use crate::output::json::write_json;
+use crate::output::json::{write_field, write_json};
 
 /// The arguments that select a partition.
 #[derive(Clone, Debug, clap::Args)]
@@ -233,14 +233,17 @@ impl OpenPartition {
         let offsets = self.copy.log.offsets();
         out.write_all(b"{\"topic\":")?;
         write_json(out, topic)?;
-        write!(
+        write_field(out, "partition", partition)?;
+        write_field(out, "moving", &self.is_moving)?;
+        write_field(out, "logStartOffset", &offsets.log_start_offset.0)?;
+        write_field(out, "lastStableOffset", &offsets.last_stable_offset.0)?;
+        write_field(out, "highWatermark", &offsets.high_watermark.0)?;
+        write_field(
             out,
-            ",\"partition\":{partition},\"moving\":{},\"logStartOffset\":{},\"lastStableOffset\":{},\
-             \"highWatermark\":{},\"checkpointedHighWatermark\":",
-            self.is_moving, offsets.log_start_offset, offsets.last_stable_offset, offsets.high_watermark
+            "checkpointedHighWatermark",
+            &self.copy.checkpointed_high_watermark.map(|offset| offset.0),
         )?;
-        write_json(out, &self.copy.checkpointed_high_watermark.map(|offset| offset.0))?;
-        write!(out, ",\"logEndOffset\":{}", offsets.log_end_offset)
+        write_field(out, "logEndOffset", &offsets.log_end_offset.0)
     }
 }
 

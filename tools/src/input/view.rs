@@ -18,7 +18,7 @@ use redrive::types::TopicPartition;
 
 use super::coverage::{Coverage, Evidence};
 use crate::failure::Status;
-use crate::output::json::{ErrorJson, RefusedJson, write_json};
+use crate::output::json::{ErrorJson, RefusedJson, write_field, write_json};
 use crate::process::memory;
 
 pub(crate) struct LoadView<'a> {
@@ -132,11 +132,9 @@ impl LoadView<'_> {
         write_json(out, &self.topic)?;
         write!(out, ",\"moving\":{},\"lenient\":{},\"refused\":", self.is_moving, self.lenient)?;
         write_json(out, &self.refused_json())?;
-        out.write_all(b",\"coverage\":")?;
-        write_json(out, &self.coverage())?;
+        write_field(out, "coverage", &self.coverage())?;
         if let Some(missing) = &self.missing_partitions {
-            out.write_all(b",\"missingPartitions\":")?;
-            write_json(out, missing)?;
+            write_field(out, "missingPartitions", missing)?;
         }
         write!(out, ",\"{name}\":[")
     }

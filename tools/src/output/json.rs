@@ -33,6 +33,21 @@ pub fn write_line(out: &mut dyn Write, value: &impl Serialize) -> io::Result<()>
     out.write_all(b"\n")
 }
 
+/// Writes a field of an object that already has one: a comma, the name and the value. The name is not escaped.
+pub(crate) fn write_field(out: &mut dyn Write, name: &str, value: &impl Serialize) -> io::Result<()> {
+    write!(out, ",\"{name}\":")?;
+    write_json(out, value)
+}
+
+/// Streams these values as [`Elements`].
+pub(crate) fn write_elements(
+    out: &mut dyn Write,
+    mut values: impl Iterator<Item: Serialize>,
+) -> io::Result<()> {
+    let mut elements = Elements::default();
+    values.try_for_each(|value| elements.push(out, &value))
+}
+
 /// Streams the elements of a JSON array.
 #[derive(Debug, Default)]
 pub(crate) struct Elements {

@@ -9,7 +9,7 @@ use redrive::log_dir::{Completion, WrittenMarker};
 use redrive::types::TopicPartition;
 use serde::Serialize;
 
-use crate::output::text::{count, cut, sanitize};
+use crate::output::text::{cut, nonzero_counts, sanitize};
 
 /// Longest list of partitions in a summary, in characters.
 const PARTITIONS_CHARS_MAX: usize = 80;
@@ -186,9 +186,7 @@ impl fmt::Display for MarkerCounts {
             ("unknown", unknown),
             ("not in these directories", absent),
         ];
-        let parts = named.iter().filter(|(_, number)| *number > 0);
-        let parts: Vec<_> = parts.map(|(name, number)| format!("{name} {}", count(*number))).collect();
-        f.write_str(&parts.join(" · "))
+        f.write_str(&nonzero_counts(named).unwrap_or_default())
     }
 }
 

@@ -158,6 +158,24 @@ pub(crate) fn first_few(mut items: impl Iterator<Item = String>, max: usize) -> 
     }
 }
 
+/// Joins the first three items with commas, and adds "and others" if there are more.
+pub(crate) fn examples(mut items: impl Iterator<Item = String>) -> String {
+    let shown = items.by_ref().take(3).collect::<Vec<_>>().join(", ");
+    if items.next().is_some() { format!("{shown} and others") } else { shown }
+}
+
+/// Lists the counts above 0, as in `Empty 3 · Ongoing 1,200`. Returns `None` if there is none.
+pub(crate) fn nonzero_counts<'a>(counts: impl IntoIterator<Item = (&'a str, u64)>) -> Option<String> {
+    let nonzero = counts.into_iter().filter(|(_, number)| *number > 0);
+    let parts: Vec<_> = nonzero.map(|(name, number)| format!("{name} {}", count(number))).collect();
+    (!parts.is_empty()).then(|| parts.join(" · "))
+}
+
+/// Formats a field in which Kafka uses a negative number for "none".
+pub(crate) fn or_none(number: i64) -> String {
+    if number < 0 { "none".to_owned() } else { number.to_string() }
+}
+
 /// Formats a signed number with thousands separators.
 pub(crate) fn signed(n: i64) -> String {
     collected(|text| push_grouped(text, n))

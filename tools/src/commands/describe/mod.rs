@@ -36,9 +36,9 @@ use crate::input::paths::{Access, resolve};
 use crate::input::view::LoadView;
 use crate::mirror::Scope;
 use crate::output::console::{Console, Paint, Style};
-use crate::output::json::{Elements, write_json, write_line};
+use crate::output::json::{Elements, write_field, write_json, write_line};
 use crate::output::row::{Id, Row, TAG_LAST_PRODUCER_EPOCH, Topic, ranges};
-use crate::output::text::{age, cut, duration, sanitize, signed, utc};
+use crate::output::text::{age, cut, duration, or_none, sanitize, signed, utc};
 
 /// Width of the column of names.
 const NAME_WIDTH: usize = 28;
@@ -387,12 +387,10 @@ impl<'a> Describe<'a> {
             write_json(out, &Vec::from_iter(self.history_errors.iter().map(|(sentence, _)| sentence)))?;
         }
 
-        out.write_all(b",\"missing\":")?;
-        write_json(out, &absent.iter().map(|id| Id::new(id.as_bytes())).collect::<Vec<_>>())?;
+        write_field(out, "missing", &absent.iter().map(|id| Id::new(id.as_bytes())).collect::<Vec<_>>())?;
         self.missing = absent;
         if !self.expired.is_empty() {
-            out.write_all(b",\"expired\":")?;
-            write_json(out, &self.expired)?;
+            write_field(out, "expired", &self.expired)?;
         }
         out.write_all(b"}\n")
     }
@@ -513,10 +511,6 @@ impl<'a> Describe<'a> {
             None => format!("{} UTC, after the reference time", utc(ms)),
         }
     }
-}
-
-fn or_none(number: i64) -> String {
-    if number < 0 { "none".to_owned() } else { number.to_string() }
 }
 
 /// Formats a topic with its partitions, such as `orders-0,3`, and truncates a long list.

@@ -15,7 +15,7 @@ use redrive::internals::ColdSort;
 use redrive::offsets_log::{CONSUMER_OFFSETS_TOPIC, ClassicGroup, Key, OffsetKey};
 use redrive::replay::LoadedOffsets;
 use redrive::transaction_log::decode_utf8;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 use super::positions::{Pass, Passed, Positions, Update, read_partitions};
 use super::rows::{self, Format, Source};
@@ -36,7 +36,8 @@ const MEMBERS: [i16; 2] = [5, 19];
 /// different time, on its own timer or after a poll. So this is the default of `max.poll.interval.ms`.
 const EVENT_PAUSE_MS: i64 = 300_000;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
 enum ChangeKind {
     /// The first commit that the log has, or the first after a deletion.
     First,
@@ -108,12 +109,6 @@ impl ChangeKind {
             Self::Skipped => "skipped",
             Self::Deleted => "deleted",
         }
-    }
-}
-
-impl Serialize for ChangeKind {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.name())
     }
 }
 

@@ -10,8 +10,8 @@ use unicode_width::UnicodeWidthStr;
 
 use super::ranges::{RangeJson, Ranges};
 use crate::input::view::LoadView;
-use crate::output::json::{write_json, write_line};
-use crate::output::text::{counted, cut, is_formula, utc};
+use crate::output::json::{write_elements, write_json, write_line};
+use crate::output::text::{counted, cut, is_formula, or_none, utc};
 
 const CELL_CHARS_MAX: usize = 80;
 
@@ -185,7 +185,7 @@ fn cells(row: &OffsetRow<'_>) -> [String; 7] {
         cut(row.topic, CELL_CHARS_MAX),
         row.partition.to_string(),
         row.offset.to_string(),
-        if row.leader_epoch < 0 { "none".to_owned() } else { row.leader_epoch.to_string() },
+        or_none(row.leader_epoch.into()),
         utc(row.commit_timestamp_ms),
         row.producer_id.map_or_else(metadata, |id| id.to_string()),
     ]
@@ -227,10 +227,7 @@ pub(super) fn json(
         return rows.try_for_each(|row| write_line(out, &row));
     }
     source.load.write_head(out, name)?;
-    for (index, row) in rows.enumerate() {
-        out.write_all(if index == 0 { b"" } else { b"," })?;
-        write_json(out, &row)?;
-    }
+    write_elements(out, rows)?;
     out.write_all(b"]")?;
     if let Some(AsOf { time_ms, doubts }) = &source.as_of {
         write!(out, ",\"asOfMs\":{time_ms},\"doubts\":")?;

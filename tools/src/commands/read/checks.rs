@@ -11,7 +11,7 @@ use crate::input::coverage::Coverage;
 use crate::input::partition::{OpenPartition, segment_path};
 use crate::input::resume::offset_after_damage;
 use crate::output::console::{Console, Style};
-use crate::output::json::{ErrorJson, write_json};
+use crate::output::json::{ErrorJson, write_field};
 use crate::output::shell::CommandLine;
 
 /// The maximum number of incorrect transaction indexes that are reported individually.
@@ -76,9 +76,7 @@ pub(super) fn end_object(
         Failure::Engine(error) | Failure::Damaged(error) => ErrorJson::from(error),
         other => ErrorJson::unavailable(other),
     });
-    out.write_all(b",\"coverage\":")?;
-    write_json(out, coverage)?;
-    out.write_all(b",\"error\":")?;
-    write_json(out, &error)?;
+    write_field(out, "coverage", coverage)?;
+    write_field(out, "error", &error)?;
     out.write_all(b"}")
 }

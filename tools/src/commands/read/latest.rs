@@ -45,7 +45,7 @@ use crate::input::coverage::{Coverage, Reason, TopicPartitions};
 use crate::input::load::Format;
 use crate::input::partition::{Inputs, OpenPartition, PartitionArgs};
 use crate::output::console::{Console, Style};
-use crate::output::json::{Elements, write_json, write_line};
+use crate::output::json::{Elements, write_field, write_json, write_line};
 use crate::output::text::{counted, quoted};
 use crate::parallel::threads_or_cores;
 use crate::process::memory;
@@ -261,8 +261,7 @@ impl LatestPrinter<'_> {
             write_json(out, &topic)?;
             write!(out, ",\"isolation\":\"{}\",\"partitionCount\":", self.request.isolation.name())?;
             write_json(out, &partitions.count)?;
-            out.write_all(b",\"missingPartitions\":")?;
-            write_json(out, &partitions.missing)?;
+            write_field(out, "missingPartitions", &partitions.missing)?;
             out.write_all(b",\"partitions\":[")?;
         }
 
@@ -283,12 +282,10 @@ impl LatestPrinter<'_> {
         if is_document {
             console.out.write_all(b"]")?;
             if let Some(shared_keys) = &self.shared_keys {
-                console.out.write_all(b",\"sharedKeys\":")?;
-                write_json(&mut *console.out, shared_keys)?;
+                write_field(&mut *console.out, "sharedKeys", shared_keys)?;
             }
             if self.flags.summary {
-                console.out.write_all(b",\"summary\":")?;
-                write_json(&mut *console.out, &self.sum)?;
+                write_field(&mut *console.out, "summary", &self.sum)?;
             }
             console.out.write_all(b"}")?;
         }
@@ -479,8 +476,7 @@ impl LatestPrinter<'_> {
     ) -> io::Result<Option<Error>> {
         let summary = table.and_then(|table| Summary::of(&table, partition));
         if self.prints_objects() {
-            out.write_all(b",\"summary\":")?;
-            write_json(out, &summary.as_ref().ok())?;
+            write_field(out, "summary", &summary.as_ref().ok())?;
         }
         let added = summary.map(|summary| {
             self.rows.push((partition, summary.totals));

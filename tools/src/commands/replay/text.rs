@@ -21,7 +21,9 @@ use crate::input::clock::Clock;
 use crate::input::load::{Load, RUNNING_BROKER, is_bad_replica, shown_path};
 use crate::output::console::{Paint, Style};
 use crate::output::shell::CommandLine;
-use crate::output::text::{age, count, cut, duration, numbered, percent, sanitize, signed, size};
+use crate::output::text::{
+    age, count, counted, cut, duration, nonzero_counts, numbered, percent, sanitize, signed, size,
+};
 
 /// Width of the column of names.
 const NAME_WIDTH: usize = 20;
@@ -87,12 +89,12 @@ impl SummaryText<'_> {
             out,
             "  {}  {} · {} · cpu: {} · page cache: {} · {}, {}",
             self.paint.style(Style::Bold, sanitize(&loaded.topic)),
-            numbered(partitions as u64, "partition", "partitions"),
+            counted(partitions as u64, "partition"),
             size(totals.bytes),
             loaded.cpu,
             loaded.cache.name(),
             loaded.io.name(),
-            numbered(loaded.threads as u64, "thread", "threads"),
+            counted(loaded.threads as u64, "thread"),
         )?;
         if loaded.is_moving {
             writeln!(out, "  {}", self.paint.style(Style::Warning, RUNNING_BROKER))?;
@@ -217,33 +219,21 @@ impl SummaryText<'_> {
     }
 
     fn write_states(&self, out: &mut dyn Write) -> io::Result<()> {
-        let states: Vec<String> = self
-            .totals
-            .by_state
-            .iter()
-            .filter(|(_, ids)| *ids > 0)
-            .map(|(name, ids)| format!("{name} {}", count(*ids)))
-            .collect();
-        let states = if states.is_empty() { "no ids".to_owned() } else { states.join(" · ") };
-        self.write_named(out, "states", states)
+        let states = nonzero_counts(self.totals.by_state.iter().copied());
+        self.write_named(out, "states", states.as_deref().unwrap_or("no ids"))
     }
 
     /// Counts the transactions that are decided but not complete.
     fn write_pending(&self, out: &mut dyn Write) -> io::Result<()> {
-        if self.totals.pending_completion() == 0 {
+        let states = ["PrepareCommit", "PrepareAbort"].map(|name| (name, self.totals.count(name)));
+        let Some(counts) = nonzero_counts(states) else {
             return self.write_named(out, "pending completion", "none");
-        }
-        let states: Vec<(&str, u64)> = ["PrepareCommit", "PrepareAbort"]
-            .into_iter()
-            .map(|name| (name, self.totals.count(name)))
-            .filter(|(_, ids)| *ids > 0)
-            .collect();
-        let counts: Vec<String> =
-            states.iter().map(|(name, ids)| format!("{name} {}", count(*ids))).collect();
-        let text = format!("{} · a coordinator must write their markers first", counts.join(" · "));
+        };
+
+        let text = format!("{counts} · a coordinator must write their markers first");
         self.write_named(out, "pending completion", self.paint.style(Style::Warning, text))?;
         let mut list = self.command("list").arg("--markers");
-        for (name, _) in &states {
+        for (name, _) in states.iter().filter(|(_, ids)| *ids > 0) {
             list = list.option("--state", name);
         }
         self.write_named(out, "", list)

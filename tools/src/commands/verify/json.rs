@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::report::{Report, Row};
 use crate::diagnosis::step::Step;
-use crate::output::json::{Elements, path_text, write_json, write_line};
+use crate::output::json::{path_text, write_elements, write_field, write_line};
 use crate::output::row::Id;
 
 /// A finding, with the fields that belong to its kind.
@@ -140,41 +140,26 @@ impl<'a> PartitionJson<'a> {
 /// Writes the totals, the directory and cross-check findings, then the partitions.
 pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     let Report { files, transactions, .. } = report;
-    write!(
-        out,
-        "{{\"moving\":{},\"errors\":{},\"notes\":{},\"counts\":",
-        files.is_moving,
-        report.errors(),
-        report.notes()
-    )?;
-    write_json(out, &CountsJson::from(&files.counts()))?;
-    out.write_all(b",\"startup\":")?;
-    write_json(out, &report.prediction.startup)?;
-    out.write_all(b",\"checks\":")?;
-    write_json(out, &report.checks)?;
+    write!(out, "{{\"moving\":{}", files.is_moving)?;
+    write_field(out, "errors", &report.errors())?;
+    write_field(out, "notes", &report.notes())?;
+    write_field(out, "counts", &CountsJson::from(&files.counts()))?;
+    write_field(out, "startup", &report.prediction.startup)?;
+    write_field(out, "checks", &report.checks)?;
 
     // Both counts are null if the transaction log was not checked against the data.
     let cross_check = transactions.as_ref().ok();
-    out.write_all(b",\"openTransactions\":")?;
-    write_json(out, &cross_check.map(|check| check.open))?;
-    out.write_all(b",\"undecidedTransactions\":")?;
-    write_json(out, &cross_check.map(|check| check.undecided))?;
+    write_field(out, "openTransactions", &cross_check.map(|check| check.open))?;
+    write_field(out, "undecidedTransactions", &cross_check.map(|check| check.undecided))?;
 
     out.write_all(b",\"findings\":[")?;
-    let mut elements = Elements::default();
-    report.rows(files.findings.iter()).try_for_each(|row| elements.push(out, &FindingJson::from(row)))?;
+    write_elements(out, report.rows(files.findings.iter()).map(FindingJson::from))?;
 
     out.write_all(b"],\"leftOut\":[")?;
-    let mut elements = Elements::default();
-    for left_out in report.left_out(files.left_out.iter()) {
-        elements.push(out, &LeftOutJson::from(left_out))?;
-    }
+    write_elements(out, report.left_out(files.left_out.iter()).map(LeftOutJson::from))?;
 
     out.write_all(b"],\"partitions\":[")?;
-    let mut elements = Elements::default();
-    for partition in &files.partitions {
-        elements.push(out, &PartitionJson::new(report, partition))?;
-    }
+    write_elements(out, files.partitions.iter().map(|partition| PartitionJson::new(report, partition)))?;
     out.write_all(b"]}\n")
 }
 

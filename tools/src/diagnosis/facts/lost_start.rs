@@ -26,10 +26,8 @@ use crate::input::coordinator::Coordinator;
 use crate::output::console::Console;
 use crate::output::row::ranges;
 use crate::output::shell::shell_word;
-use crate::output::text::{counted, cut, duration, is_hostile};
+use crate::output::text::{counted, cut, duration, examples, is_hostile};
 
-/// The groups or ids that a sentence names.
-const EXAMPLES_MAX: usize = 3;
 /// A command for more groups than this selects them all.
 const NAMED_GROUPS_MAX: usize = 20;
 const NAME_CHARS_MAX: usize = 80;
@@ -231,9 +229,7 @@ impl LostStart {
             }
             Memory::Unsaved(keys) => {
                 let names: BTreeSet<_> = keys.keys().map(|key| &key.name).cold_collect();
-                let examples: Vec<_> =
-                    names.iter().take(EXAMPLES_MAX).map(|name| cut(name, NAME_CHARS_MAX)).collect();
-                let others = if names.len() > EXAMPLES_MAX { " and others" } else { "" };
+                let examples = examples(names.iter().map(|name| cut(name, NAME_CHARS_MAX)));
                 let unsaved = match self.of {
                     Coordinator::Transaction => counted(keys.len() as u64, "transactional id"),
                     Coordinator::Group => {
@@ -244,7 +240,7 @@ impl LostStart {
                         )
                     }
                 };
-                format!("{loss}: {unsaved} ({}{others}).", examples.join(", "))
+                format!("{loss}: {unsaved} ({examples}).")
             }
         };
         format!("Retention has deleted the start of {place}. {consequence}")

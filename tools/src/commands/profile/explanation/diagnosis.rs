@@ -284,6 +284,11 @@ impl Diagnosis<'_> {
         scan.history.active.scaled((1.0 - kept_ms as f64 / age_ms as f64).max(0.0))
     }
 
+    /// The superseded records that would still be in the active segment with the advised `segment.ms`.
+    fn kept_after_roll(&self, scan: &Scan) -> Work {
+        scan.history.active - self.removable_by_roll(scan, self.advisor.segment_ms)
+    }
+
     /// Whether an open transaction stops the cleaner in this partition.
     fn is_blocked(&self, scan: &Scan) -> bool {
         scan.commits.blocked_segment.is_some() && !self.is_unblocked
@@ -541,8 +546,7 @@ impl Diagnosis<'_> {
             // The superseded records in the active segment shrink in proportion to the ids.
             let share_left =
                 if scan.work.ids == 0 { 0.0 } else { 1.0 - gone.ids as f64 / scan.work.ids as f64 };
-            let active = (scan.history.active - self.removable_by_roll(scan, self.advisor.segment_ms))
-                .scaled(share_left);
+            let active = self.kept_after_roll(scan).scaled(share_left);
             scan.latest.work - gone + active
         })
     }

@@ -22,7 +22,7 @@ use crate::commands::profile::explanation::broker_log::longest;
 use crate::commands::profile::timing::runs::{RunKind, Spread};
 use crate::input::load::shown_path;
 use crate::output::console::{Paint, Style};
-use crate::output::text::{aligned, count, counted, cut, duration, percent, sanitize, size};
+use crate::output::text::{aligned, count, counted, cut, duration, nonzero_counts, percent, sanitize, size};
 use crate::output::wrap::Wrap;
 
 /// The width of the labels before a figure.
@@ -241,13 +241,8 @@ impl MeasurementText<'_> {
         let number = |n| if n == 0 { "none".to_owned() } else { count(n) };
         match &report.content {
             LogContent::Transactions(content) => {
-                let states = content.by_state.iter().filter(|(_, ids)| *ids > 0);
-                let states: Vec<_> = states.map(|(name, ids)| format!("{name} {}", count(*ids))).collect();
-                self.labelled(
-                    out,
-                    "states",
-                    if states.is_empty() { "no ids".to_owned() } else { states.join(" · ") },
-                )?;
+                let states = nonzero_counts(content.by_state.iter().copied());
+                self.labelled(out, "states", states.as_deref().unwrap_or("no ids"))?;
                 self.labelled(out, "pending completion", number(content.pending_completion))?;
             }
             LogContent::Offsets(content) => {

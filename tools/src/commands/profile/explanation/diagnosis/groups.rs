@@ -13,7 +13,7 @@ use crate::commands::profile::statistics::groups::Group;
 use crate::commands::profile::statistics::ids::top;
 use crate::commands::profile::statistics::scan::Scan;
 use crate::load_model::Work;
-use crate::output::text::{counted, cut, duration, percent, size};
+use crate::output::text::{counted, cut, duration, examples, percent, size};
 
 impl Diagnosis<'_> {
     /// Finds open transactions that stop the cleaner. Their share assumes an abort, a roll and a compaction pass.
@@ -70,13 +70,10 @@ impl Diagnosis<'_> {
             top(busy.filter(|group| group.interval_ms.is_some_and(|ms| ms < FREQUENT_MS)), |group| {
                 group.commits
             });
-        let superseded = |scan: &Scan| scan.history.cleanable + scan.history.active + scan.commits.blocked;
         // The share of the superseded records that commits every 5 s would not have written.
         let share = |scan: &Scan| scan.commits.excess_records as f64 / superseded(scan).records.max(1) as f64;
-        // The superseded records that would still be in the active segment with the advised `segment.ms`.
-        let kept = |scan: &Scan| scan.history.active - self.removable_by_roll(scan, self.advisor.segment_ms);
 
-        let groups = frequent.iter().take(3).map(|group| {
+        let groups = frequent.iter().map(|group| {
             let interval = duration(Duration::from_secs_f64(group.interval_ms.unwrap_or_default() / 1e3));
             format!(
                 "{} ({}, every {interval})",
@@ -88,9 +85,8 @@ impl Diagnosis<'_> {
             cause: "frequentCommits",
             title: "Groups commit very often",
             evidence: format!(
-                "These groups commit a partition more than once a second: {}{}. Every 5 s, the log would have {} fewer records.",
-                groups.collect::<Vec<_>>().join(", "),
-                if frequent.len() > 3 { " and others" } else { "" },
+                "These groups commit a partition more than once a second: {}. Every 5 s, the log would have {} fewer records.",
+                examples(groups),
                 percent(
                     self.scans.iter().map(|scan| scan.commits.excess_records).sum(),
                     self.total(|scan| scan.work).records
@@ -98,14 +94,14 @@ impl Diagnosis<'_> {
             ),
             action: self.advisor.frequent_commits(&frequent.first()?.group),
             own_seconds: self.saving(|scan| superseded(scan).scaled(share(scan))),
-            predicted_seconds: self.window_after_roll(|scan| kept(scan).scaled(share(scan))),
+            predicted_seconds: self.window_after_roll(|scan| self.kept_after_roll(scan).scaled(share(scan))),
         })
     }
 
     /// Finds groups that rebalance very often. Their share assumes that the records of past rebalances are gone.
     pub(super) fn frequent_rebalances(&self) -> Option<Candidate> {
         let largest = top(self.scans.iter().flat_map(|scan| &scan.commits.rebalancing), |group| group.bytes);
-        let groups = largest.iter().take(3).map(|group| {
+        let groups = largest.iter().map(|group| {
             format!(
                 "{} ({}, {})",
                 cut(&group.group, ID_CHARS_MAX),
@@ -113,23 +109,19 @@ impl Diagnosis<'_> {
                 size(group.bytes)
             )
         });
-        let superseded = |scan: &Scan| scan.history.cleanable + scan.history.active + scan.commits.blocked;
         // The share of the superseded records that the rebalances wrote, by size.
         let share = |scan: &Scan| scan.commits.rebalances.bytes as f64 / superseded(scan).bytes.max(1) as f64;
-        // The superseded records that would still be in the active segment with the advised `segment.ms`.
-        let kept = |scan: &Scan| scan.history.active - self.removable_by_roll(scan, self.advisor.segment_ms);
         Some(Candidate {
             cause: "frequentRebalances",
             title: "Groups rebalance very often",
             evidence: format!(
-                "The records of past rebalances are {} of the log's bytes. These groups wrote them: {}{}.",
+                "The records of past rebalances are {} of the log's bytes. These groups wrote them: {}.",
                 percent(self.total(|scan| scan.commits.rebalances).bytes, self.total(|scan| scan.work).bytes),
-                groups.collect::<Vec<_>>().join(", "),
-                if largest.len() > 3 { " and others" } else { "" },
+                examples(groups),
             ),
             action: self.advisor.frequent_rebalances(&largest.first()?.group),
             own_seconds: self.saving(|scan| scan.commits.rebalances),
-            predicted_seconds: self.window_after_roll(|scan| kept(scan).scaled(share(scan))),
+            predicted_seconds: self.window_after_roll(|scan| self.kept_after_roll(scan).scaled(share(scan))),
         })
     }
 
@@ -145,12 +137,11 @@ impl Diagnosis<'_> {
             cause: "abandonedGroups",
             title: "Abandoned groups keep their offsets",
             evidence: format!(
-                "{} of all live keys belong to {} without members or a commit for {}: {}{}.",
+                "{} of all live keys belong to {} without members or a commit for {}: {}.",
                 percent(abandoned.ids, self.total(|scan| scan.work).ids),
                 counted(abandoned.groups, "group"),
                 duration(ABANDONED_AFTER),
-                self.groups.iter().take(3).map(describe).collect::<Vec<_>>().join(", "),
-                if self.groups.len() > 3 { " and others" } else { "" },
+                examples(self.groups.iter().map(describe)),
             ),
             action: self.advisor.abandoned_groups(self.deletion_bytes_max()),
             own_seconds: self.saving(removed),
@@ -167,19 +158,18 @@ impl Diagnosis<'_> {
         let (_, largest) = ranked.first()?;
         let example = cut(&largest.example, ID_CHARS_MAX);
         let idle = |scan: &Scan| scan.commits.recently_idle.work_in(&large);
-        let families = ranked.iter().take(3).map(|(stem, family)| {
+        let families = ranked.iter().map(|(stem, family)| {
             format!("{} ({})", cut(&format!("{stem}*"), ID_CHARS_MAX), counted(family.work.groups, "group"))
         });
         Some(Candidate {
             cause: "groupExplosion",
             title: "Applications create too many groups",
             evidence: format!(
-                "{} of all live keys belong to groups without members that were last used {} to {} ago: {}{}.",
+                "{} of all live keys belong to groups without members that were last used {} to {} ago: {}.",
                 percent(self.total(idle).ids, self.total(|scan| scan.work).ids),
                 duration(IDLE_AFTER),
                 duration(ABANDONED_AFTER),
-                families.collect::<Vec<_>>().join(", "),
-                if ranked.len() > 3 { " and others" } else { "" },
+                examples(families),
             ),
             action: self.advisor.group_explosion(&example, self.deletion_bytes_max()),
             own_seconds: self.saving(|scan| if self.is_blocked(scan) { Work::default() } else { idle(scan) }),
@@ -192,4 +182,9 @@ impl Diagnosis<'_> {
     fn deletion_bytes_max(&self) -> usize {
         self.scans.iter().fold(1, |bytes, scan| scan.commits.deletion_bytes_max.max(bytes))
     }
+}
+
+/// All superseded records of a partition of `__consumer_offsets`.
+fn superseded(scan: &Scan) -> Work {
+    scan.history.cleanable + scan.history.active + scan.commits.blocked
 }

@@ -13,7 +13,7 @@ use crate::commands::profile::statistics::groups::Group;
 use crate::commands::profile::statistics::latest::{NARROW, WIDE};
 use crate::commands::profile::statistics::scan::Scan;
 use crate::load_model::Work;
-use crate::output::text::{count, counted, cut, duration, percent, size};
+use crate::output::text::{count, counted, cut, duration, examples, percent, size};
 
 /// A partition is skewed if it takes this many times as long as the median.
 const SKEW: f64 = 3.0;
@@ -58,12 +58,11 @@ impl Diagnosis<'_> {
             cause: "idExplosion",
             title: "Applications create too many transactional ids",
             evidence: format!(
-                "{} ids ({} of all) have no open transaction and belong to {}: {}{}.",
+                "{} ids ({} of all) have no open transaction and belong to {}: {}.",
                 count(idle),
                 percent(idle, ids),
                 counted(large.len() as u64, "large group"),
-                large.iter().take(3).map(describe).collect::<Vec<_>>().join(", "),
-                if large.len() > 3 { " and others" } else { "" },
+                examples(large.iter().map(describe)),
             ),
             action: self.advisor.id_explosion(large[0], self.id_expiration),
             own_seconds: self.saving(removed),
