@@ -471,23 +471,14 @@ impl<'a> Bootstrap<'a> {
         }
     }
 
-    /// Fetches the first topology, with retries.
+    /// Fetches the first topology, with retries. Each topology also has the `named` topics.
     pub(crate) fn connect(
         client: &'a Client,
         coordinators: &[Coordinator],
+        named: &[String],
         console: &mut Console,
     ) -> Result<(Self, Topology), Failure> {
-        Self::connect_with(client, coordinators, Vec::new(), console)
-    }
-
-    /// Like [`Self::connect`]. Each topology also has the `named` topics.
-    pub(crate) fn connect_with(
-        client: &'a Client,
-        coordinators: &[Coordinator],
-        named: Vec<String>,
-        console: &mut Console,
-    ) -> Result<(Self, Topology), Failure> {
-        let mut bootstrap = Self { named, ..Self::new(client, coordinators) };
+        let mut bootstrap = Self { named: named.to_vec(), ..Self::new(client, coordinators) };
         let topology = client.retry_and_warn(console, || bootstrap.topology())?;
         Ok((bootstrap, topology))
     }

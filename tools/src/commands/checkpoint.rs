@@ -79,8 +79,7 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
     let out = check_outside_logs(&args.out, &Vec::from_iter(inputs.iter().map(|dir| dir.root())))?;
 
     loader.replay = loader.replay.durable_only(true);
-    let counts_live_bytes = false;
-    let load = loader.run(counts_live_bytes, console)?;
+    let load = loader.run(console)?;
     let view = load.report(console);
     create_private_directory(&out)?;
 

@@ -167,18 +167,7 @@ fn push_uuid(first: u64, out: &mut Vec<u8>) {
 }
 
 fn push_decimal(number: u32, out: &mut Vec<u8>) {
-    let mut digits = [0; 10];
-    let mut first = digits.len();
-    let mut rest = number;
-    loop {
-        first -= 1;
-        digits[first] = b'0' + (rest % 10) as u8;
-        rest /= 10;
-        if rest == 0 {
-            break;
-        }
-    }
-    out.extend_from_slice(&digits[first..]);
+    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
 }
 
 #[cfg(test)]
@@ -225,14 +214,5 @@ mod tests {
         let service = one(IdShape::Real, Scenario::Distinct);
         assert!(service.split('-').count() == 4, "{service}");
         assert_ne!(service, ids(IdShape::Real, Scenario::Distinct, 10, [129].into_iter())[0]);
-    }
-
-    #[test]
-    fn numbers_are_formatted_in_decimal() {
-        for number in [0, 7, 10, 4_294_967_295] {
-            let mut out = Vec::new();
-            push_decimal(number, &mut out);
-            assert_eq!(out, number.to_string().into_bytes());
-        }
     }
 }

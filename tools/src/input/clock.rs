@@ -6,7 +6,7 @@
 use std::fmt;
 
 use redrive::batch::{Batch, BatchFrame, Decompressor, Limits};
-use redrive::io::{FileSystem, Storage};
+use redrive::io::Storage;
 use redrive::log::SegmentInfo;
 use redrive::log_dir::LogDir;
 use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
@@ -33,17 +33,7 @@ pub(crate) struct Clock {
 impl Clock {
     /// Returns the first of these that applies: `now` (the value of `--now`), the wall clock if a broker is running,
     /// and the time of the last write to `topic`. In the last case, returns `None` if the topic has no readable batch.
-    pub(crate) fn of(now: Option<i64>, dirs: &[LogDir], topic: &str) -> Option<Self> {
-        Self::in_storage(&FileSystem, now, dirs, topic)
-    }
-
-    /// [`Clock::of`] for directories in any storage.
-    pub(crate) fn in_storage(
-        storage: &dyn Storage,
-        now: Option<i64>,
-        dirs: &[LogDir],
-        topic: &str,
-    ) -> Option<Self> {
+    pub(crate) fn of(storage: &dyn Storage, now: Option<i64>, dirs: &[LogDir], topic: &str) -> Option<Self> {
         if let Some(now_ms) = now {
             return Some(Self { now_ms, origin: "set by --now" });
         }

@@ -204,6 +204,7 @@ impl LoadArgs {
             .limits(self.limit.limits())
             .topic(&self.topic)
             .lenient(self.lenient)
+            .counts_live_bytes(false)
             .io(match self.io {
                 IoArg::Auto => IoChoice::Auto,
                 IoArg::Mmap => IoChoice::Mmap,
@@ -244,9 +245,9 @@ pub(crate) struct Loader<'a> {
 }
 
 impl Loader<'_> {
-    /// Runs the load. Counting live bytes can cost a second pass over the log.
-    pub(crate) fn run(&self, counts_live_bytes: bool, console: &Console) -> Result<Load, Failure> {
-        let replay = self.replay.clone().counts_live_bytes(counts_live_bytes);
+    /// Runs the load. It counts live bytes only if `replay` was told to, because that can cost a second pass over the log.
+    pub(crate) fn run(&self, console: &Console) -> Result<Load, Failure> {
+        let replay = self.replay.clone();
         let loaded = replay.run_with(&mut Bar::new(self.topic, console.shows_progress), &self.cancel)?;
         memory::restart_if_cause_of(loaded.refused().filter_map(|outcome| outcome.error()));
         Ok(Load { replay, loaded, cancel: self.cancel.clone() })
@@ -263,7 +264,7 @@ impl Loader<'_> {
     /// Returns the reference time for ages, given the value of `--now`.
     pub(crate) fn clock(&self, now: Option<i64>) -> Result<Clock, Failure> {
         let directories = self.replay.directories()?;
-        Ok(Clock::in_storage(&*self.storage, now, &directories, self.topic).unwrap_or_else(Clock::wall))
+        Ok(Clock::of(&*self.storage, now, &directories, self.topic).unwrap_or_else(Clock::wall))
     }
 
     /// Like [`Self::clock`], but defaults to the current time if `uses_wall_clock`.

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::io;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use redrive::internals::{DirectoryName, read_small, replace_file};
@@ -80,13 +79,6 @@ pub(crate) enum MissedCause {
     BetweenRuns,
     /// The copy took longer than `delete.retention.ms` allows, and no second copy has confirmed it.
     DuringCopy,
-}
-
-impl PartitionState {
-    /// The offsets in which a tombstone may have been missed.
-    pub(crate) fn unseen(&self) -> Option<Range<i64>> {
-        self.missed.map(|missed| missed.from_offset..missed.to_offset)
-    }
 }
 
 impl Display for Missed {

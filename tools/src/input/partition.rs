@@ -129,16 +129,8 @@ impl Inputs {
         Cluster::new(&self.dirs)
     }
 
-    /// Opens the log of the authoritative replica, and returns it with its coverage, which the caller reports.
-    pub(crate) fn open_partition(
-        &self,
-        name: &TopicPartition,
-        console: &mut Console,
-    ) -> Result<(OpenPartition, Coverage), Failure> {
-        self.open_in(&self.cluster()?, name, console)
-    }
-
-    /// Like [`open_partition`](Self::open_partition), for a caller that opens many, and so keeps the [`cluster`](Self::cluster).
+    /// Opens the log of the authoritative replica in the [`cluster`](Self::cluster), and returns it with its coverage, which
+    /// the caller reports.
     pub(crate) fn open_in(
         &self,
         cluster: &Cluster<'_>,
@@ -166,7 +158,7 @@ impl PartitionArgs {
     /// and [`Failure::Input`] or [`Failure::Engine`] if it is missing or unreadable.
     pub(crate) fn open(&self, console: &mut Console) -> Result<(OpenPartition, Coverage), Failure> {
         let (inputs, name) = self.open_inputs(console)?;
-        inputs.open_partition(&name, console)
+        inputs.open_in(&inputs.cluster()?, &name, console)
     }
 
     /// Opens the directories, and returns them with the partition that the arguments select.
@@ -245,22 +237,6 @@ impl OpenPartition {
         )?;
         write_field(out, "logEndOffset", &offsets.log_end_offset.0)
     }
-}
-
-/// A range of a log that is ignored because recovery would truncate it.
-#[derive(Clone, Debug)]
-pub(crate) struct LeftOut {
-    /// Its location, cause and size.
-    pub(crate) sentence: String,
-    /// Whether it is only an incomplete append.
-    pub(crate) is_torn: bool,
-}
-
-/// Returns the parts of a log that are omitted when it is read.
-pub(crate) fn cuts(dir: &LogDir, copy: &LogCopy) -> Vec<LeftOut> {
-    redrive::internals::truncations(dir, copy)
-        .map(|(sentence, is_torn)| LeftOut { sentence, is_torn })
-        .collect()
 }
 
 /// Returns the path of one of a segment's files.

@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 
 use redrive::Error;
 use redrive::internals::inspect::Origin;
-use redrive::internals::{FileUsers, LockedDirectory, LogManager, OpenOptions, discard_manifest};
+use redrive::internals::{
+    FileUsers, LockedDirectory, LogManager, OpenOptions, discard_manifest, truncations,
+};
 use redrive::io::FileSystem;
 use redrive::log::LogConfig;
 use redrive::log_dir::files::layout::PARTITION_METADATA;
@@ -21,7 +23,6 @@ use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::log_dir::open_log_dir;
 use crate::input::manifest::{Manifest, Manifests, PartitionState, read_manifests, write_manifests};
-use crate::input::partition::cuts;
 use crate::input::preflight::{check_unused, within_file_limit};
 use crate::output::backup::back_up;
 use crate::output::console::{Console, Style};
@@ -253,7 +254,8 @@ fn check_earlier_mirror(path: &Path, manifests: &Manifests) -> Result<(), Failur
         let TopicPartition { topic, partition: number } = &partition.topic_partition;
         let saved = manifests.get(topic).and_then(|manifest| manifest.partitions.get(*number as usize));
         let (Some(saved), Ok(copy)) = (saved, dir.open_log(partition)) else { continue };
-        if copy.log.log_end_offset().0 < saved.end_offset && cuts(&dir, &copy).iter().any(|cut| !cut.is_torn)
+        if copy.log.log_end_offset().0 < saved.end_offset
+            && truncations(&dir, &copy).any(|(_, is_torn)| !is_torn)
         {
             let recover = CommandLine::new("recover").path(path);
             return Err(Failure::Input(format!(

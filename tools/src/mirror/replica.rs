@@ -419,7 +419,7 @@ impl PartitionCopy {
     fn end_first_copy(&mut self) {
         let earlier = self.earlier_tally.take();
         let Some(tally) = self.tally.take() else { return };
-        if self.state.unseen().is_none() {
+        if self.state.missed.is_none() {
             return;
         }
 

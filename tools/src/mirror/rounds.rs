@@ -88,7 +88,7 @@ impl<'a> Mirror<'a> {
         let (bootstrap, topology) = if scope.takes_all_readable {
             discover(client, console)?
         } else {
-            Bootstrap::connect_with(client, &coordinators, named, console)?
+            Bootstrap::connect(client, &coordinators, &named, console)?
         };
 
         let fetcher = Fetcher {

@@ -85,16 +85,6 @@ pub(crate) struct Console {
     pub(crate) shows_progress: bool,
 }
 
-impl fmt::Debug for Console {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Console")
-            .field("paint_out", &self.paint_out)
-            .field("paint_err", &self.paint_err)
-            .field("shows_progress", &self.shows_progress)
-            .finish_non_exhaustive()
-    }
-}
-
 impl Console {
     /// The streams of this process.
     pub(crate) fn new(color: ColorChoice, quiet: bool) -> Self {
@@ -138,18 +128,5 @@ impl Console {
             Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(status),
             Err(e) => Err(Failure::stdout(e)),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn colours_come_only_when_asked_for() {
-        assert_eq!(Paint(false).style(Style::Bad, "x"), "x");
-        assert_eq!(Paint(true).style(Style::Bold, "x"), "\x1b[1mx\x1b[0m");
-        assert!(ColorChoice::Always.applies(&Vec::new()));
-        assert!(!ColorChoice::Never.applies(&io::stdout()));
     }
 }

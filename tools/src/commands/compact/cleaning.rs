@@ -8,15 +8,14 @@ use std::collections::BTreeMap;
 use redrive::Error;
 use redrive::batch::Limits;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange, CleaningReport};
-use redrive::internals::ExpiredTombstones;
 use redrive::internals::inspect::IdHistory;
+use redrive::internals::{ExpiredTombstones, truncations};
 use redrive::log::{Log, LogConfig};
 use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::types::Offset;
 
 use super::split::split_at;
 use super::work::CompactionPhase;
-use crate::input::partition::cuts;
 use crate::output::text::now_ms;
 
 /// Compaction settings.
@@ -77,11 +76,9 @@ impl Cleaning {
     ) -> Result<(Cleaned, Vec<String>), Error> {
         // This recovers a copy of the log in memory. A torn tail is tolerated, but any other truncation means damage.
         let copy = dir.open_log_as_left(partition)?;
-        let truncations = cuts(dir, &copy);
-        if let Some(damage) = truncations.iter().find(|truncation| !truncation.is_torn) {
-            let path = partition.path.clone();
-            let reason = damage.sentence.clone();
-            return Err(Error::NeedsRecovery { path, reason });
+        let cuts: Vec<_> = truncations(dir, &copy).collect();
+        if let Some((damage, _)) = cuts.iter().find(|(_, is_torn)| !is_torn) {
+            return Err(Error::NeedsRecovery { path: partition.path.clone(), reason: damage.clone() });
         }
         dir.check_complete(partition)?;
 
@@ -97,7 +94,7 @@ impl Cleaning {
             let reason = "a record without a key is gone".to_owned();
             return Err(Error::Changed { path: partition.path.clone(), position: 0, reason });
         }
-        Ok((cleaned, truncations.into_iter().map(|truncation| truncation.sentence).collect()))
+        Ok((cleaned, cuts.into_iter().map(|(sentence, _)| sentence).collect()))
     }
 
     /// Compacts a log according to its plan.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use redrive::Error;
 use redrive::internals::inspect::IdHistory;
-use redrive::internals::{ExpiredTombstones, TableSettings, TableSnapshot};
+use redrive::internals::{ExpiredTombstones, TableSettings, TableSnapshot, truncations};
 use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::replay::IoChoice;
 
@@ -17,7 +17,6 @@ use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::TopicPartitions;
 use crate::input::log_dir::partitions_in;
-use crate::input::partition::cuts;
 use crate::output::console::{Console, Style};
 use crate::output::row::ranges;
 use crate::output::text::counted;
@@ -201,7 +200,7 @@ impl TombstoneSearch<'_> {
             }
         })?;
         let is_whole = table.offset() == copy.log.log_end_offset()
-            && cuts(self.dir, &copy).iter().all(|cut| cut.is_torn);
+            && truncations(self.dir, &copy).all(|(_, is_torn)| is_torn);
         Ok(KeyedPartition { table, is_whole })
     }
 }

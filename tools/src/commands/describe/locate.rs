@@ -53,17 +53,16 @@ pub(super) fn load(
         .cold_collect();
 
     // Try the likely partitions first if that saves work, unless the user has chosen the partitions.
-    let counts_live_bytes = false;
     let saves_work = !likely.is_empty() && likely.len() < present.len();
     if args.partition.is_empty() && saves_work {
         let mut narrow = loader.clone();
         narrow.replay = narrow.replay.partitions(likely);
-        let load = narrow.run(counts_live_bytes, console)?;
+        let load = narrow.run(console)?;
         if ids.iter().all(|id| contains(&load.loaded, id)) {
             return Ok(load);
         }
     }
-    loader.run(counts_live_bytes, console)
+    loader.run(console)
 }
 
 /// Returns the ids that a command-line argument stands for. The argument can be read in three ways: as an id, as an id

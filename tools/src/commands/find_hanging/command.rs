@@ -95,7 +95,7 @@ fn check_directories(args: &FindHangingArgs, console: &mut Console) -> Result<Ha
 
     // Ages count up to `--now`, or else up to the moment at which the directories were copied.
     let newest_ms = open.transactions.iter().map(|open| open.transaction.last_timestamp).max();
-    let clock = Clock::of(args.now, dirs, TRANSACTION_STATE_TOPIC);
+    let clock = Clock::of(&FileSystem, args.now, dirs, TRANSACTION_STATE_TOPIC);
     let now_ms = clock.map(|clock| clock.now_ms).or(newest_ms).unwrap_or_else(now_ms);
 
     for (partition, error) in &open.refused {

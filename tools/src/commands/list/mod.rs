@@ -57,8 +57,7 @@ pub(crate) struct ListArgs {
 pub(crate) fn run(args: &ListArgs, console: &mut Console) -> Result<Status, Failure> {
     let mirror = TemporaryMirror::of(&args.cluster, Scope::default(), console)?;
     let loader = temporary_mirror::open(mirror.as_ref(), &args.directories, &args.load, console)?;
-    let counts_live_bytes = false;
-    let load = loader.run(counts_live_bytes, console)?;
+    let load = loader.run(console)?;
     let mut view = load.report(console);
     let dirs = load.replay.directories()?;
     let mut status = view.status();

@@ -9,7 +9,8 @@ use unicode_width::UnicodeWidthStr;
 use super::filters::age_of;
 use super::pages::Page;
 use super::topics::TopicSorter;
-use crate::diagnosis::markers::{Markers, summary};
+use crate::diagnosis::markers::Markers;
+use crate::output::markers::summary;
 use crate::output::row::push_ranges;
 use crate::output::text::{count, push_cut, push_duration, push_grouped};
 

@@ -153,7 +153,7 @@ pub(super) fn election_doubt(
     client: &Client,
     console: &mut Console,
 ) -> Result<Option<String>, Failure> {
-    let (_, topology) = Bootstrap::connect(client, &[Coordinator::Group], console)?;
+    let (_, topology) = Bootstrap::connect(client, &[Coordinator::Group], &[], console)?;
     for &(partition, epoch) in past.epochs.iter().filter(|(partition, _)| lost.has(*partition)) {
         let current = topology.leaders.get(partition as usize).map(|leader| leader.epoch);
         // `None` is less than any epoch. So if the log has no record up to the time, an election is assumed.

@@ -33,6 +33,7 @@ use crate::input::values::parse_duration;
 use crate::output::console::{Console, Style};
 use crate::output::destination::save_file;
 use crate::output::json::write_line;
+use crate::output::metrics::Dialect;
 use crate::output::staging::create_empty_directory;
 use crate::output::text::{counted, duration};
 use crate::output::wrap::Wrap;
@@ -516,7 +517,7 @@ fn print_at_end(
         Format::Text => wrap.write(out, "", 2, &formats::summary(report)),
         Format::Json => write_line(out, report),
         Format::Ndjson => Ok(()),
-        Format::Openmetrics => formats::open_metrics(out, report),
+        Format::Openmetrics => formats::metrics(out, report, Dialect::OpenMetrics),
     }
 }
 

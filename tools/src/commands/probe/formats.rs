@@ -74,10 +74,6 @@ fn headline(report: &ProbeReport) -> String {
     }
 }
 
-pub(super) fn open_metrics(out: &mut dyn Write, report: &ProbeReport) -> io::Result<()> {
-    metrics(out, report, Dialect::OpenMetrics)
-}
-
 pub(super) fn prometheus(out: &mut dyn Write, report: &ProbeReport) -> io::Result<()> {
     metrics(out, report, Dialect::Prometheus)
 }
@@ -94,7 +90,7 @@ fn waiting(metrics: &mut Metrics<'_>, labels: Labels, is_waiting: bool) -> io::R
     metrics.family("waiting", Kind::Gauge, help, [(labels, is_waiting.into())])
 }
 
-fn metrics(out: &mut dyn Write, report: &ProbeReport, dialect: Dialect) -> io::Result<()> {
+pub(super) fn metrics(out: &mut dyn Write, report: &ProbeReport, dialect: Dialect) -> io::Result<()> {
     let mut metrics = Metrics::new(out, dialect, PREFIX);
     let cluster = ("cluster_id", report.cluster_id.clone());
     let info = vec![cluster.clone(), ("bootstrap_server", report.bootstrap_server.clone())];

@@ -211,8 +211,7 @@ impl Input<'_> {
         match of {
             Coordinator::Transaction => {
                 // The scans count the live bytes, so the load need not.
-                let counts_live_bytes = false;
-                let load = loader.run(counts_live_bytes, console)?;
+                let load = loader.run(console)?;
                 let mut view = LoadView::from(&load.loaded);
                 let logs =
                     self.prepare_scan(&mut view, lost_start, &loader.replay.directories()?, console)?;

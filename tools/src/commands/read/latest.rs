@@ -200,7 +200,7 @@ pub(super) fn run(
         }
         None => {
             let (inputs, name) = request.input.open_inputs(console)?;
-            let (partition, coverage) = inputs.open_partition(&name, console)?;
+            let (partition, coverage) = inputs.open_in(&inputs.cluster()?, &name, console)?;
             let written = printer.partition(&partition, coverage, console);
             let written = written.and_then(|()| printer.end_output(&mut *console.out));
             if written.is_ok() {

@@ -6,10 +6,10 @@ use redrive::replay::{
 };
 use serde::Serialize;
 
-use crate::diagnosis::markers::PartitionMarkers;
 use crate::diagnosis::totals::{Phases, Totals, named};
 use crate::input::coverage::Coverage;
 use crate::output::json::{ErrorJson, NoticeJson, as_map, path_text};
+use crate::output::markers::PartitionMarkers;
 
 /// The document of `--format json`.
 #[derive(Debug, Serialize)]

@@ -40,10 +40,10 @@ pub(crate) struct ReplayArgs {
 }
 
 pub(crate) fn run(args: &ReplayArgs, console: &mut Console) -> Result<Status, Failure> {
-    let loader = args.load.open(&args.directories, console)?;
+    let mut loader = args.load.open(&args.directories, console)?;
     // Only the JSON formats show the size of the live records, which can cost a second pass over the log.
-    let counts_live_bytes = args.format != Format::Text;
-    let load = loader.run(counts_live_bytes, console)?;
+    loader.replay = loader.replay.counts_live_bytes(args.format != Format::Text);
+    let load = loader.run(console)?;
     let markers = match args.markers.markers {
         true => Some(Markers::find(&load, |_| true, console)?),
         false => None,

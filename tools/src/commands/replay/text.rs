@@ -15,11 +15,11 @@ use redrive::internals::ColdSort;
 use redrive::replay::{PartitionMap, ReplayedPartition, TransactionEntry};
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, decode_utf8};
 
-use crate::diagnosis::markers::{MarkerCounts, PartitionMarkers};
 use crate::diagnosis::totals::Totals;
 use crate::input::clock::Clock;
 use crate::input::load::{Load, RUNNING_BROKER, is_bad_replica, shown_path};
 use crate::output::console::{Paint, Style};
+use crate::output::markers::{MarkerCounts, PartitionMarkers};
 use crate::output::shell::CommandLine;
 use crate::output::text::{
     age, count, counted, cut, duration, nonzero_counts, numbered, percent, sanitize, signed, size,

@@ -37,7 +37,7 @@ impl Facts {
         of: Coordinator,
         console: &mut Console,
     ) -> Result<Self, Failure> {
-        let (_, topology) = Bootstrap::connect(client, &[of], console)?;
+        let (_, topology) = Bootstrap::connect(client, &[of], &[], console)?;
         let mut facts = Self::default();
         for (number, (leader, replicas)) in (0..).zip(topology.leaders.iter().zip(&topology.replicas)) {
             // Metadata has -1 for a partition without a leader.

@@ -275,9 +275,9 @@ impl Directory {
         let Some(state) = manifest.partitions.iter().find(|state| state.partition == name.partition) else {
             return;
         };
-        let (Some(offsets), Some(missed)) = (state.unseen(), state.missed) else { return };
+        let Some(missed) = state.missed else { return };
 
-        let offsets = Some(Offset(offsets.start))..Some(Offset(offsets.end));
+        let offsets = Some(Offset(missed.from_offset))..Some(Offset(missed.to_offset));
         let status = match missed.cause {
             MissedCause::BetweenRuns => Status::Fine,
             MissedCause::DuringCopy => Status::Unreadable,

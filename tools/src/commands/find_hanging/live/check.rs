@@ -58,7 +58,7 @@ pub(in crate::commands::find_hanging) fn check(
     console: &mut Console,
 ) -> Result<HangingReport, Failure> {
     let client = &args.cluster.client(console)?;
-    let (bootstrap, topology) = Bootstrap::connect(client, &[Coordinator::Transaction], console)?;
+    let (bootstrap, topology) = Bootstrap::connect(client, &[Coordinator::Transaction], &[], console)?;
     let mut check = LiveCheck {
         args,
         leaders: Leaders { client, bootstrap },

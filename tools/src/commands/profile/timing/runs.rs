@@ -110,8 +110,7 @@ pub(crate) fn more_runs(
         let begun_ms = now_ms();
         runs.push(match coordinator {
             Coordinator::Transaction => {
-                let counts_live_bytes = false;
-                let load = loader.run(counts_live_bytes, console)?;
+                let load = loader.run(console)?;
                 TimedLoad::new(kind, begun_ms, &LoadView::from(&load.loaded))
             }
             Coordinator::Group => {

@@ -1,7 +1,8 @@
-//! Finds out which markers of the prepared transactions have been written.
+//! The `--markers` option, which finds out which markers of the prepared transactions have been written.
 //!
 //! A transaction in PrepareCommit or PrepareAbort is decided, but completes only when each of its partitions has a
-//! marker.
+//! marker. Under transaction version 2, the epoch identifies the marker. Under older versions, a marker counts if it is
+//! not older than the start of the transaction, which relies on the two brokers' clocks.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
