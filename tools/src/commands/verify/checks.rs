@@ -344,7 +344,7 @@ fn only_some_partitions() -> String {
     "only some partitions were checked".to_owned()
 }
 
-fn is_skipped(finding: &Finding) -> bool {
+pub(super) fn is_skipped(finding: &Finding) -> bool {
     matches!(finding.kind, Kind::NotChecked(_) | Kind::Unreadable(_) | Kind::Changed(_))
 }
 

@@ -8,14 +8,13 @@ use std::sync::atomic::AtomicBool;
 use redrive::internals::inspect::Inspector;
 use redrive::internals::verify::{FindingKind, Severity, Verify, VerifyProgress, VerifyReport};
 use redrive::io::FileSystem;
-use redrive::log_dir::PartitionDir;
 use redrive::log_dir::files::layout::RECOVERY_POINTS;
 
 use super::checks::{Scope, UNAPPLIED_JOURNAL};
 use super::configuration::Configuration;
 use super::report::Report;
 use super::space::Space;
-use super::startup::Prediction;
+use super::startup::{Prediction, partition_dir};
 use super::{commits, json, retention, text};
 use crate::diagnosis::facts::Directories;
 use crate::failure::{Failure, Status};
@@ -203,8 +202,7 @@ fn verify_selected(
 /// partition's only replica the records must be lost.
 fn escalate_uncertain_ends(files: &mut VerifyReport, inputs: &Directories) {
     for report in &mut files.partitions {
-        let partition =
-            PartitionDir { topic_partition: report.topic_partition.clone(), path: report.path.clone() };
+        let partition = partition_dir(report);
         for finding in &mut report.findings {
             if let FindingKind::UncertainEnd { end, closed_at } = finding.kind
                 && inputs.is_only_replica(&partition)

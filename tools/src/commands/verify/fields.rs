@@ -64,7 +64,8 @@ pub(super) fn fields(kind: &Kind) -> Value {
         }
         Kind::MissingTransactionIndex { count } => json!({ "count": count }),
         Kind::AbortedTransactionMissing { producer_id, first_offset }
-        | Kind::AbortedTransactionFalse { producer_id, first_offset } => {
+        | Kind::AbortedTransactionFalse { producer_id, first_offset }
+        | Kind::OpenTransactionMissing { producer_id, first_offset } => {
             json!({ "producerId": producer_id.0, "firstOffset": first_offset.0 })
         }
         Kind::StableOffsetTooLarge { index, log } | Kind::StableOffsetTooSmall { index, log } => {
@@ -81,9 +82,6 @@ pub(super) fn fields(kind: &Kind) -> Value {
         }
         Kind::SnapshotDiffers { producer_id, field, snapshot, log } => {
             json!({ "producerId": producer_id.0, "field": field, "snapshot": snapshot, "log": log })
-        }
-        Kind::OpenTransactionMissing { producer_id, first_offset } => {
-            json!({ "producerId": producer_id.0, "firstOffset": first_offset.0 })
         }
         Kind::ProducerNotInLog { producer_id, last_offset } => {
             json!({ "producerId": producer_id.0, "lastOffset": last_offset.map(|offset| offset.0) })

@@ -321,17 +321,12 @@ impl Remedy<'_> {
                      vote with this file",
                     describe_quorum,
                 ),
-                self.offline("move it away; a new one is written at startup", self.move_out(&quoted(path))),
+                self.move_away("move it away; a new one is written at startup", path),
             ],
             // Kafka writes the metadata log's `partition.metadata` again at startup, because that topic id is a
             // constant.
             Kind::Identity(_) | Kind::NodeConflict(_) if path.parent() == Some(&report.path) => {
-                vec![
-                    self.offline(
-                        "move it away; a new one is written at startup",
-                        self.move_out(&quoted(path)),
-                    ),
-                ]
+                vec![self.move_away("move it away; a new one is written at startup", path)]
             }
             _ => vec![
                 Step::with_command(
@@ -339,10 +334,7 @@ impl Remedy<'_> {
                      loses its log can make the quorum lose committed metadata",
                     describe_quorum,
                 ),
-                self.offline(
-                    "move the metadata log away; it is fetched again at startup",
-                    self.move_out(&quoted(&report.path)),
-                ),
+                self.move_away("move the metadata log away; it is fetched again at startup", &report.path),
             ],
         }
     }
@@ -402,16 +394,13 @@ impl Remedy<'_> {
                 format!("ls -ld {} && cat {}", quoted(path), quoted(&self.dir.root().join(META_PROPERTIES))),
             )],
             // Outside the partitions, the only file with records is `bootstrap.checkpoint`.
-            Kind::Records(_) => vec![self.offline(
-                "move it away; only a new cluster needs it",
-                self.move_out(&quoted(path)),
-            )],
-            Kind::Checkpoint(_) if path.ends_with("log-start-offset-checkpoint") => vec![self.offline(
+            Kind::Records(_) => vec![self.move_away("move it away; only a new cluster needs it", path)],
+            Kind::Checkpoint(_) if path.ends_with("log-start-offset-checkpoint") => vec![self.move_away(
                 "move it away; after the next startup, records removed by DeleteRecords may reappear",
-                self.move_out(&quoted(path)),
+                path,
             )],
             Kind::Checkpoint(_) => {
-                vec![self.offline("move it away; a new one is written after startup", self.move_out(&quoted(path)))]
+                vec![self.move_away("move it away; a new one is written after startup", path)]
             }
             // Any other finding is taken to be about a missing partition directory, which is named TOPIC-NUMBER.
             _ => {
@@ -528,6 +517,11 @@ impl Remedy<'_> {
             _ => "with the store closed",
         };
         Step::with_command(format!("{condition}, {action}"), command)
+    }
+
+    /// Builds an [offline](Self::offline) step that moves `path` out of the log directory.
+    fn move_away(&self, action: &str, path: &Path) -> Step {
+        self.offline(action, self.move_out(&quoted(path)))
     }
 
     /// The command that moves `source` into a new directory beside the log directory. It cannot stay inside, because an

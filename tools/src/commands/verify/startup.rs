@@ -11,7 +11,7 @@ use redrive::internals::verify::{
 use redrive::log::SegmentInfo;
 use redrive::log_dir::{LogDir, PartitionDir};
 
-use super::checks::{Check, other_writer};
+use super::checks::{Check, is_skipped, other_writer};
 use crate::diagnosis::facts::METADATA_TOPIC;
 
 const OFFSET_INDEX_ENTRY_BYTES: u64 = 8;
@@ -38,7 +38,7 @@ impl Startup {
     /// The outcome of a startup if this were the only finding.
     pub(super) fn after(finding: &Finding, dirs: &[LogDir]) -> Self {
         // A skipped file has no outcome. It makes a required check incomplete instead.
-        if matches!(finding.kind, Kind::NotChecked(_) | Kind::Unreadable(_) | Kind::Changed(_)) {
+        if is_skipped(finding) {
             return Self::Ok;
         }
         if finding.is_latent() {

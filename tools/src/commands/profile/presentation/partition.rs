@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::commands::profile::statistics::ids::{BusiestId, LargestId};
 use crate::commands::profile::statistics::scan::Scan;
-use crate::diagnosis::totals::Phases;
+use crate::diagnosis::totals::{Phases, named};
 use crate::input::coordinator::Coordinator;
 use crate::output::json::{as_map, seconds};
 
@@ -78,7 +78,7 @@ impl Partition {
             phases: Phases::new(&stats.phases, found.decode),
             is_damaged: stats.tail.is_some() || stats.skipped.any(),
             transactions: (of == Coordinator::Transaction).then(|| Transactions {
-                by_state: stats.by_state.iter().map(|(state, ids)| (state.name(), ids)).collect(),
+                by_state: named(&stats.by_state),
                 pending_completion: stats.by_state.pending_completion(),
                 largest_ids: found.latest.largest,
                 busiest_ids: found.history.busiest,
