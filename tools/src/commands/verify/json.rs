@@ -4,52 +4,9 @@ use std::io::{self, Write};
 
 use redrive::internals::verify::{LeftOut, PartitionReport, Severity, VerifyCounts};
 use serde::Serialize;
-use serde_json::Value;
 
 use super::report::{Report, Row};
-use crate::diagnosis::step::Step;
 use crate::output::json::{path_text, write_elements, write_field, write_line};
-use crate::output::row::Id;
-
-/// A finding, with the fields that belong to its kind.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct FindingJson<'a> {
-    kind: &'static str,
-    severity: &'static str,
-    path: String,
-    topic: Option<String>,
-    partition: Option<i32>,
-    offset: Option<i64>,
-    position: Option<u64>,
-    repaired_at_start: bool,
-    remedy: Vec<Step>,
-    message: String,
-    #[serde(flatten)]
-    fields: Value,
-    #[serde(flatten)]
-    id: Option<Id<'a>>,
-}
-
-impl<'a> From<Row<'a>> for FindingJson<'a> {
-    fn from(finding: Row<'a>) -> Self {
-        let partition = finding.topic_partition;
-        Self {
-            kind: finding.kind,
-            severity: finding.severity.name(),
-            path: path_text(finding.path.as_os_str()),
-            topic: partition.map(|partition| partition.topic.clone()),
-            partition: partition.map(|partition| partition.partition),
-            offset: finding.offset.map(|offset| offset.0),
-            position: finding.position,
-            repaired_at_start: finding.is_repaired_at_start,
-            message: finding.message,
-            remedy: finding.remedy,
-            fields: finding.fields,
-            id: finding.id.map(Id::new),
-        }
-    }
-}
 
 /// Counts of the findings omitted for one file.
 #[derive(Debug, Serialize)]
@@ -118,7 +75,7 @@ struct PartitionJson<'a> {
     log_end_offset: i64,
     #[serde(flatten)]
     counts: CountsJson,
-    findings: Vec<FindingJson<'a>>,
+    findings: Vec<Row<'a>>,
     left_out: Vec<LeftOutJson>,
 }
 
@@ -131,7 +88,7 @@ impl<'a> PartitionJson<'a> {
             log_start_offset: partition.log_start_offset.0,
             log_end_offset: partition.log_end_offset.0,
             counts: (&partition.counts).into(),
-            findings: partition.findings.iter().map(|finding| report.file_row(finding).into()).collect(),
+            findings: partition.findings.iter().map(|finding| report.file_row(finding)).collect(),
             left_out: partition.left_out.iter().map(LeftOutJson::from).collect(),
         }
     }
@@ -153,7 +110,7 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
     write_field(out, "undecidedTransactions", &cross_check.map(|check| check.undecided))?;
 
     out.write_all(b",\"findings\":[")?;
-    write_elements(out, report.rows(files.findings.iter()).map(FindingJson::from))?;
+    write_elements(out, report.rows(files.findings.iter()))?;
 
     out.write_all(b"],\"leftOut\":[")?;
     write_elements(out, report.left_out(files.left_out.iter()).map(LeftOutJson::from))?;
@@ -165,7 +122,7 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
 
 /// Writes a line for each finding, and then one for each file that has more findings than are listed.
 pub(super) fn write_lines(out: &mut dyn Write, report: &Report) -> io::Result<()> {
-    report.rows(report.files.all_findings()).try_for_each(|row| write_line(out, &FindingJson::from(row)))?;
+    report.rows(report.files.all_findings()).try_for_each(|row| write_line(out, &row))?;
     report
         .left_out(report.files.all_left_out())
         .try_for_each(|more| write_line(out, &LeftOutJson::from(more)))

@@ -9,7 +9,8 @@ use redrive::internals::inspect::Decision;
 use redrive::internals::verify::{
     CrossCheck, Finding, FindingKind, Inconsistency, InconsistencyKind, LeftOut, Severity, VerifyReport,
 };
-use redrive::types::{Offset, TopicPartition};
+use redrive::types::TopicPartition;
+use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use super::checks::Check;
@@ -20,6 +21,8 @@ use super::startup::{Prediction, Startup};
 use crate::diagnosis::facts::Directories;
 use crate::diagnosis::hanging::{reason, shown_id, state_of};
 use crate::diagnosis::step::Step;
+use crate::output::json::path_text;
+use crate::output::row::Id;
 use crate::output::shell::CommandLine;
 use crate::output::text::{count, cut};
 
@@ -41,22 +44,37 @@ pub(super) struct Report {
 }
 
 /// A finding ready for output.
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
 pub(super) struct Row<'a> {
     pub(super) kind: &'static str,
+    #[serde(serialize_with = "severity_name")]
     pub(super) severity: Severity,
+    #[serde(skip)]
     pub(super) urgency: Urgency,
+    #[serde(serialize_with = "lossy_path")]
     pub(super) path: &'a Path,
-    pub(super) topic_partition: Option<&'a TopicPartition>,
-    pub(super) offset: Option<Offset>,
+    topic: Option<&'a str>,
+    partition: Option<i32>,
+    pub(super) offset: Option<i64>,
     pub(super) position: Option<u64>,
+    #[serde(rename = "repairedAtStart")]
     pub(super) is_repaired_at_start: bool,
+    pub(super) remedy: Vec<Step>,
     pub(super) message: String,
     /// A JSON object with the fields of this kind.
-    pub(super) fields: Value,
-    pub(super) remedy: Vec<Step>,
+    #[serde(flatten)]
+    fields: Value,
     /// The transactional id that the finding is about.
-    pub(super) id: Option<&'a [u8]>,
+    #[serde(flatten)]
+    id: Option<Id<'a>>,
+}
+
+fn severity_name<S: Serializer>(severity: &Severity, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(severity.name())
+}
+
+fn lossy_path<S: Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&path_text(path.as_os_str()))
 }
 
 /// The parts of a `Row` that depend on the kind of a cross-check finding.
@@ -121,8 +139,9 @@ impl Report {
             severity,
             urgency: Urgency::of(finding, Startup::after(finding, &self.inputs.dirs)),
             path,
-            topic_partition,
-            offset,
+            topic: topic_partition.map(|name| &*name.topic),
+            partition: topic_partition.map(|name| name.partition),
+            offset: offset.map(|offset| offset.0),
             position,
             is_repaired_at_start,
             message,
@@ -244,14 +263,15 @@ impl Report {
         };
 
         let topic_partition = finding.topic_partition.as_ref();
-        let id = transactional_id.map(Vec::as_slice);
+        let id = transactional_id.map(|id| Id::new(id));
         Row {
             kind,
             severity,
             urgency: if severity == Severity::Error { Urgency::OtherError } else { Urgency::Doubt },
             path,
-            topic_partition,
-            offset,
+            topic: topic_partition.map(|name| &*name.topic),
+            partition: topic_partition.map(|name| name.partition),
+            offset: offset.map(|offset| offset.0),
             position: None,
             is_repaired_at_start: false,
             remedy,
