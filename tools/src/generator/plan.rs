@@ -12,7 +12,7 @@ use super::error::GenerateError;
 use super::ids::Ids;
 use super::life::End;
 use super::random::{Chance, mix};
-use super::spec::{DAY_MS, Scenario, Spec, ValueVersions, Volume};
+use super::spec::{DAY_MS, Scenario, Spec, Volume};
 use super::topics::TopicSets;
 
 /// The partition that has most ids in [`Scenario::HotPartition`].
@@ -41,12 +41,7 @@ pub(super) struct LogLayout {
 /// Everything that the partitions have in common.
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
-    pub(super) scenario: Scenario,
-    pub(super) seed: u64,
-    pub(super) partitions: NonZero<u32>,
-    pub(super) segment_bytes: u32,
-    pub(super) value_versions: ValueVersions,
-    pub(super) threads: NonZero<usize>,
+    pub(super) spec: Spec,
     /// The number of ids in all partitions.
     pub(super) ids: u64,
     /// The number of transactions of each id.
@@ -55,7 +50,6 @@ pub(super) struct Plan {
     pub(super) window: u64,
     pub(super) timeout_ms: i32,
     pub(super) start_ms: i64,
-    pub(super) end_ms: i64,
     /// The probability that a transaction aborts.
     pub(super) aborts: Chance,
     /// The probability that a superseded record is left out, as if compacted.
@@ -122,12 +116,7 @@ impl Plan {
                 });
 
         Self {
-            scenario: spec.scenario,
-            seed: spec.seed,
-            partitions: spec.partitions,
-            segment_bytes: spec.segment_bytes,
-            value_versions: spec.value_versions,
-            threads: spec.threads,
+            spec: spec.clone(),
             ids,
             transactions,
             window,
@@ -137,7 +126,6 @@ impl Plan {
                 _ => 60_000,
             },
             start_ms: spec.now_ms - span_ms,
-            end_ms: spec.now_ms,
             aborts: Chance::new(spec.aborts),
             gaps: Chance::new(spec.gaps),
             topics: TopicSets::new(spec.scenario, spec.seed),
@@ -150,14 +138,14 @@ impl Plan {
     /// How the id of this number ends.
     pub(super) fn end_of(&self, number: u32) -> End {
         // The constant makes this choice independent of the others that are derived from the same number.
-        let random = mix(mix(u64::from(number)) ^ self.seed ^ 0xe2d);
+        let random = mix(mix(u64::from(number)) ^ self.spec.seed ^ 0xe2d);
         let at = self.ends.iter().position(|share| share.happens(random));
         at.map_or(End::Complete, |at| ENDS[at])
     }
 
     /// Whether the id with this number has a client that uses KIP-890, provided that the cluster supports it.
     pub(super) fn is_newer_client(&self, number: u32) -> bool {
-        !mix(mix(u64::from(number)) ^ self.seed ^ 0xc11).is_multiple_of(OLDER_CLIENTS)
+        !mix(mix(u64::from(number)) ^ self.spec.seed ^ 0xc11).is_multiple_of(OLDER_CLIENTS)
     }
 }
 

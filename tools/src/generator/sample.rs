@@ -9,7 +9,6 @@ use std::ops::ControlFlow;
 use super::error::GenerateError;
 use super::meter::Meter;
 use super::plan::Plan;
-use super::schedule::write_partition;
 use super::segments::LogWriter;
 use super::spec::{Scenario, Spec, Volume};
 use super::workload::Workload;
@@ -41,7 +40,7 @@ fn bytes_per_transaction(spec: &Spec) -> Result<f64, GenerateError> {
     let partition = 0;
     let leader_epoch = 0;
     let mut discarding_log = LogWriter::new(None, spec.segment_bytes)?;
-    let summary =
-        write_partition(&plan, partition, &assignment, &mut discarding_log, leader_epoch, &Meter::default())?;
+    let (summary, _) =
+        plan.write(partition, &assignment, &mut discarding_log, leader_epoch, &Meter::default())?;
     Ok(summary.bytes as f64 / f64::from(SAMPLE_IDS) / f64::from(transactions))
 }

@@ -5,20 +5,24 @@
 //! id are spread over the log. Transactions that stay open begin last, as in a log that was copied from a running
 //! broker. Expired ids get tombstones, and some superseded records are left out, as if compacted.
 
+use std::ops::ControlFlow;
+
 use redrive::internals::BatchFacts;
-use redrive::transaction_log::ValueVersion;
+use redrive::producer_state::ProducerEntry;
+use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, ValueVersion};
 use redrive::types::Offset;
 
 use super::batch::{StateEncoder, set_key, write_tombstones};
 use super::error::GenerateError;
 use super::life::{Choices, IdLife, Moment, StepResult, Transaction};
 use super::meter::Meter;
-use super::plan::{Assignment, Plan};
+use super::plan::{Assignment, LogLayout, Plan, assign_names};
 use super::random::{Random, scale};
 use super::segments::LogWriter;
-use super::spec::{Scenario, ValueVersions};
+use super::spec::{Scenario, Spec, ValueVersions};
 use super::summary::PartitionSummary;
 use super::topics::{ADDS_MAX, TopicSets};
+use super::workload::Workload;
 
 /// One transaction in this many is the first after a restart of its client.
 const RESTARTS: u64 = 64;
@@ -31,25 +35,44 @@ const TOMBSTONES_MAX: usize = 100;
 /// The clock counts ticks of 2^-`TICK_BITS` ms, because many records fall in one millisecond.
 const TICK_BITS: u32 = 20;
 
-/// Generates a partition's records. The caller must then finish `log`.
-///
-/// # Errors
-/// [`GenerateError::Io`]; [`GenerateError::Cancelled`].
-pub(super) fn write_partition(
-    plan: &Plan,
-    partition: u32,
-    assignment: &Assignment,
-    log: &mut LogWriter,
-    leader_epoch: i32,
-    meter: &Meter,
-) -> Result<PartitionSummary, GenerateError> {
-    let numbers = &assignment.partitions[partition as usize];
-    let mut schedule = Schedule::new(plan, partition, numbers, assignment.numbers_end, leader_epoch);
-    let mut writer = CountedLog { log, summary: PartitionSummary::default() };
-    writer.summary.partition = partition.cast_signed();
-    schedule.run(&mut writer, meter)?;
-    writer.summary.segments = writer.log.segments();
-    Ok(writer.summary)
+impl Workload for Plan {
+    fn layout(&self) -> LogLayout {
+        let Spec { seed, partitions, segment_bytes, threads, .. } = self.spec;
+        LogLayout {
+            topic: TRANSACTION_STATE_TOPIC,
+            seed,
+            partitions,
+            segment_bytes,
+            threads,
+            bytes: self.bytes,
+        }
+    }
+
+    /// Takes about 40 ns per id, and much longer for a hot partition, which skips most names.
+    fn assignment(
+        &self,
+        check_cancelled: impl FnMut() -> ControlFlow<()>,
+    ) -> Result<Assignment, GenerateError> {
+        let name = |number, id: &mut _| self.names.write(number, id);
+        assign_names(&self.layout(), self.spec.scenario, self.ids, name, check_cancelled)
+    }
+
+    fn write(
+        &self,
+        partition: u32,
+        assignment: &Assignment,
+        log: &mut LogWriter,
+        leader_epoch: i32,
+        meter: &Meter,
+    ) -> Result<(PartitionSummary, Vec<ProducerEntry>), GenerateError> {
+        let numbers = &assignment.partitions[partition as usize];
+        let mut schedule = Schedule::new(self, partition, numbers, assignment.numbers_end, leader_epoch);
+        let mut writer = CountedLog { log, summary: PartitionSummary::default() };
+        writer.summary.partition = partition.cast_signed();
+        schedule.run(&mut writer, meter)?;
+        writer.summary.segments = writer.log.segments();
+        Ok((writer.summary, Vec::new()))
+    }
 }
 
 /// A partition's log, with the counts of what was appended to it.
@@ -123,11 +146,11 @@ struct Schedule<'a> {
 
 impl<'a> Schedule<'a> {
     fn new(plan: &'a Plan, partition: u32, numbers: &[u32], numbers_end: u64, leader_epoch: i32) -> Self {
-        let mut random = Random::new(plan.seed, u64::from(partition));
+        let mut random = Random::new(plan.spec.seed, u64::from(partition));
         let mut numbers = numbers.to_vec();
         // Flink uses its ids in the order of their numbers. Other ids are used in random order. If each is used only
         // once, they are shuffled in advance, because drawing each in the main loop would cost two cache misses.
-        let is_flink = plan.scenario == Scenario::Flink;
+        let is_flink = plan.spec.scenario == Scenario::Flink;
         let is_shuffled = !is_flink && plan.transactions == 1;
         let is_in_order = is_flink || is_shuffled;
         if is_shuffled {
@@ -145,7 +168,7 @@ impl<'a> Schedule<'a> {
         // each restart and each id.
         let records =
             transactions * 4 + transactions / THIRD_ADDS + transactions / RESTARTS + lives.len() as u64;
-        let span_ticks = (plan.end_ms - plan.start_ms).unsigned_abs() << TICK_BITS;
+        let span_ticks = (plan.spec.now_ms - plan.start_ms).unsigned_abs() << TICK_BITS;
         Self {
             plan,
             random,
@@ -208,11 +231,11 @@ impl<'a> Schedule<'a> {
 
     fn now_ms(&self) -> i64 {
         let elapsed = (self.ticks >> TICK_BITS).cast_signed();
-        (self.plan.start_ms + elapsed).min(self.plan.end_ms)
+        (self.plan.start_ms + elapsed).min(self.plan.spec.now_ms)
     }
 
     fn version(&self) -> ValueVersion {
-        match self.plan.value_versions {
+        match self.plan.spec.value_versions {
             ValueVersions::V0 => ValueVersion::V0,
             ValueVersions::V1 => ValueVersion::V1,
             ValueVersions::Mixed if self.begun * 2 > self.transactions => ValueVersion::V1,
@@ -237,7 +260,7 @@ impl<'a> Schedule<'a> {
             topics: &self.plan.topics,
         };
 
-        let step = i64::from(self.plan.partitions.get());
+        let step = i64::from(self.plan.spec.partitions.get());
         let next_producer_id = &mut self.next_producer_id;
         let allocate = || {
             let allocated = *next_producer_id;
