@@ -4,7 +4,7 @@ use redrive::types::{Offset, TopicPartition};
 
 use super::step::Step;
 use crate::cluster::{Client, ClusterFlags};
-use crate::output::shell::{CommandLine, shell_word};
+use crate::output::shell::{CommandLine, shell_option, shell_word};
 
 /// The precondition and effect of Kafka's abort command.
 const ABORT_TERMS: &str = "needs ALTER on the cluster; takes effect once the marker is replicated";
@@ -22,11 +22,8 @@ pub(crate) struct Connection {
 impl Connection {
     pub(crate) fn new(client: &Client, flags: &ClusterFlags) -> Self {
         let servers = format!("--bootstrap-server {}", shell_word(client.bootstrap.join(",").as_ref()));
-        let config = flags.command_config.as_ref().map(|path| {
-            // With an equals sign, the path may start with a hyphen.
-            let separator = if path.to_string_lossy().starts_with('-') { '=' } else { ' ' };
-            format!(" --command-config{separator}{}", shell_word(path.as_os_str()))
-        });
+        let config =
+            flags.command_config.as_ref().map(|path| format!(" {}", shell_option("--command-config", path)));
         let kafka = format!("{servers}{}", config.unwrap_or_default());
         let redrive = format!("{kafka}{}", flags.token_placeholder());
         match client.is_librdkafka {
@@ -103,6 +100,5 @@ impl Connection {
 
 /// The options that select a partition, for redrive and for Kafka's tools.
 fn selection(name: &TopicPartition) -> String {
-    let separator = if name.topic.starts_with('-') { '=' } else { ' ' };
-    format!("--topic{separator}{} --partition {}", shell_word(name.topic.as_ref()), name.partition)
+    format!("{} --partition {}", shell_option("--topic", &name.topic), name.partition)
 }

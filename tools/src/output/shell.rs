@@ -25,6 +25,12 @@ pub(crate) fn shell_word(path: &OsStr) -> String {
     }
 }
 
+/// Formats an option with its quoted value. A value that starts with a hyphen follows `=`, so that it is not taken for an option.
+pub(crate) fn shell_option(name: &str, value: impl AsRef<OsStr>) -> String {
+    let separator = if value.as_ref().as_bytes().starts_with(b"-") { '=' } else { ' ' };
+    format!("{name}{separator}{}", shell_word(value.as_ref()))
+}
+
 /// A `redrive` command line with every argument quoted.
 #[derive(Clone, Debug)]
 pub(crate) struct CommandLine(String);
@@ -40,8 +46,7 @@ impl CommandLine {
 
     /// Appends an option. Its value may start with a hyphen.
     pub(crate) fn option(self, name: &str, value: impl AsRef<OsStr>) -> Self {
-        let separator = if value.as_ref().as_bytes().starts_with(b"-") { '=' } else { ' ' };
-        Self(format!("{self} {name}{separator}{}", shell_word(value.as_ref())))
+        Self(format!("{self} {}", shell_option(name, value)))
     }
 
     /// Appends a path, which may start with a hyphen.

@@ -427,7 +427,7 @@ fn or_transaction(found: Vec<Coordinator>) -> Vec<Coordinator> {
 fn selection(args: &ProfileArgs) -> Result<Option<&'static [Coordinator]>, Failure> {
     // The transaction log is the default of `--topic`, so that value does not show a choice by the user. A topic that
     // belongs to neither coordinator is read as a transaction log.
-    let by_topic = match Coordinator::ALL.into_iter().find(|of| of.topic() == args.load.topic) {
+    let by_topic = match Coordinator::of_topic(&args.load.topic) {
         Some(Coordinator::Transaction) => None,
         Some(Coordinator::Group) => Some(Coordinators::Group),
         None => Some(Coordinators::Transaction),

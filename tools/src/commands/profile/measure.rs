@@ -41,7 +41,7 @@ use crate::input::view::LoadView;
 use crate::load_model::Loader as KafkaLoader;
 use crate::mirror;
 use crate::output::console::{Console, Style};
-use crate::output::shell::CommandLine;
+use crate::output::shell::{CommandLine, shell_option};
 use crate::output::text::{counted, now_ms};
 
 /// The default of `transactional.id.expiration.ms`.
@@ -416,11 +416,10 @@ pub(super) fn arguments(args: &ProfileArgs) -> AdviceArguments {
         |line: CommandLine| line.to_string().trim_start_matches("redrive").trim_start().to_owned();
 
     let address = cluster.bootstrap_server.as_deref();
-    let mut line = CommandLine::new("").option("--bootstrap-server", address.unwrap_or("HOST:PORT"));
+    let mut connection = shell_option("--bootstrap-server", address.unwrap_or("HOST:PORT"));
     if let Some(path) = &cluster.command_config {
-        line = line.option("--command-config", path);
+        connection += &format!(" {}", shell_option("--command-config", path));
     }
-    let connection = without_program(line);
     let input = match address {
         Some(_) => format!("{connection}{}", cluster.token_placeholder()),
         None => without_program(CommandLine::new("").paths(&args.directories)),
