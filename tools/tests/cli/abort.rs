@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::common::{
-    ABORT, COMPLETE_ABORT, COMPLETE_COMMIT, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, Run, assert_contains,
-    batches, data, files, hold, listing, redrive, write_log, write_topic,
+    ABORT, COMPLETE_ABORT, COMPLETE_COMMIT, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, Run, batches, data,
+    files, hold, listing, redrive, write_log, write_topic,
 };
 use crate::find_hanging::{late_data, transaction};
 
@@ -67,7 +67,7 @@ fn a_hanging_transaction_is_aborted() {
         "  marker at offset 83, coordinator epoch 0, leader epoch 0, in 00000000000000000083.log\n",
         "  last stable offset moved from 33 to 34; 1 transaction still open, the oldest from producer 9\n",
     ] {
-        assert_contains(run.text(), part);
+        run.prints(part);
     }
 
     let expected = json!({
@@ -137,7 +137,7 @@ fn assert_refused(root: &Path, args: &[&str], kind: &str, code: i32, part: &str)
     for mode in ["--in-place", "--dry-run"] {
         let text = abort(root, &[args, &[mode]].concat()).expect(code);
         assert_eq!(text.text(), "");
-        assert_contains(&text.stderr, part);
+        text.warns(part);
         let run = abort(root, &[args, &[mode, "--format", "json"]].concat()).expect(code);
         let document = run.json();
         assert_eq!(document["outcome"], "refused", "{document}");
@@ -233,7 +233,7 @@ fn an_abort_without_the_coordinators_log_is_undecided() {
     let lock = hold(completed.path());
     let run =
         abort(root.path(), &[&with_completed[..], &["--dry-run", "--format", "json"]].concat()).expect(0);
-    assert_contains(&run.stderr, "a running broker holds the directory");
+    run.warns("a running broker holds the directory");
     assert_eq!(run.json()["transactionalId"], "a");
     drop(lock);
     abort(root.path(), &[&with_completed[..], &["--in-place"]].concat()).expect(0);
@@ -423,13 +423,12 @@ fn a_journal_that_the_logs_do_not_match_prevents_an_abort() {
     add_mismatched_journal(coordinator.path());
     let write = [&args[..], &["--in-place"]].concat();
     let before = files(&root.path().join("orders-0"));
-    let run = abort(root.path(), &write).expect(3);
-    assert_contains(&run.stderr, "may not hang");
+    abort(root.path(), &write).expect(3).warns("may not hang");
 
     add_mismatched_journal(root.path());
     fs::remove_file(root.path().join(".kafka_cleanshutdown")).unwrap();
     let run = abort(root.path(), &[&write[..], &["--even-if-undecided"]].concat()).expect(1);
-    assert_contains(&run.stderr, "not cleanly shut down");
+    run.warns("not cleanly shut down");
     assert!(before == files(&root.path().join("orders-0")), "the partition was changed");
 }
 
@@ -443,8 +442,8 @@ fn a_journal_that_the_logs_do_not_match_keeps_verify_from_advising_an_abort() {
     add_mismatched_journal(root.path());
     let after = verify();
     for part in ["hanging-transaction", "abort --topic"] {
-        assert_contains(before.text(), part);
+        before.prints(part);
         assert!(!after.text().contains(part), "{}", after.text());
     }
-    assert_contains(after.text(), "do not match its journal");
+    after.prints("do not match its journal");
 }

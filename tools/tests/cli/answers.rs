@@ -249,7 +249,7 @@ fn a_row_with_a_formula_is_left_out_of_a_csv_and_fails_the_command() {
         for run in run_those_with("- csv:", &dir, "--format=csv") {
             let run = run.expect(1);
             assert_eq!(run.text(), "a,orders,0,0\nc,orders,0,0\n");
-            assert_contains(&run.stderr, "formula");
+            run.warns("formula");
         }
     }
 }

@@ -10,9 +10,10 @@ use flate2::write::GzEncoder;
 use redrive_tests::corpus;
 use serde_json::{Value, json};
 
-use crate::common::{COMPLETE_COMMIT, assert_contains, batches, command, finish, value, write_log};
+use crate::common::{
+    COMPLETE_COMMIT, assert_contains, assert_lacks, batches, command, finish, value, write_log,
+};
 use crate::profile_kafka::{column, profile};
-use crate::profile_progress::unwrapped;
 
 /// 2026-11-30 19:30:00 UTC.
 const START: u32 = 1_796_067_000;
@@ -218,7 +219,7 @@ fn the_downtime_between_two_files_is_not_load_time() {
     write(dir.path(), "new", &start);
     let run = profile(dir.path(), "--broker-log=new --broker-log=old --format=ndjson").expect(0);
     assert_eq!(run.lines()[0]["seconds"], 2.0);
-    assert_contains(&run.stderr, "1 load had not finished");
+    run.warns("1 load had not finished");
 }
 
 #[test]
@@ -227,12 +228,9 @@ fn an_unfinished_load_fails_the_limit_beside_a_short_estimate() {
     write_log(&dir.path().join("data"), 0, &batches(&[(b"a", Some(value(COMPLETE_COMMIT)))]));
     write(dir.path(), "server.log", &load(0, 1, 20)[..2]);
     let run = profile(dir.path(), "data --broker-log server.log --max-window=30s").expect(1);
-    assert!(
-        run.text().contains("1 load had not finished") && !run.text().contains("healthy"),
-        "{}",
-        run.text()
-    );
-    assert_contains(&run.stderr, "cannot be confirmed");
+    run.prints("1 load had not finished");
+    assert_lacks(run.text(), "healthy");
+    run.warns("cannot be confirmed");
 
     write(dir.path(), "server.log", &[(0, HEARTBEAT.to_owned())]);
     let run = profile(dir.path(), "data --broker-log server.log").expect(0);
@@ -260,15 +258,10 @@ fn damaged_lines_about_a_load_are_counted_and_other_lines_are_not() {
     let found = profile(dir.path(), "--broker-log=log --format=json").expect(0).json();
     let summary = json!([found["unparsedLines"], found["firstUnparsedLine"], found["verdict"]["level"]]);
     assert_eq!(summary, json!([7, "log:8", "warning"]));
-    assert!(
-        profile(dir.path(), "--broker-log=log --max-window=1h")
-            .expect(1)
-            .text()
-            .contains("7 lines about a load")
-    );
+    profile(dir.path(), "--broker-log=log --max-window=1h").expect(1).prints("7 lines about a load");
 
     write(dir.path(), "log", &[(0, finished[..70].to_owned())]);
-    assert!(profile(dir.path(), "--broker-log=log").expect(3).stderr.contains("1 line about a load"));
+    profile(dir.path(), "--broker-log=log").expect(3).warns("1 line about a load");
 }
 
 #[test]
@@ -296,19 +289,15 @@ fn rotated_files_come_from_a_glob_or_standard_input() {
     piped
         .args(["profile", "--broker-log", "-", "--max-window=23s"])
         .stdin(File::open(dir.join("server.log")).unwrap());
-    assert!(unwrapped(&finish(&mut piped).expect(1)).contains("longest load window was at least 24 s"));
+    assert!(finish(&mut piped).expect(1).unwrapped().contains("longest load window was at least 24 s"));
 
     // The load never finishes, and the log ends ten minutes later.
     write(dir, "server.log", &[(600, HEARTBEAT.to_owned())]);
-    assert!(
-        profile(dir, "--broker-log server.log server.log.1").expect(0).text().contains("at least 10 min")
-    );
+    profile(dir, "--broker-log server.log server.log.1").expect(0).prints("at least 10 min");
 
     // A file with the magic number of zstd is refused, with the command that unpacks it.
     fs::write(dir.join("server.log.zst"), b"\x28\xb5\x2f\xfd").unwrap();
-    assert!(
-        profile(dir, "--broker-log server.log.1 server.log.zst").expect(3).stderr.contains("zstdcat FILE |")
-    );
+    profile(dir, "--broker-log server.log.1 server.log.zst").expect(3).warns("zstdcat FILE |");
 }
 
 #[test]
@@ -333,21 +322,21 @@ fn logs_of_real_brokers_are_read_plain_or_gzipped() {
         [json!([0.042, 0.029]), json!([51, 52])]
     );
     assert_eq!(column(&windows[0]["partitions"], "seconds"), json!([0.036, 0.004]));
-    assert!(
-        fs::read_to_string(dir.path().join("out/report.html")).unwrap().contains("window was at least 42 ms")
+    assert_contains(
+        &fs::read_to_string(dir.path().join("out/report.html")).unwrap(),
+        "window was at least 42 ms",
     );
 
     // These excerpts lack the elections.
     for (limit, result) in [("42ms", "cannot be confirmed"), ("41ms", "is exceeded")] {
-        let run = profile(dir.path(), &format!("--broker-log=old --max-window={limit}")).expect(1);
-        assert_contains(&run.stderr, result);
+        profile(dir.path(), &format!("--broker-log=old --max-window={limit}")).expect(1).warns(result);
     }
     for (name, error) in [
         ("truncated", "cannot read truncated"),
         ("absent", "cannot read absent"),
         ("none", "Finished loading"),
     ] {
-        assert!(profile(dir.path(), &format!("--broker-log={name}")).expect(3).stderr.contains(error));
+        profile(dir.path(), &format!("--broker-log={name}")).expect(3).warns(error);
     }
 
     // An error before the same excerpt marks the load of partition 0 as failed.
@@ -395,11 +384,8 @@ fn the_time_between_two_files_is_not_claimed() {
     let dir = tempfile::tempdir().unwrap();
     write(dir.path(), "old", &load(0, 1, 1));
     write(dir.path(), "new", &load(3605, 5, 1));
-    let text = unwrapped(&profile(dir.path(), "new old").expect(0));
-    assert!(
-        text.contains("from 2026-11-30 19:30:00 to 2026-11-30 20:30:10, except for up to 1 h between"),
-        "{text}"
-    );
+    let text = profile(dir.path(), "new old").expect(0).unwrapped();
+    assert_contains(&text, "from 2026-11-30 19:30:00 to 2026-11-30 20:30:10, except for up to 1 h between");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::fs;
 use redrive_tests::scale::scratch_dir;
 use serde_json::Value;
 
-use crate::common::{Run, assert_contains};
+use crate::common::{Run, assert_contains, assert_lacks};
 use crate::profile_kafka::profile;
 
 const CLEANER_START: &str = "[kafka-log-cleaner-thread-0]: Starting";
@@ -187,13 +187,9 @@ fn an_outage_before_any_load_is_the_verdict_and_asks_for_no_other_log() {
     ] {
         let files = [("1/server.log", start.clone() + &line(11, fault))];
         let alone = run(&files, "").expect(code);
-        assert_contains(alone.text(), headline);
-        assert!(
-            !alone.text().contains("pass ") && alone.stderr.is_empty(),
-            "{}{}",
-            alone.text(),
-            alone.stderr
-        );
+        alone.prints(headline);
+        assert_lacks(alone.text(), "pass ");
+        assert_eq!(alone.stderr, "");
         run(&files, "--max-window=1h").expect(1);
 
         let with_healthy_broker = verdict(&[files[0].clone(), ("2/server.log", boot(0, 2))]);

@@ -7,7 +7,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::common::Run;
+use crate::common::{Run, assert_contains, assert_lacks};
 use crate::profile_kafka::{column, profile};
 
 const SCHEDULED: &str = "<4.x> Scheduling loading of metadata from <partition> with epoch";
@@ -117,10 +117,7 @@ fn a_failed_load_counts_until_the_next_one_succeeds() {
     for (at, exit_code) in [(20, 0), (40, 1)] {
         let entries = [(1, &*first), (3, error), (at, &second), (at + 1, &finished(3, 1000))];
         let found = run(&entries, "--coordinator=group --max-window=30s").expect(exit_code).json();
-        assert!(
-            found["verdict"]["detail"].as_str().unwrap().contains(&format!("succeeded {at} s later")),
-            "{found}"
-        );
+        assert_contains(found["verdict"]["detail"].as_str().unwrap(), &format!("succeeded {at} s later"));
     }
 
     // A failure during the shutdown is only an interruption.
@@ -128,9 +125,7 @@ fn a_failed_load_counts_until_the_next_one_succeeds() {
         windows(&[(1, &first), (2, "<4.x> Shutting down."), (3, error)], 1),
         json!([[2.0, ["interrupted"]]])
     );
-    assert!(
-        !run(&[(1, &first), (2, "<4.x> Shutting down."), (3, error)], "").text().contains("failed to load")
-    );
+    assert_lacks(run(&[(1, &first), (2, "<4.x> Shutting down."), (3, error)], "").text(), "failed to load");
 }
 
 #[test]
@@ -295,7 +290,7 @@ fn a_line_with_no_break_spaces_is_refused() {
     fs::write(dir.path().join("server.log"), format!("{line}\n{}\n", line.replace(' ', "\u{a0}"))).unwrap();
 
     let run = profile(dir.path(), "--broker-log=server.log --max-window=30s").expect(3);
-    assert!(run.stderr.contains("line 2 has no-break spaces"), "{}", run.stderr);
+    run.warns("line 2 has no-break spaces");
 }
 
 #[test]

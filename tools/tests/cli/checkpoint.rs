@@ -2,9 +2,7 @@
 
 use std::fs;
 
-use crate::common::{
-    COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT, assert_contains, batches, files, redrive, value, write_log,
-};
+use crate::common::{COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT, batches, files, redrive, value, write_log};
 
 #[test]
 fn commands_give_the_same_output_with_a_checkpoint_and_leave_the_log_unchanged() {
@@ -42,7 +40,7 @@ fn commands_give_the_same_output_with_a_checkpoint_and_leave_the_log_unchanged()
         for command in [&["list", log][..], &["list", log, "--state", "Ongoing"], &["describe", log, "a"]] {
             let run = redrive([command, &["--checkpoint", out]].concat()).expect(0);
             assert_eq!(run.text(), redrive(command).text());
-            assert_contains(&run.stderr, note);
+            run.warns(note);
         }
         fs::write(cache.join("__transaction_state-0.checkpoint"), "junk").unwrap();
     }

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::common::{
-    COMPLETE_ABORT, COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, assert_contains, batches,
-    command, finish, listing, plain, redrive, value, write_log,
+    COMPLETE_ABORT, COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, batches, command, finish,
+    listing, plain, redrive, value, write_log,
 };
 use redrive_tests::corpus::{self, Case, MapEntry};
 use redrive_tests::logs::TransactionValue;
@@ -154,20 +154,16 @@ fn json_fields_keep_their_order() {
 #[test]
 fn the_summary_shows_state_counts_and_the_next_command() {
     let run = redrive(["replay", &plain()]).expect(0);
-    for part in [
-        "__transaction_state  50 partitions",
-        "loaded 50 of 50 partitions in",
-        "ids 5,000    records 39,681 (87 % superseded)",
-        "pending completion  none",
-        "Ongoing 16 · oldest ",
-    ] {
-        assert_contains(run.text(), part);
-    }
+    run.prints("__transaction_state  50 partitions")
+        .prints("loaded 50 of 50 partitions in")
+        .prints("ids 5,000    records 39,681 (87 % superseded)")
+        .prints("pending completion  none")
+        .prints("Ongoing 16 · oldest ");
 
     let prepared = corpus::case("txn-state-prepared");
     let dir = first_dir(&prepared).to_string_lossy().into_owned();
     let run = redrive(["replay", &dir]).expect(0);
-    assert_contains(run.text(), "PrepareCommit 12 · PrepareAbort 18");
+    run.prints("PrepareCommit 12 · PrepareAbort 18");
 
     let command = run.text().lines().find(|line| line.contains("redrive list")).expect("the next command");
     assert!(command.contains("--state PrepareCommit --state PrepareAbort"), "{command}");
@@ -184,8 +180,8 @@ fn a_tolerated_torn_tail_is_reported_and_is_not_an_error() {
     let case = corpus::case("unclean-torn-txn-state");
     let dir = first_dir(&case).to_string_lossy().into_owned();
     let run = redrive(["replay", &dir]).expect(0);
-    assert_contains(run.text(), "torn tail");
-    assert_contains(run.text(), "byte 137,005");
+    run.prints("torn tail");
+    run.prints("byte 137,005");
 
     let tail =
         redrive(["replay", "--format", "json", &dir]).expect(0).json()["partitions"][0]["tail"].clone();
@@ -194,7 +190,7 @@ fn a_tolerated_torn_tail_is_reported_and_is_not_an_error() {
     assert_eq!(tail["bytes"], 70);
 
     let run = redrive(["describe", &dir, "id-0", "--history", "--format", "ndjson"]).expect(0);
-    assert_contains(&run.stderr, "torn append");
+    run.warns("torn append");
     assert!(!run.lines().is_empty());
 }
 
@@ -248,10 +244,11 @@ fn a_refused_partition_is_reported_with_its_offset_and_position() {
     assert!(error["broker"].as_str().unwrap().contains("a broker"), "{error}");
 
     let text = redrive(["replay", dir]).expect(1);
-    for part in ["loaded 1 of 2", "__transaction_state-1  CRC does not match", &path, "transactional id e"] {
-        assert_contains(text.text(), part);
-    }
-    assert_contains(text.text(), &format!("offset 1  byte {position}"));
+    text.prints("loaded 1 of 2")
+        .prints("__transaction_state-1  CRC does not match")
+        .prints(&path)
+        .prints("transactional id e");
+    text.prints(&format!("offset 1  byte {position}"));
 }
 
 #[test]
@@ -273,10 +270,8 @@ fn list_and_describe_report_a_refused_partition_and_show_the_others() {
     let list = redrive(["list", "--format", "json", dir]).expect(1).json();
     assert_eq!(list["refused"][0]["error"]["position"], position);
 
-    let run = redrive(["describe", dir, "d"]).expect(1);
-    assert_contains(&run.stderr, "partitions were refused that may hold it");
-    let run = redrive(["describe", dir, "a"]).expect(1);
-    assert!(run.text().contains("Ongoing"));
+    redrive(["describe", dir, "d"]).expect(1).warns("partitions were refused that may hold it");
+    redrive(["describe", dir, "a"]).expect(1).prints("Ongoing");
 
     let run = redrive(["describe", dir, "d", "f", "--history", "--format", "ndjson"]).expect(1);
     assert_eq!(ids(&run.lines()), ["d"], "a history ends where the log is damaged");
@@ -293,9 +288,7 @@ fn a_lenient_replay_skips_only_the_corrupt_batch() {
     assert_eq!(lenient["ids"], 5);
     assert_eq!(lenient["partitions"][1]["skipped"]["batches"], 1);
     assert_eq!(lenient["partitions"][1]["skipped"]["places"][0]["position"], position);
-    assert!(
-        redrive(["replay", "--lenient", dir]).expect(1).text().contains("skipped      __transaction_state-1")
-    );
+    redrive(["replay", "--lenient", dir]).expect(1).prints("skipped      __transaction_state-1");
 
     // The intact partition needs no leniency.
     redrive(["replay", "--partition", "0", dir]).expect(0);
@@ -377,16 +370,12 @@ fn describe_shows_every_field_and_the_history() {
 
     let dir = root.path().to_str().unwrap();
     let run = redrive(["describe", dir, "a"]).expect(0);
-    for part in [
-        "Ongoing",
-        "orders-0,3",
-        "producer id                 1000",
-        "1 min (60000 ms)",
-        "last producer epoch         7",
-        "tag 9, base64 bmV3",
-    ] {
-        assert_contains(run.text(), part);
-    }
+    run.prints("Ongoing")
+        .prints("orders-0,3")
+        .prints("producer id                 1000")
+        .prints("1 min (60000 ms)")
+        .prints("last producer epoch         7")
+        .prints("tag 9, base64 bmV3");
     assert!(!run.text().contains("tag 4"));
 
     let document = redrive(["describe", dir, "a", "b", "--format", "json"]).expect(1).json();
@@ -422,8 +411,8 @@ fn describe_shows_every_field_and_the_history() {
     assert_eq!(history[0]["timestamp"], 1_700_000_000_000_i64);
 
     let text = redrive(["describe", dir, "gone", "--history"]).expect(0);
-    assert_contains(text.text(), "tombstone");
-    assert_contains(text.text(), "not in the map");
+    text.prints("tombstone");
+    text.prints("not in the map");
 
     let document = redrive(["describe", dir, "gone", "--history", "--format", "json"]).expect(0).json();
     assert_eq!(document["history"].as_array().unwrap().len(), 2);
@@ -501,7 +490,7 @@ fn unreadable_input_exits_with_3() {
         (vec!["dump", "--files", missing], "missing"),
     ] {
         let run = redrive(&args).expect(3);
-        assert_contains(&run.stderr, part);
+        run.warns(part);
         if args[0] != "dump" {
             assert!(run.stderr.starts_with("redrive: ") && run.stderr.lines().count() == 1);
             assert!(run.stdout.is_empty(), "{args:?}");
@@ -577,8 +566,7 @@ fn completions_are_generated_for_every_shell() {
 
 #[test]
 fn man_pages_are_generated_for_every_command() {
-    let page = redrive(["man", "list"]).expect(0);
-    assert!(page.text().contains(".TH") && page.text().contains("older\\-than"));
+    redrive(["man", "list"]).expect(0).prints(".TH").prints("older\\-than");
     let root = tempfile::tempdir().unwrap();
     let out = root.path().join("man");
     let run = redrive(["man", "--out", out.to_str().unwrap()]).expect(0);

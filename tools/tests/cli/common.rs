@@ -79,12 +79,48 @@ impl Run {
         assert!(!self.stderr.contains("panicked"), "{}", self.stderr);
         self
     }
+
+    /// Asserts that the standard output contains `part` exactly.
+    #[track_caller]
+    pub(crate) fn prints(&self, part: &str) -> &Self {
+        assert_contains(self.text(), part);
+        self
+    }
+
+    /// Asserts that the standard error contains `part` exactly.
+    #[track_caller]
+    pub(crate) fn warns(&self, part: &str) -> &Self {
+        assert_contains(&self.stderr, part);
+        self
+    }
+
+    /// Asserts that the standard output or the standard error contains `part`, ignoring line breaks.
+    #[track_caller]
+    pub(crate) fn says(&self, part: &str) -> &Self {
+        assert_contains(&single_spaced(&format!("{} {}", self.text(), self.stderr)), part);
+        self
+    }
+
+    /// The standard output with single spaces, however it was wrapped.
+    pub(crate) fn unwrapped(&self) -> String {
+        single_spaced(self.text())
+    }
+}
+
+pub(crate) fn single_spaced(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// Asserts that `output` contains `part` exactly, including its white space.
 #[track_caller]
 pub(crate) fn assert_contains(output: &str, part: &str) {
     assert!(output.contains(part), "{part:?} is not in:\n{output}");
+}
+
+/// Asserts that `output` does not contain `part`.
+#[track_caller]
+pub(crate) fn assert_lacks(output: &str, part: &str) {
+    assert!(!output.contains(part), "{part:?} is in:\n{output}");
 }
 
 /// Runs the command to its end.

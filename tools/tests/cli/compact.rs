@@ -10,8 +10,7 @@ use redrive_tests::scale::scratch_dir;
 use serde_json::{Value, json};
 
 use crate::common::{
-    COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_COMMIT, Run, assert_contains, batches, files, listing, redrive,
-    value, write_log,
+    COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_COMMIT, Run, batches, files, listing, redrive, value, write_log,
 };
 
 const TRANSACTION_LOG: &str = "__transaction_state";
@@ -297,11 +296,11 @@ fn every_format_reports_the_same_sizes() {
     let run = compact(&root, &["--dry-run"]).expect(0);
     assert_eq!(run.stderr, "redrive: this was a dry run: nothing was changed\n");
     let left = format!("would be left: {after} B (");
-    for part in
-        ["__transaction_state-3", "1 of 1 → 1", "  1 partition · ", &left, " before (measured, page cache: "]
-    {
-        assert_contains(run.text(), part);
-    }
+    run.prints("__transaction_state-3")
+        .prints("1 of 1 → 1")
+        .prints("  1 partition · ")
+        .prints(&left)
+        .prints(" before (measured, page cache: ");
 
     let out = dir.path().join("out");
     let run = compact(&root, &["--out", text(&out)]).expect(0);
@@ -338,7 +337,6 @@ fn a_torn_tail_is_truncated_and_reported() {
     let root = &corpus::case("unclean-torn-txn-state").data_dirs[0];
     for (mode, out) in [("--dry-run", None), ("--out", Some(dir.path().join("out")))] {
         let args: Vec<&str> = [mode].into_iter().chain(out.as_deref().map(text)).collect();
-        let run = compact(root, &args).expect(0);
-        assert_contains(&run.stderr, "ignoring the last 70 bytes");
+        compact(root, &args).expect(0).warns("ignoring the last 70 bytes");
     }
 }

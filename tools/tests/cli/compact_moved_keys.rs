@@ -14,7 +14,6 @@ use redrive_tests::logs::{BatchSpec, DELETE_HORIZON, RecordSpec};
 use redrive_tests::scale::scratch_dir;
 
 use crate::common::{redrive, write_topic};
-use crate::retention::assert_says;
 
 const KEYS: usize = 400;
 
@@ -76,7 +75,7 @@ fn a_compacted_copy_keeps_only_the_tombstones_that_hide_a_value_in_another_parti
     // All values are in partition 0, so only its own tombstones can be removed.
     let moved: usize = before[1..].iter().sum();
     assert!(moved > KEYS / 2, "{before:?}");
-    assert_says(&run.expect(0), &[&format!("keeping {moved} expired tombstones, because they hide values")]);
+    run.expect(0).says(&format!("keeping {moved} expired tombstones, because they hide values"));
     assert_eq!(tombstones(&copy), [&[0], &before[1..]].concat());
     assert_eq!(live_keys(&copy), 0);
 }
@@ -90,7 +89,7 @@ fn a_copy_keeps_the_expired_tombstones_if_a_partition_of_the_topic_is_elsewhere(
 
     let run =
         redrive(["compact", root.to_str().unwrap(), "--topic", "users", "--out", copy.to_str().unwrap()]);
-    assert_says(&run.expect(0), &["they may hide values in partitions that cannot be read in full here: 0"]);
+    run.expect(0).says("they may hide values in partitions that cannot be read in full here: 0");
     std::fs::rename(&elsewhere, copy.join("users-0")).unwrap();
     assert_eq!(live_keys(&copy), 0);
 }
@@ -149,7 +148,7 @@ fn a_topic_that_is_too_large_to_check_is_compacted_and_keeps_its_expired_tombsto
         "--out",
         copy.to_str().unwrap(),
     ]);
-    assert_says(&run.expect(0), &["checking them needs more --memory: 0"]);
+    run.expect(0).says("checking them needs more --memory: 0");
 
     let segment = copy.join(format!("users-0/{:020}.log", 0));
     assert!(segment.metadata().unwrap().len() > 48_000_000);

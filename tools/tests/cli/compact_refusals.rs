@@ -16,8 +16,7 @@ use redrive_tests::scale::scratch_dir;
 use serde_json::{Value, json};
 
 use crate::common::{
-    EMPTY, ONGOING, assert_contains, batches, command, data, finish, hold, listing, value, wait_for,
-    write_log, write_topic,
+    EMPTY, ONGOING, batches, command, data, finish, hold, listing, value, wait_for, write_log, write_topic,
 };
 use crate::compact::{compact, figures, state, text};
 
@@ -26,7 +25,7 @@ use crate::compact::{compact, figures, state, text};
 fn assert_refused(dir: &Path, command: &mut Command, code: i32, part: &str) {
     let before = state(dir);
     let run = finish(command);
-    assert_contains(&run.stderr, part);
+    run.warns(part);
     run.expect(code);
     assert!(before == state(dir), "{command:?} changed something");
 }
@@ -144,15 +143,15 @@ fn uncleanable(dir: &Path, args: &[&str], kind: &str, part: &str) -> Value {
     let code = if kind == "config" { 3 } else { 1 };
     let before = state(dir);
     let run = compact(&root, &[args, &["--dry-run"]].concat()).expect(code);
-    assert_contains(run.text(), "  refused: ");
-    assert_contains(run.text(), part);
+    run.prints("  refused: ");
+    run.prints(part);
 
     let dry = compact(&root, &[args, &["--dry-run", "--format", "json"]].concat()).expect(code).json();
     let out = dir.join("out");
     let run =
         compact(&root, &[args, &["--out", text(&out), "--accept-data-loss", "--format", "json"]].concat())
             .expect(code);
-    assert_contains(&run.stderr, "no copy was made");
+    run.warns("no copy was made");
     assert!(before == state(dir), "something was changed");
     assert_eq!(figures(&run.json()), figures(&dry));
 

@@ -7,7 +7,7 @@ use redrive_tests::logs::BatchSpec;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::{EMPTY, Run, assert_contains, batches, redrive, value, write_log, write_topic};
+use crate::common::{EMPTY, Run, batches, redrive, value, write_log, write_topic};
 use crate::read::offsets;
 use crate::read_latest::{batch, run};
 
@@ -105,12 +105,8 @@ fn a_whole_topic_names_each_partition_that_is_limited_at_either_end() {
         json!([false, 0, 1, [["open-transaction", 1, 4]]])
     );
 
-    for part in [
-        "orders-0: the records before the log start offset, 100,",
-        "orders-1: an open transaction hides offsets 1 to 3",
-    ] {
-        assert_contains(&all.stderr, part);
-    }
+    all.warns("orders-0: the records before the log start offset, 100,")
+        .warns("orders-1: an open transaction hides offsets 1 to 3");
 
     // `a` and `b` have values that wait for another producer's transaction.
     for (key, code) in [("a", 3), ("b", 3), ("open", 1), ("unknown", 1)] {
@@ -165,7 +161,7 @@ fn every_load_of_the_transaction_log_has_the_same_coverage() {
 
     let list = run_command("list --format json", root.path());
     assert_eq!(list.json()["missingPartitions"], json!([1]));
-    assert_contains(&list.stderr, "of __transaction_state are missing: 1;");
+    list.warns("of __transaction_state are missing: 1;");
 }
 
 #[test]
@@ -192,7 +188,7 @@ fn a_key_in_several_partitions_is_pointed_out_unless_all_have_deleted_it() {
 
     let lookup = read("--key reset --format ndjson");
     assert_eq!(offsets(&lookup), [0]);
-    assert_contains(&lookup.stderr, "the key \"reset\" has a tombstone in partition 0 (");
+    lookup.warns("the key \"reset\" has a tombstone in partition 0 (");
     assert!(!read("--key own").stderr.contains("several partitions"));
 }
 
@@ -211,7 +207,7 @@ fn offsets_that_a_mirror_missed_put_only_earlier_values_in_doubt() {
     };
     let early = look_up("early").expect(0);
     assert_eq!(brief(&early.json()["coverage"]), json!([false, 0, 4, [["missed-by-mirror", 1, 3]]]));
-    assert_contains(&early.stderr, "a deleted key may remain");
+    early.warns("a deleted key may remain");
     assert_eq!(brief(&look_up("late").expect(0).json()["coverage"]), json!([true, 0, 4, []]));
     look_up("absent").expect(1);
 
@@ -237,8 +233,6 @@ fn a_bare_copy_of_later_segments_does_not_show_that_earlier_ones_were_deleted() 
     fs::remove_file(root.path().join("orders-0/leader-epoch-checkpoint")).unwrap();
     let read = run(root.path(), "orders-0 --latest --format json").expect(3).json();
     assert_eq!(brief(&read["coverage"]), json!([false, 100, 102, [["unknown-start", null, 100]]]));
-    assert!(
-        run_command("find-hanging", root.path()).expect(3).text().contains("1 partition not fully checked")
-    );
+    run_command("find-hanging", root.path()).expect(3).prints("1 partition not fully checked");
     run(root.path(), "orders-0 --latest --key other").expect(3);
 }

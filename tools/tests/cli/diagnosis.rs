@@ -84,12 +84,10 @@ fn verify_predicts_startup() {
 #[test]
 fn partial_copies_pass_without_an_all_clear() {
     let (_dir, root) = copy("txn-state-v0");
-    assert!(
-        run("verify", &[&root]).expect(0).text().contains("checkpointed partitions are absent (6 in total")
-    );
+    run("verify", &[&root]).expect(0).prints("checkpointed partitions are absent (6 in total");
 
     fs::remove_file(root.join("meta.properties")).unwrap();
-    assert!(run("verify", &[&root]).expect(0).text().contains("has no meta.properties"));
+    run("verify", &[&root]).expect(0).prints("has no meta.properties");
 
     // With this file, the directory is taken for a broker's own, so the absent files are errors.
     fs::write(root.join("bootstrap.checkpoint"), "").unwrap();
@@ -104,8 +102,8 @@ fn checking_nothing_is_a_failure() {
     fs::write(root.path().join("meta.properties"), "broker.id=1").unwrap();
     fs::create_dir(root.path().join("broker-1")).unwrap();
     for command in ["verify", "find-hanging"] {
-        assert!(run(command, &[&root]).expect(3).stderr.contains("nothing was checked"));
-        assert!(run(&format!("{command} --topic odrers"), &[&root]).expect(3).stderr.contains("odrers"));
+        run(command, &[&root]).expect(3).warns("nothing was checked");
+        run(&format!("{command} --topic odrers"), &[&root]).expect(3).warns("odrers");
     }
 }
 
@@ -163,13 +161,13 @@ fn replicas_form_one_cluster() {
         write_topic(root.path(), "orders-0", &late_data(7)[..replicated_batches]);
         write_log(root.path(), 0, &batches(&[(b"a", Some(transaction(COMPLETE_ABORT, 7, None)))]));
     }
-    assert!(run("verify", &roots).expect(0).text().contains("[replica-lags]"));
+    run("verify", &roots).expect(0).prints("[replica-lags]");
     run("find-hanging", &roots).expect(0);
 
     // The longest replica is a deposed leader. Its extra record will be truncated, so it does not hang.
     write_topic(roots[0].path(), "orders-0", &late_data(7));
     fs::write(roots[1].path().join("orders-0/leader-epoch-checkpoint"), "0\n2\n0 0\n1 2\n").unwrap();
-    assert!(run("find-hanging", &roots).expect(0).stderr.contains("diverges at offset 2"));
+    run("find-hanging", &roots).expect(0).warns("diverges at offset 2");
     assert_eq!(errors(&roots).iter().map(|error| &error["kind"]).collect::<Vec<_>>(), ["replica-diverges"]);
 
     // Two directories claim the same broker id.
@@ -179,7 +177,7 @@ fn replicas_form_one_cluster() {
     // One directory belongs to another cluster.
     identify(2, 2, "two");
     for command in ["verify", "find-hanging"] {
-        assert!(run(command, &roots).expect(3).stderr.contains("cluster"));
+        run(command, &roots).expect(3).warns("cluster");
     }
 }
 
@@ -193,12 +191,7 @@ fn lost_records_decide_nothing() {
         // The recovery point, 9, is past the end of the log.
         fs::write(root.path().join("recovery-point-offset-checkpoint"), format!("0\n1\n{topic} 0 9\n"))
             .unwrap();
-        assert!(
-            run("find-hanging", &[&root])
-                .expect(1)
-                .text()
-                .contains("1 undecided, 1 partition not fully checked")
-        );
+        run("find-hanging", &[&root]).expect(1).prints("1 undecided, 1 partition not fully checked");
         assert!(!run("verify", &[&root]).expect(1).text().contains("hanging-transaction"));
     }
 }
@@ -212,7 +205,7 @@ fn committed_transactions_are_recognised() {
     }
     let committed = findings.iter().find(|finding| finding["committed"] == true).unwrap();
     assert_eq!(committed["records"], follow(committed, "redrive read").lines().len());
-    assert!(run("verify", dirs).text().contains("this transaction was committed"));
+    run("verify", dirs).prints("this transaction was committed");
 }
 
 #[test]
@@ -261,8 +254,7 @@ fn a_commit_that_damage_leaves_in_doubt_is_not_stated_as_a_fact() {
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(&first_segment, bytes).unwrap();
 
-    let found = run("find-hanging", &[&root]).expect(1);
-    assert!(found.text().contains("this transaction may have been committed"), "{}", found.text());
+    run("find-hanging", &[&root]).expect(1).prints("this transaction may have been committed");
 }
 
 #[test]
@@ -280,14 +272,14 @@ fn printed_commands_run() {
         .lines();
     assert_eq!(findings[0]["committed"], json!(false), "this record arrived after the commit");
     follow(&findings[0], "redrive abort");
-    assert!(follow(&findings[1], "redrive describe").text().contains("Ongoing"));
+    follow(&findings[1], "redrive describe").prints("Ongoing");
 }
 
 #[test]
 fn blocked_groups_and_the_timeout_unit_are_named() {
     let dirs = &corpus::case("consumer-offsets-txn").data_dirs;
     let late = run("find-hanging --now 1798153096000 --max-transaction-timeout 15", dirs).expect(1);
-    assert!(late.text().contains("consumer group grp-") && late.stderr.contains("write 15m"));
+    late.prints("consumer group grp-").warns("write 15m");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::common::{ONGOING, PREPARE_COMMIT, Run, assert_contains, batches, redrive, value, write_log};
+use crate::common::{ONGOING, PREPARE_COMMIT, Run, batches, redrive, value, write_log};
 use serde_json::json;
 
 const OWN_FORMATS: [&str; 3] = ["text", "json", "ndjson"];
@@ -37,8 +37,7 @@ fn a_missing_file_exits_with_3_under_any_name() {
 
     // Kafka's tool fails at the name before it looks for the file.
     let path = root.path().join("nope.log").to_str().unwrap().to_owned();
-    let run = dump(&path, "kafka").expect(1);
-    assert_contains(&run.stderr, "\"nope\" is not an offset");
+    dump(&path, "kafka").expect(1).warns("\"nope\" is not an offset");
 }
 
 #[test]
@@ -83,10 +82,9 @@ fn an_index_without_a_base_offset_in_its_name_is_refused() {
     fs::write(path("copy.timeindex"), [0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 1]).unwrap();
     for name in ["copy.index", "copy.timeindex"] {
         for format in OWN_FORMATS {
-            let run = dump(&path(name), format).expect(3);
-            assert_contains(&run.stderr, "its name is not an offset");
+            dump(&path(name), format).expect(3).warns("its name is not an offset");
         }
-        assert!(dump(&path(name), "kafka").expect(1).stderr.contains("\"copy\" is not an offset"));
+        dump(&path(name), "kafka").expect(1).warns("\"copy\" is not an offset");
     }
 
     // A transaction index stores absolute offsets. An entry starts with its version, 0.
@@ -148,15 +146,15 @@ fn directories_lists_and_server_properties_expand_to_segments() {
 
     // The comma in the name of an existing file is no separator.
     fs::copy(&logs[0], path("a,b.log")).unwrap();
-    assert!(redrive(["dump", &path("a,b.log")]).expect(0).text().contains("batch baseOffset=0"));
+    redrive(["dump", &path("a,b.log")]).expect(0).prints("batch baseOffset=0");
 
     for decoder in
         ["--cluster-metadata-decoder", "--remote-log-metadata-decoder", "--share-group-state-decoder"]
     {
-        assert!(redrive(["dump", &path("volume"), decoder]).expect(2).stderr.contains("use kafka-dump-log"));
+        redrive(["dump", &path("volume"), decoder]).expect(2).warns("use kafka-dump-log");
     }
 
     logs.iter().for_each(|log| fs::remove_file(log).unwrap());
     fs::write(path("volume/data/meta.properties"), "version=1").unwrap();
-    assert!(redrive(["dump", &path("volume/data")]).expect(3).stderr.contains("no segments"));
+    redrive(["dump", &path("volume/data")]).expect(3).warns("no segments");
 }

@@ -14,8 +14,8 @@ use redrive_tests::logs::{BatchSpec, TopicPartitions, TransactionValue};
 use serde_json::{Value, json};
 
 use crate::common::{
-    ABORT, COMMIT, COMPLETE_ABORT, COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_COMMIT, Run, assert_contains,
-    batches, data, hold, listing, redrive, value, write_log, write_topic,
+    ABORT, COMMIT, COMPLETE_ABORT, COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_COMMIT, Run, batches, data, hold,
+    listing, redrive, value, write_log, write_topic,
 };
 
 /// The timestamp of every record in these tests.
@@ -81,17 +81,13 @@ fn a_hanging_transaction_matches_kafkas_finding() {
     assert_eq!(finding["transactionStatus"], "CompleteCommit");
 
     let text = find(&case.data_dirs, &[]).expect(1);
-    for part in [
-        "hang-0  last stable offset 33, 50 below the high watermark\n",
-        "producer 8 epoch 0, open since offset 33, last record ",
-        "transactional id late is CompleteCommit since 2026-11-30 19:31:53.920 UTC\n",
-        "abort --topic hang --partition 0 --start-offset 33\n",
-        "or, only if it has no other replica, which these inputs do not show, after a clean shutdown",
-        "data hang-0 --producer-id 8 --dry-run\n",
-        "  2 partitions · 2 open transactions · 1 hanging\n",
-    ] {
-        assert_contains(text.text(), part);
-    }
+    text.prints("hang-0  last stable offset 33, 50 below the high watermark\n")
+        .prints("producer 8 epoch 0, open since offset 33, last record ")
+        .prints("transactional id late is CompleteCommit since 2026-11-30 19:31:53.920 UTC\n")
+        .prints("abort --topic hang --partition 0 --start-offset 33\n")
+        .prints("or, only if it has no other replica, which these inputs do not show, after a clean shutdown")
+        .prints("data hang-0 --producer-id 8 --dry-run\n")
+        .prints("  2 partitions · 2 open transactions · 1 hanging\n");
     assert!(text.stderr.is_empty());
 }
 
@@ -304,8 +300,8 @@ fn a_decided_transaction_is_late_five_minutes_after_the_maximum_timeout() {
     // By default, ages count from the last write to the transaction log, which is earlier.
     assert_eq!(late(&[]), "");
     let text = find(&roots, &["--now", &now]).expect(1);
-    assert_contains(text.text(), "last record 20 min ago");
-    assert_contains(text.text(), "1 late");
+    text.prints("last record 20 min ago");
+    text.prints("1 late");
 
     for args in
         [["--now", "today"], ["--max-transaction-timeout", "soon"], ["--threads", "0"], ["--partition", "x"]]
@@ -355,7 +351,7 @@ fn an_incomplete_transaction_log_leaves_transactions_undecided() {
     damaged.push(BatchSpec { base_offset: 1, ..other[0].clone() });
     write_log(root.path(), 0, &damaged);
     let run = undecided("no readable partition of __transaction_state").expect(1);
-    assert_contains(&run.stderr, "__transaction_state-0 was refused: ");
+    run.warns("__transaction_state-0 was refused: ");
 
     // Another broker may have a better copy of it.
     let second = tempfile::tempdir().unwrap();
@@ -376,7 +372,7 @@ fn a_transaction_newer_than_the_transaction_log_is_undecided() {
     let roots = [root.path().to_path_buf()];
     let run = find(&roots, &["--format", "ndjson"]).expect(3);
     assert_eq!(found(&run, "undecided-transaction").len(), 1);
-    assert!(run.text().contains("newer than the transaction log, which ends at 2023-11-14 22:13:20.000 UTC"));
+    run.prints("newer than the transaction log, which ends at 2023-11-14 22:13:20.000 UTC");
 
     // After a clean shutdown, one directory is consistent.
     fs::write(root.path().join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":1}").unwrap();
@@ -416,7 +412,7 @@ fn a_corrupt_data_log_leaves_its_transaction_undecided() {
         found(&run, "undecided-transaction"),
         [Open { partition: "orders-0".to_owned(), producer_id: 7, start_offset: 0 }].into()
     );
-    assert_contains(&run.stderr, " at offset 1, byte ");
+    run.warns(" at offset 1, byte ");
 }
 
 #[test]
@@ -441,7 +437,7 @@ fn the_longest_readable_replica_is_checked() {
     write_topic(one.path(), "orders-0", &[ended[0].clone(), outside]);
     find(&roots[..2], &[]).expect(0);
     let run = find(&roots[..1], &["--format", "json"]).expect(1);
-    assert_contains(&run.stderr, "orders-0 was refused: ");
+    run.warns("orders-0 was refused: ");
 
     let refused = &run.json()["refused"][0];
     assert_eq!(refused["topic"], "orders");

@@ -7,7 +7,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use redrive_tests::scale::scratch_dir;
 
-use crate::common::{assert_contains, command, redrive, wait_for};
+use crate::common::{command, redrive, wait_for};
 
 #[test]
 fn the_summary_equals_the_counts_of_a_replay() {
@@ -55,7 +55,7 @@ fn the_summary_equals_the_counts_of_a_replay() {
     assert_eq!(lines.len(), 4);
 
     let text = into("streams --ids 5 --transactions 3");
-    assert_contains(text.text(), "streams · seed 1 · 4 partitions");
+    text.prints("streams · seed 1 · 4 partitions");
 }
 
 #[test]
@@ -195,7 +195,6 @@ fn an_option_of_the_other_log_is_refused() {
         ("--coordinator=group --batch-records=10001", "at most 10000 records"),
     ] {
         let common = ["generate", "streams", "--out", root.path().to_str().unwrap()];
-        let run = redrive(common.into_iter().chain(options.split(' '))).expect(2);
-        assert_contains(&run.stderr, message);
+        redrive(common.into_iter().chain(options.split(' '))).expect(2).warns(message);
     }
 }

@@ -13,7 +13,7 @@ use nix::unistd::mkfifo;
 use redrive_tests::logs::{TopicPartitions, TransactionValue};
 use serde_json::{Value, json};
 
-use crate::common::{ONGOING, PREPARE_COMMIT, Run, assert_contains, batches, redrive, value, write_log};
+use crate::common::{ONGOING, PREPARE_COMMIT, Run, batches, redrive, value, write_log};
 
 /// Longest id that a key can hold.
 const ID_BYTES_MAX: usize = 32_767;
@@ -132,7 +132,7 @@ fn hostile_ids_round_trip_through_list() {
         "<script>alert(1)</script>",
         "=cmd|",
     ] {
-        assert_contains(table.text(), part);
+        table.prints(part);
     }
 }
 
@@ -182,7 +182,7 @@ fn a_hostile_id_in_a_corrupt_record_is_escaped() {
         let dir = root.path().to_str().unwrap();
         let text = redrive(["replay", dir]).expect(1);
         assert_harmless(&text);
-        assert_contains(text.text(), "transactional id ");
+        text.prints("transactional id ");
 
         let document = redrive(["replay", "--format", "json", dir]).expect(1);
         assert_harmless(&document);
@@ -236,8 +236,7 @@ fn assert_not_read(dir: &Path, path: &Path) {
         assert!(reason.starts_with("is part of the log but cannot be read: "), "{reason}");
     }
 
-    let text = redrive(["replay", dir]).expect(1);
-    assert_contains(text.text(), path.to_str().unwrap());
+    redrive(["replay", dir]).expect(1).prints(path.to_str().unwrap());
     redrive(["describe", "--history", dir, "a"]).expect(1);
 }
 
@@ -287,8 +286,7 @@ fn pipes_and_devices_are_never_opened() {
 
     let checkpoint = root.join("recovery-point-offset-checkpoint");
     mkfifo(&checkpoint, mode).unwrap();
-    let run = redrive(["replay", dir]).expect(3);
-    assert_contains(&run.stderr, checkpoint.to_str().unwrap());
+    redrive(["replay", dir]).expect(3).warns(checkpoint.to_str().unwrap());
 }
 
 #[test]

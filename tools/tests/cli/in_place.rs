@@ -198,10 +198,10 @@ fn the_marker_is_written_only_if_inactive_logs_were_recovered() {
         // An unreadable epoch file keeps it from being recovered.
         let epochs = segment.with_file_name("leader-epoch-checkpoint");
         fs::write(&epochs, "garbage").unwrap();
-        assert!(run(RECOVER, &root).expect(1).text().contains("not marked as clean"));
+        run(RECOVER, &root).expect(1).prints("not marked as clean");
         assert!(!root.join(CLEAN_SHUTDOWN).exists());
         fs::remove_file(epochs).unwrap();
-        assert!(run(RECOVER, &root).expect(0).text().contains("ends at offset 1 after truncation"));
+        run(RECOVER, &root).expect(0).prints("ends at offset 1 after truncation");
         assert!(root.join(CLEAN_SHUTDOWN).exists() && fs::read(&segment).unwrap() == whole);
     }
 }
@@ -239,12 +239,7 @@ fn evidence_of_lost_records_is_kept_until_the_loss_is_accepted() {
     }
     run(ABORT, &root).expect(3);
     assert!(before == files(&root.join("hang-0")));
-    assert!(
-        run("recover DIR --in-place --accept-data-loss", &root)
-            .expect(1)
-            .text()
-            .contains("1 log left incomplete")
-    );
+    run("recover DIR --in-place --accept-data-loss", &root).expect(1).prints("1 log left incomplete");
     assert!(fs::read_to_string(root.join(CLEAN_SHUTDOWN)).unwrap().contains("\"brokerEpoch\":-1"));
     run(RECOVER, &root).expect(0);
 }
@@ -265,9 +260,7 @@ fn a_committed_transaction_is_aborted_only_on_request() {
 #[test]
 fn abort_checks_kafkas_epoch_options() {
     let (_temp, root) = copy_of("data-hanging");
-    assert!(
-        run(&format!("{ABORT} --producer-epoch 1"), &root).expect(1).stderr.contains("has producer epoch 0")
-    );
+    run(&format!("{ABORT} --producer-epoch 1"), &root).expect(1).warns("has producer epoch 0");
 
     let line = format!("{ABORT} --producer-epoch 0 --coordinator-epoch");
     run(&format!("{line} 9"), &root).expect(1);

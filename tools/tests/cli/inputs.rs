@@ -354,5 +354,5 @@ fn read_prints_an_old_message_without_key_or_value() {
         [&[0; 8][..], &22_u32.to_be_bytes(), &0xcc2f_79d9_u32.to_be_bytes(), &[1, 0], &[0; 8], &[0xff; 8]];
     fs::create_dir(sandbox.path("old-0")).unwrap();
     fs::write(sandbox.path("old-0").join(SEGMENT), message.concat()).unwrap();
-    assert!(sandbox.run("read old-0").expect(0).text().contains("null: null"));
+    sandbox.run("read old-0").expect(0).prints("null: null");
 }

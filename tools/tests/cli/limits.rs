@@ -4,7 +4,7 @@ use std::fs;
 
 use redrive_tests::logs::Codec;
 
-use crate::common::{EMPTY, assert_contains, batches, redrive, value, write_log};
+use crate::common::{EMPTY, batches, redrive, value, write_log};
 
 #[test]
 fn a_batch_over_the_limit_is_not_corruption() {
@@ -79,9 +79,6 @@ fn an_input_over_a_limit_is_refused_with_that_limit() {
     let path = root.path().join("server.properties");
     fs::write(&path, format!("log.dirs=data\n{}", "#\n".repeat(1 << 20))).unwrap();
     let path = path.to_str().unwrap();
-    assert_contains(&redrive(["replay", path]).expect(3).stderr, "more than the limit of 1048576");
-    assert_contains(
-        &redrive(["replay", path, "--partition=0-200000"]).expect(2).stderr,
-        "at most 100000 partitions",
-    );
+    redrive(["replay", path]).expect(3).warns("more than the limit of 1048576");
+    redrive(["replay", path, "--partition=0-200000"]).expect(2).warns("at most 100000 partitions");
 }

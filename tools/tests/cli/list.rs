@@ -11,8 +11,8 @@ use redrive_tests::scale::scaled;
 use redrive_tools::internals::{Row, write_line};
 
 use crate::common::{
-    COMPLETE_ABORT, COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, assert_contains, batches,
-    command, hold, redrive, value, write_log,
+    COMPLETE_ABORT, COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, batches, command, hold,
+    redrive, value, write_log,
 };
 
 fn topic(name: &[u8], ids: &[i32]) -> TopicPartitions {
@@ -125,7 +125,7 @@ fn a_printed_range_of_partitions_is_a_filter() {
 fn a_previous_producer_id_points_to_its_transactional_id() {
     let case = corpus::case("txn-state-rotation");
     let run = redrive(["list", case.data_dirs[0].to_str().unwrap(), "--producer-id", "6"]).expect(0);
-    assert_contains(&run.stderr, "6 is the previous producer id of rot-commit-done");
+    run.warns("6 is the previous producer id of rot-commit-done");
 }
 
 #[test]
@@ -140,9 +140,9 @@ fn each_cpu_path_is_named_or_refused() {
         if path.is_supported() {
             assert_eq!(run("list", name, "json").expect(0).json(), expected);
             assert_eq!(run("replay", name, "json").expect(0).json()["cpu"], name);
-            assert!(run("replay", name, "text").expect(0).text().contains(&format!("cpu: {name}")));
+            run("replay", name, "text").expect(0).prints(&format!("cpu: {name}"));
         } else {
-            assert!(run("replay", name, "text").expect(2).stderr.contains("does not support it"));
+            run("replay", name, "text").expect(2).warns("does not support it");
         }
     }
 }

@@ -10,8 +10,7 @@ use redrive_tests::logs::{BatchSpec, TransactionValue};
 use serde_json::{Value, json};
 
 use crate::common::{
-    COMMIT, PREPARE_ABORT, PREPARE_COMMIT, assert_contains, batches, data, listing, redrive, write_log,
-    write_topic,
+    COMMIT, PREPARE_ABORT, PREPARE_COMMIT, batches, data, listing, redrive, write_log, write_topic,
 };
 use crate::find_hanging::transaction;
 
@@ -155,28 +154,21 @@ fn a_prepared_id_shows_its_missing_markers() {
     let case = corpus::case("txn-state-prepared");
     let [first, second] = [0, 1].map(|number: usize| case.data_dirs[number].to_str().expect("text"));
     let text = redrive(["describe", first, "ends-3", "--log-dir", second]).expect(0);
-    for part in [
-        "  markers                     local-0  ABORT at offset 29, coordinator epoch 0\n",
-        "                              orders-0  missing: open since offset 10\n",
-    ] {
-        assert_contains(text.text(), part);
-    }
+    text.prints("  markers                     local-0  ABORT at offset 29, coordinator epoch 0\n")
+        .prints("                              orders-0  missing: open since offset 10\n");
 
     // The second broker has the other partitions.
-    let text = redrive(["describe", first, "ends-3"]).expect(0);
-    assert_contains(text.text(), "orders-0  not in these directories\n");
+    redrive(["describe", first, "ends-3"]).expect(0).prints("orders-0  not in these directories\n");
     assert!(!redrive(["describe", first, "open-0"]).expect(0).text().contains("markers"));
 
     let table = redrive(["list", "--markers", "--state", "preparecommit", first, second]).expect(0);
     assert!(table.text().lines().next().is_some_and(|line| line.ends_with("MARKERS")), "{}", table.text());
-    assert_contains(table.text(), "missing orders-0 orders-2\n");
-    assert_contains(&redrive(["list", "--markers", first]).expect(3).stderr, "such as orders-0");
+    table.prints("missing orders-0 orders-2\n");
+    redrive(["list", "--markers", first]).expect(3).warns("such as orders-0");
     assert!(!redrive(["list", first]).expect(0).text().contains("MARKERS"));
 
     let summary = redrive(["replay", "--markers", first, second]).expect(0);
-    for part in ["  markers             missing 35 · written 15\n", " orders-0  missing 14\n"] {
-        assert_contains(summary.text(), part);
-    }
+    summary.prints("  markers             missing 35 · written 15\n").prints(" orders-0  missing 14\n");
 }
 
 /// Before transaction version 2, all transactions of a producer have the same epoch.
@@ -247,8 +239,8 @@ fn only_partitions_of_prepared_transactions_are_opened() {
     write_topic(root.path(), "orders-0", &[data(0, 7, &["a"]), outside]);
     for args in [&["list", "--markers", dir][..], &["replay", "--markers", dir], &["describe", dir, "a"]] {
         let run = redrive(args).expect(1);
-        assert_contains(&run.stderr, "cannot check the markers in orders-0: ");
-        assert_contains(run.text(), "unknown");
+        run.warns("cannot check the markers in orders-0: ");
+        run.prints("unknown");
     }
     redrive(["list", dir]).expect(0);
 

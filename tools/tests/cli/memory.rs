@@ -8,9 +8,7 @@ use std::time::Duration;
 use redrive::io::{FileSystem, Storage};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TRANSACTIONAL, TopicPartitions, TransactionValue};
 
-use crate::common::{
-    ONGOING, Run, assert_contains, batches, command, data, redrive, value, write_log, write_topic,
-};
+use crate::common::{ONGOING, Run, batches, command, data, redrive, value, write_log, write_topic};
 use crate::offsets_log::OffsetsLog;
 
 const MEMORY: &str = "--memory=6M";
@@ -63,7 +61,7 @@ fn bounded(dir: &Path, line: &str) -> Run {
 #[track_caller]
 fn assert_refused(run: Run) {
     let run = run.expect(3);
-    assert_contains(&run.stderr, "--memory is 6.3 MB; raise it");
+    run.warns("--memory is 6.3 MB; raise it");
     let text = format!("{}{}", run.text(), run.stderr);
     assert!(!text.contains("corrupt"), "{text}");
 }

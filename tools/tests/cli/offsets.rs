@@ -7,7 +7,7 @@ use std::path::Path;
 use redrive_tests::corpus::offsets_cases;
 use serde_json::{Value, json};
 
-use crate::common::{Run, assert_contains, command, finish};
+use crate::common::{Run, assert_lacks, command, finish};
 use crate::offsets_log::{HOUR_MS, OffsetsLog, key};
 
 fn offsets(dir: &Path, args: &[&str]) -> Run {
@@ -69,7 +69,7 @@ fn csv_names_the_group_unless_exactly_one_is_selected() {
     // The open transaction may replace an exported offset.
     let run = offsets(dir.path(), &["--format=csv"]).expect(3);
     assert_eq!(run.text(), "\"a,\"\"b\",orders,0,9\nbilling,orders,0,7\nbilling,orders,1,7\n");
-    assert_contains(&run.stderr, "left out 1 commit of open transactions");
+    run.warns("left out 1 commit of open transactions");
     assert_eq!(
         offsets(dir.path(), &["--format=csv", "--group=billing"]).expect(3).text(),
         "orders,0,7\norders,1,7\n"
@@ -84,14 +84,14 @@ fn csv_names_the_group_unless_exactly_one_is_selected() {
 fn control_characters_stay_text_and_never_split_a_csv_row() {
     let dir = tempfile::tempdir().unwrap();
     OffsetsLog::at(0).commit("a\nb\x1b[2J", 1, 7).commit(r"CORP\app", 1, 8).write(dir.path(), 0);
-    assert!(offsets(dir.path(), &[]).expect(0).text().contains("a\\u{a}b\\u{1b}[2J"));
+    offsets(dir.path(), &[]).expect(0).prints("a\\u{a}b\\u{1b}[2J");
 
     for (option, expected) in
         [("--list-groups", "CORP\\app\n"), ("--format=csv", "\"CORP\\app\",orders,0,8\n")]
     {
         let run = offsets(dir.path(), &[option]).expect(1);
         assert_eq!(run.text(), expected);
-        assert_contains(&run.stderr, "left out group a");
+        run.warns("left out group a");
     }
     assert_eq!(
         offsets(dir.path(), &["--format=csv", "--group=a\nb\x1b[2J"]).expect(0).text(),
@@ -111,21 +111,21 @@ fn an_undecodable_record_refuses_its_partition_unless_lenient() {
 
     let run = offsets(dir.path(), &["--format=csv"]).expect(1);
     assert_eq!(run.text(), "healthy,orders,0,3\n");
-    assert_contains(&run.stderr, "__consumer_offsets-0 was refused");
-    assert_contains(&run.stderr, "--lenient");
+    run.warns("__consumer_offsets-0 was refused");
+    run.warns("--lenient");
 
     let run = offsets(dir.path(), &["--format=csv", "--group=billing", "--lenient"]).expect(1);
     assert_eq!(run.text(), "orders,0,8\n");
-    assert_contains(&run.stderr, "1 single record,");
+    run.warns("1 single record,");
 }
 
 #[test]
 fn an_absent_or_repeated_group_exits_with_1() {
     let dir = tempfile::tempdir().unwrap();
     OffsetsLog::at(0).commit("billing", 1, 7).write(dir.path(), 0);
-    assert!(offsets(dir.path(), &["--group=biling"]).expect(1).stderr.contains("found no group biling"));
+    offsets(dir.path(), &["--group=biling"]).expect(1).warns("found no group biling");
     OffsetsLog::at(0).commit("billing", 1, 9).write(dir.path(), 1);
-    assert!(offsets(dir.path(), &[]).expect(1).stderr.contains("billing is in partitions 0 and 1"));
+    offsets(dir.path(), &[]).expect(1).warns("billing is in partitions 0 and 1");
     assert_eq!(
         offsets(dir.path(), &["--partition=1", "--format=csv"]).expect(0).text(),
         "billing,orders,0,9\n"
@@ -140,17 +140,9 @@ fn a_reset_file_has_no_negative_offset_and_is_never_silently_partial() {
     assert!(run.text() == "orders,1,7\n" && run.stderr.contains("left out 1 offset"), "{}", run.stderr);
 
     let run = offsets(dir.path(), &["--format=csv", "--topic=orders,paymnets"]).expect(1);
-    assert!(
-        run.stderr.contains("no offset in topic paymnets") && !run.stderr.contains("topic orders"),
-        "{}",
-        run.stderr
-    );
-    assert!(
-        offsets(dir.path(), &["--format=csv", "--group=empty"])
-            .expect(1)
-            .stderr
-            .contains("no offset to export")
-    );
+    run.warns("no offset in topic paymnets");
+    assert_lacks(&run.stderr, "topic orders");
+    offsets(dir.path(), &["--format=csv", "--group=empty"]).expect(1).warns("no offset to export");
 }
 
 #[test]

@@ -4,7 +4,6 @@ use std::fs;
 
 use redrive_tests::logs::Codec;
 
-use crate::common::assert_contains;
 use crate::startup::node::{METADATA_LOG, Node, segment};
 use crate::startup::records::{classic_group, commit, group_record, message, messages};
 
@@ -34,7 +33,7 @@ fn a_corrupt_message_inside_an_old_wrapper_refuses_the_partition() {
     *inner.last_mut().unwrap() ^= 1;
     let node = Node::healthy();
     node.write(SEGMENT, message(0, 1, Codec::Gzip, None, &Codec::Gzip.compress(&inner)));
-    assert!(node.run("offsets").expect(1).stderr.contains("the CRC of the inner message"));
+    node.run("offsets").expect(1).warns("the CRC of the inner message");
 }
 
 #[test]
@@ -45,8 +44,8 @@ fn an_export_of_all_groups_names_the_partitions_that_it_lacks() {
     fs::rename(node.path("disk2/__consumer_offsets-1"), node.path(&stray)).unwrap();
     let run = node.run("offsets --format csv").expect(3);
     assert_eq!(run.text(), "shipping,orders,0,1\n");
-    assert_contains(&run.stderr, &stray);
-    assert_contains(&run.stderr, "are missing: 1;");
+    run.warns(&stray);
+    run.warns("are missing: 1;");
     assert_eq!(node.run("offsets --group shipping").expect(0).stderr, "");
 }
 
@@ -55,7 +54,7 @@ fn without_the_metadata_log_the_ids_show_that_later_partitions_are_missing() {
     // With two partitions, `shipping` belongs in 0. It can be in 1 only if there are more.
     let node = Node::with_tail(&[commit("shipping", 0, 1)]);
     fs::remove_dir_all(node.path(METADATA_LOG)).unwrap();
-    assert!(node.run("offsets").stderr.contains("groups may be missing"));
+    node.run("offsets").warns("groups may be missing");
 }
 
 #[test]
@@ -66,8 +65,8 @@ fn groups_that_keep_their_positions_elsewhere_are_named() {
         group_record(SHARE_GROUP_METADATA, "workers"),
         classic_group("sinks", "connect", &[]),
     ]);
-    assert!(node.run("offsets --group workers").expect(3).stderr.contains("1 share group, such as workers"));
-    assert!(node.run("offsets --group sinks --format csv").expect(1).stderr.contains("positions elsewhere"));
+    node.run("offsets --group workers").expect(3).warns("1 share group, such as workers");
+    node.run("offsets --group sinks --format csv").expect(1).warns("positions elsewhere");
 }
 
 #[test]

@@ -76,13 +76,13 @@ fn each_time_has_the_offsets_that_were_committed_by_then() {
     {
         assert_eq!(csv(&log, time_ms).expect(0).text(), format!("orders,0,{offset}\n"), "{time_ms}");
     }
-    assert!(csv(&log, 9_999).expect(1).stderr.contains("found no group billing at that time"));
-    assert!(csv(&log, 60_000).expect(1).stderr.contains("group billing has no offset to export"));
+    csv(&log, 9_999).expect(1).warns("found no group billing at that time");
+    csv(&log, 60_000).expect(1).warns("group billing has no offset to export");
 
     let all = offsets(&log, "--as-of=1970-01-01T00:00:25Z --format=csv").expect(0);
     assert_eq!(all.text(), "billing,orders,0,8\nother,orders,0,99\n");
     assert_eq!(offsets(&log, "--as-of=10m --format=csv").expect(0).text(), "billing,orders,0,90\n");
-    assert!(offsets(&log, "--as-of=soon").expect(2).stderr.contains("such as 10m"));
+    offsets(&log, "--as-of=soon").expect(2).warns("such as 10m");
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn the_history_has_resets_and_deletions_but_no_progress() {
     let run = offsets(&log, "--group=billing --history").expect(0);
     assert!(run.text().ends_with("use --as-of 1970-01-01T00:00:29.999Z\n"), "{}", run.text());
     assert!(run.stderr.lines().all(|line| line.contains("the largest step")), "{}", run.stderr);
-    assert!(offsets(&log, "--group=absent --history").expect(1).stderr.contains("no offset of group absent"));
+    offsets(&log, "--group=absent --history").expect(1).warns("no offset of group absent");
 
     for options in ["--history", "--group=a --history --as-of=1", "--group=a --history --format=csv"] {
         offsets(&log, options).expect(2);
@@ -154,7 +154,7 @@ fn an_offset_that_expired_before_the_others_is_restored_or_named() {
         let (_, time) = history.text().trim_end().rsplit_once(' ').unwrap();
         let export = offsets(&log, &format!("--group=billing --format=csv --as-of={time}"));
         if commits_after_expiry {
-            assert_contains(&export.expect(1).stderr, "group billing in orders-1 (last at 40)");
+            export.expect(1).warns("group billing in orders-1 (last at 40)");
         } else {
             assert_eq!(export.expect(0).text(), "orders,0,60\norders,1,40\n");
         }
@@ -182,10 +182,7 @@ fn a_document_has_the_time_and_the_doubts() {
     log.compact(&[30_000, 40_000]);
     for options in ["--as-of=45000 --format=json", "--as-of=45000 --format=json --list-groups"] {
         let document = offsets(&log, options).expect(1).json();
-        assert!(
-            document["doubts"][0].as_str().unwrap().contains("compaction may have removed"),
-            "{document}"
-        );
+        assert_contains(document["doubts"][0].as_str().unwrap(), "compaction may have removed");
     }
 }
 
@@ -209,14 +206,11 @@ fn a_commit_that_compaction_has_removed_is_reported() {
     log.segments[0].drain(..2);
 
     let run = csv(&log, 45_000).expect(1);
-    assert!(
-        run.stderr
-            .contains("may have removed 1 offset of that time, such as that of group billing in orders-0")
-    );
+    run.warns("may have removed 1 offset of that time, such as that of group billing in orders-0");
     assert_eq!(csv(&log, 55_000).expect(0).text(), "orders,0,70\n");
 
     let run = offsets(&log, "--group=billing --history").expect(0);
-    assert_contains(&run.stderr, "compaction has removed records up to 1970-01-01 00:00:50.000");
+    run.warns("compaction has removed records up to 1970-01-01 00:00:50.000");
 }
 
 #[test]
@@ -240,7 +234,7 @@ fn records_that_a_copy_fetched_before_a_compaction_do_not_hide_it() {
     log.then(5000).delete("a", 1).delete("b", 1);
     log.compact(&[2000]);
 
-    assert!(offsets(&log, "--as-of=4000").expect(1).stderr.contains("may have removed 2 offsets"));
+    offsets(&log, "--as-of=4000").expect(1).warns("may have removed 2 offsets");
 }
 
 #[test]
@@ -252,7 +246,7 @@ fn a_segment_that_an_unfinished_compaction_has_not_rewritten_does_not_hide_it() 
     log.then(5000).delete("billing", 1).roll().commit("other", 1, 3);
     log.compact(&[2000]);
 
-    assert!(offsets(&log, "--as-of=4000").expect(1).stderr.contains("such as that of group billing"));
+    offsets(&log, "--as-of=4000").expect(1).warns("such as that of group billing");
 }
 
 #[test]
@@ -265,7 +259,7 @@ fn a_group_that_left_no_trace_is_not_said_to_have_been_absent() {
     log.then(6000).commit("fourth", 1, 1);
     log.compact(&[2000, 5000]);
 
-    assert!(csv(&log, 4000).expect(1).stderr.contains("compaction has passed that time"));
+    csv(&log, 4000).expect(1).warns("compaction has passed that time");
 }
 
 #[test]
@@ -289,7 +283,7 @@ fn damage_matters_only_if_it_is_before_the_time() {
     // The commit at 40 s.
     log.segments[1][2].crc_flip = 1;
     assert_eq!(csv(&log, 25_000).expect(0).text(), "orders,0,8\n");
-    assert!(csv(&log, 55_000).expect(1).stderr.contains("may be older than that time"));
+    csv(&log, 55_000).expect(1).warns("may be older than that time");
 
     let mut log = incidents();
     // A value of the unknown version 9.
@@ -310,7 +304,7 @@ fn a_lost_last_segment_is_reported() {
     log.segments.pop();
     log.write(dir.path(), 0);
     let run = finish(command().args(["offsets", "--as-of=45000", "--format=csv"]).arg(dir.path())).expect(1);
-    assert_contains(&run.stderr, "recovery-point-offset-checkpoint");
+    run.warns("recovery-point-offset-checkpoint");
 }
 
 /// Where the cleaner has removed superseded records.

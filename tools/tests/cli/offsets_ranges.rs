@@ -4,7 +4,6 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::common::assert_contains;
 use crate::startup::node::{Node, segment};
 use crate::startup::records::commit;
 
@@ -45,5 +44,5 @@ fn an_offset_in_remote_storage_is_in_range() {
 fn an_offset_in_an_absent_partition_is_reported_as_unchecked() {
     let run = Node::with_tail(&[commit("billing", 0, 5), commit("billing", 7, 5)]).run(CHECK).expect(3);
     assert_eq!(json!([run.lines()[0]["outOfRange"], run.lines()[1]["outOfRange"]]), json!([false, null]));
-    assert_contains(&run.stderr, "1 partition, such as orders-7");
+    run.warns("1 partition, such as orders-7");
 }

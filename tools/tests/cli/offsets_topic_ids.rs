@@ -5,7 +5,7 @@ use std::path::Path;
 
 use redrive::Uuid;
 
-use crate::common::{Run, assert_contains, command, finish, write_topic};
+use crate::common::{Run, command, finish, write_topic};
 use crate::offsets_log::OffsetsLog;
 
 const OLD: Option<Uuid> = Some(Uuid([1; 16]));
@@ -77,10 +77,10 @@ fn an_offset_that_has_outlived_its_topic_is_not_exported() {
     let mut log = OffsetsLog::at(1000);
     commit(&mut log, 300, OLD);
     log.write(dir.path(), 0);
-    assert_contains(&offsets(dir.path(), "--format=csv").expect(3).stderr, UNCHECKED);
+    offsets(dir.path(), "--format=csv").expect(3).warns(UNCHECKED);
     write_replica(dir.path(), NEW.unwrap());
 
     let export = offsets(dir.path(), "--format=csv").expect(1);
     assert_eq!(export.text(), "");
-    assert_contains(&export.stderr, EARLIER_TOPIC);
+    export.warns(EARLIER_TOPIC);
 }

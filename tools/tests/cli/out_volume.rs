@@ -36,7 +36,7 @@ fn a_directory_with_only_lost_and_found_is_filled_in_place() {
 
         if matches!(args[0], "generate" | "compact") {
             redrive(["replay", out[1]]).expect(0);
-            assert!(redrive(args.iter().chain(&out)).expect(3).stderr.contains("not an empty directory"));
+            redrive(args.iter().chain(&out)).expect(3).warns("not an empty directory");
         }
         fs::remove_dir(lost).unwrap();
     }

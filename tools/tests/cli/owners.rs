@@ -7,7 +7,7 @@ use redrive::log::LogConfig;
 use redrive::{Logs, Store, TopicConfig};
 use redrive_tests::scale::scratch_dir;
 
-use crate::common::{Run, assert_contains, command, finish};
+use crate::common::{Run, command, finish};
 
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
@@ -53,6 +53,6 @@ fn a_guarded_replica_that_lacks_a_partition_is_refused() -> Outcome {
 
     fs::remove_dir_all(dir.path().join("orders-1"))?;
 
-    assert_contains(&run("recover", dir.path(), &["--dry-run"]).expect(3).stderr, "orders-1 is missing");
+    run("recover", dir.path(), &["--dry-run"]).expect(3).warns("orders-1 is missing");
     Ok(())
 }

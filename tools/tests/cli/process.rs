@@ -15,8 +15,7 @@ use redrive_tests::corpus;
 use serde_json::json;
 
 use crate::common::{
-    ONGOING, assert_contains, batches, command, finish, handles_interrupt, hold, plain, redrive, value,
-    wait_for, write_log,
+    ONGOING, batches, command, finish, handles_interrupt, hold, plain, redrive, value, wait_for, write_log,
 };
 
 #[test]
@@ -247,12 +246,10 @@ fn a_running_brokers_directory_is_reported_as_not_a_consistent_snapshot() {
     let document = redrive(["replay", "--format", "json", dir]).expect(0).json();
     assert_eq!(document["moving"], true);
     assert_eq!(document["io"], "pread");
-    assert!(redrive(["replay", dir]).expect(0).text().contains("not a consistent snapshot"));
+    redrive(["replay", dir]).expect(0).prints("not a consistent snapshot");
 
-    let list = redrive(["list", dir]).expect(0);
-    assert_contains(&list.stderr, "not a consistent snapshot");
-    let run = finish(command().args(["replay", "--io", "mmap", dir])).expect(3);
-    assert_contains(&run.stderr, "a running broker holds");
+    redrive(["list", dir]).expect(0).warns("not a consistent snapshot");
+    finish(command().args(["replay", "--io", "mmap", dir])).expect(3).warns("a running broker holds");
 }
 
 #[test]
@@ -295,7 +292,7 @@ fn the_io_mode_and_page_cache_state_are_reported() {
     assert_eq!((cache, document["io"].as_str().unwrap()), ("warm", "mmap"));
 
     let text = redrive(["replay", "--io", "pread", dir]).expect(0);
-    assert_contains(text.text(), &format!(" · page cache: {cache} · pread, 1 thread\n"));
+    text.prints(&format!(" · page cache: {cache} · pread, 1 thread\n"));
 
     let run = redrive(["replay", "--format", "json", "--io", "uring", dir]);
     if run.code == Some(0) {

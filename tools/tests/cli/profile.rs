@@ -13,8 +13,8 @@ use redrive_tests::logs::{BatchSpec, TransactionValue};
 use serde_json::{Value, json};
 
 use crate::common::{
-    COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, assert_contains, batches, hold, listing,
-    redrive, value, write_log,
+    COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, batches, hold, listing, redrive, value,
+    write_log,
 };
 use crate::offsets_log::OffsetsLog;
 
@@ -228,8 +228,8 @@ fn nothing_is_written_into_a_log_directory_or_over_a_file() {
     let args =
         ["profile".as_ref(), logs.as_os_str(), "--runs=0".as_ref(), "--details".as_ref(), "--out".as_ref()];
     let run = redrive(args.into_iter().chain([out.as_os_str()])).expect(0);
-    assert_contains(run.text(), "profile.json");
-    assert_contains(run.text(), "load.hlog");
+    run.prints("profile.json");
+    run.prints("load.hlog");
     redrive(args.into_iter().chain([out.as_os_str()])).expect(3);
 }
 
@@ -253,7 +253,7 @@ fn damage_is_in_the_exit_status() {
     assert_eq!(found["refused"][0]["partition"], 3);
     assert_eq!(found["partitions"].as_array().unwrap().len(), 1);
     assert_eq!(found["last"]["cause"], "only");
-    assert_contains(&refused.stderr, "__transaction_state-3 was refused");
+    refused.warns("__transaction_state-3 was refused");
 
     // Records after a skipped range are not counted, and the report says so.
     let lenient = redrive(args.into_iter().chain(["--lenient"])).expect(1);

@@ -8,7 +8,8 @@ use redrive_tests::scale::scratch_dir;
 use serde_json::{Value, json};
 
 use crate::common::{
-    COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_COMMIT, batches, command, finish, value, write_log,
+    COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_COMMIT, assert_contains, batches, command, finish, value,
+    write_log,
 };
 use crate::offsets_log::{HOUR_MS, OffsetsLog};
 use crate::profile_kafka::{column, profile};
@@ -164,9 +165,7 @@ fn a_log_that_kafka_cannot_load_is_not_healthy() {
     let node = Node::with_tail(&[classic_group("billing", "consumer", &[]), group_record(3, "billing")]);
     let verdict = node.run("profile --runs 0 --format json").expect(1).json()["verdict"].take();
     assert_eq!(verdict["headline"], "Kafka 4.x cannot load __consumer_offsets-1");
-    assert!(
-        verdict["detail"].as_str().unwrap().contains("at offset 2, group \"billing\" is a classic group")
-    );
+    assert_contains(verdict["detail"].as_str().unwrap(), "at offset 2, group \"billing\" is a classic group");
 }
 
 #[test]

@@ -98,7 +98,7 @@ fn both_logs_are_gated_unless_one_is_selected() {
     assert_eq!(topics, json!(["__transaction_state", "__consumer_offsets"]));
 
     for selection in ["--coordinator=group", "--coordinator=both", "--topic=__consumer_offsets"] {
-        assert!(run(selection, 1).stderr.contains("exceeded: Kafka's load window for __consumer_offsets"));
+        run(selection, 1).warns("exceeded: Kafka's load window for __consumer_offsets");
     }
     assert!(!run("--coordinator=transaction", 0).text().contains("__consumer_offsets"));
 }
@@ -159,12 +159,11 @@ fn a_load_that_failed_in_a_full_heap_is_not_blamed_on_damage() {
 fn a_gate_names_the_log_that_it_has_not_seen_and_needs_one_that_is_selected() {
     let dir = tempfile::tempdir().unwrap();
     OffsetsLog::at(START_MS).commit("app", 1, 1).write(dir.path(), 0);
-    assert!(profile(dir.path(), ".").expect(0).text().contains("The log is healthy."));
+    profile(dir.path(), ".").expect(0).prints("The log is healthy.");
 
     let found = profile(dir.path(), ". --max-window=1h --format=json").expect(0).json();
     assert!(found["verdict"]["detail"].as_str().unwrap().ends_with("the input has no __transaction_state."));
-    let both = profile(dir.path(), ". --max-window=1h --coordinator=both").expect(3);
-    assert!(both.stderr.contains("__transaction_state"));
+    profile(dir.path(), ". --max-window=1h --coordinator=both").expect(3).warns("__transaction_state");
 }
 
 #[test]

@@ -116,7 +116,7 @@ fn each_cause_is_found_in_its_own_log() {
     assert_causes(dir, 8 * 24, &["expiredIds", "partitionSkew"], "holds 110 ids");
 
     let shorter = profile(dir, &format!(". --max-window=1ms --id-expiration=1h --now={}", NOW + 3 * HOUR));
-    assert!(shorter.expect(1).text().contains("transactional.id.expiration.ms=3600000"));
+    shorter.expect(1).prints("transactional.id.expiration.ms=3600000");
 }
 
 /// Returns the first finding of a cause, and its commands.
@@ -166,13 +166,10 @@ fn advice_on_ids_states_its_delay_and_its_risks() {
     // Thirty days do not fit the setting's 32 bits, so the advice has its maximum.
     let longest =
         profile(dir.path(), &format!(". --max-window=1ms --id-expiration=30d --now={}", NOW + 999 * HOUR));
-    assert!(longest.expect(1).text().contains("transactional.id.expiration.ms=2147483647 "));
+    longest.expect(1).prints("transactional.id.expiration.ms=2147483647 ");
 
     let (explosion, _) = advice(dir.path(), 0, "idExplosion");
-    assert!(
-        explosion["preconditions"].as_str().unwrap().contains("below transaction.timeout.ms"),
-        "{explosion}"
-    );
+    assert_contains(explosion["preconditions"].as_str().unwrap(), "below transaction.timeout.ms");
 }
 
 #[test]
@@ -183,7 +180,7 @@ fn a_window_over_the_limit_is_never_called_healthy() {
     assert!(run.text().contains("No single cause") && !run.text().contains("healthy"), "{}", run.text());
 
     write(dir.path(), 0, &[&[]]);
-    assert!(profile(dir.path(), ".").expect(0).text().contains("The log is empty"));
+    profile(dir.path(), ".").expect(0).prints("The log is empty");
 }
 
 #[test]
@@ -191,15 +188,14 @@ fn limits_set_the_exit_status() {
     let dir = tempfile::tempdir().unwrap();
     write(dir.path(), 0, &[&commits(100, 10)]);
     let text = profile(dir.path(), ". --max-window=30s --broker-heap=1G").expect(0);
-    assert_contains(text.text(), "within --max-window (30 s). The log is healthy");
-    assert!(profile(dir.path(), ". --max-window=1ms").expect(1).stderr.contains("--max-window is exceeded"));
+    text.prints("within --max-window (30 s). The log is healthy");
+    profile(dir.path(), ". --max-window=1ms").expect(1).warns("--max-window is exceeded");
 
     let tight = profile(dir.path(), ". --broker-heap=200M --format=json").expect(0).json();
     assert_eq!(column(&tight["findings"], "cause"), json!(["heap"]));
     assert!(tight["findings"][0]["savingSeconds"].as_f64() > Some(0.0));
 
-    let full = profile(dir.path(), ". --max-window=1h --broker-heap=10M").expect(1);
-    assert_contains(&full.stderr, "out of heap");
+    profile(dir.path(), ". --max-window=1h --broker-heap=10M").expect(1).warns("out of heap");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use redrive_tools::text::utc;
 use serde_json::{Value, json};
 
 use crate::common::{
-    COMPLETE_COMMIT, Run, assert_contains, batches, command, finish, hold, value, write_log,
+    COMPLETE_COMMIT, Run, assert_contains, assert_lacks, batches, command, finish, hold, value, write_log,
 };
 
 /// The election, at 2026-11-30 19:30:00 UTC.
@@ -77,11 +77,6 @@ pub(crate) fn ends(range: &Value) -> (f64, f64) {
     (range["lowSeconds"].as_f64().unwrap(), range["highSeconds"].as_f64().unwrap())
 }
 
-/// The text with single spaces, however it was wrapped.
-pub(crate) fn unwrapped(run: &Run) -> String {
-    run.text().split_whitespace().collect::<Vec<_>>().join(" ")
-}
-
 /// Writes ten partitions with one id each to `data`.
 fn write_partitions(dir: &Path) {
     for number in 0..10 {
@@ -97,7 +92,7 @@ fn a_load_in_progress_leads_every_output() {
     let log = broker_log(&[2000; 10], 1, 13_000);
 
     for args in ["", "data", "data --details --runs=0"] {
-        let text = unwrapped(&profile(dir, &log, 13_000, args).expect(0));
+        let text = profile(dir, &log, 13_000, args).expect(0).unwrapped();
         assert!(text.starts_with(&format!("{LOADING} 6 of 10 partitions")), "{text}");
         for part in [
             "ready after 13 s; ",
@@ -108,8 +103,8 @@ fn a_load_in_progress_leads_every_output() {
         }
         assert!(!text.contains(CUT_OFF) && !text.contains("healthy"), "{text}");
     }
-    assert!(profile(dir, &log, 13_000, "--format=ndjson").expect(0).stderr.contains(LOADING));
-    assert!(profile(dir, &log, 13_000, "--max-window=1h").expect(1).stderr.contains("a load is in progress"));
+    profile(dir, &log, 13_000, "--format=ndjson").expect(0).warns(LOADING);
+    profile(dir, &log, 13_000, "--max-window=1h").expect(1).warns("a load is in progress");
 
     let found = profile(dir, &log, 13_000, "data --format=json --runs=0 --out=out").expect(0).json();
     let load = &found["loadsInProgress"][0];
@@ -152,7 +147,7 @@ fn an_unfinished_load_is_in_progress_only_with_recent_lines_or_a_running_broker(
         ("the broker has crashed, and is starting again", &crashed, "UTC0", 21_000, Lock::Held, CUT_OFF),
     ] {
         let _lock = (lock == Lock::Held).then(|| hold(&dir.join("data")));
-        let text = unwrapped(&profile_in(zone, dir, log, after_ms, "data").expect(0));
+        let text = profile_in(zone, dir, log, after_ms, "data").expect(0).unwrapped();
         for verdict in [LOADING, CUT_OFF] {
             assert_eq!(text.contains(verdict), verdict == expected, "{case}: {text}");
         }
@@ -161,7 +156,7 @@ fn an_unfinished_load_is_in_progress_only_with_recent_lines_or_a_running_broker(
     // The directory is that of the log's broker, and no process holds it.
     let identity = "version=1\nnode.id=1\ncluster.id=AAAAAAAAAAAAAAAAAAAAAQ\n";
     fs::write(dir.join("data/meta.properties"), identity).unwrap();
-    let text = unwrapped(&profile(dir, &log, 60_000, "data").expect(0));
+    let text = profile(dir, &log, 60_000, "data").expect(0).unwrapped();
     assert!(!text.contains(LOADING) && text.contains(CUT_OFF), "{text}");
 }
 
@@ -173,11 +168,8 @@ fn a_running_brokers_directory_names_the_command_that_sees_an_open_window() {
     assert!(!run("--format=text").text().contains("redrive probe"));
 
     let _lock = hold(&dir.path().join("data"));
-    let text = unwrapped(&run("--format=text"));
-    assert!(
-        text.contains("does not show an open load window. This does: redrive probe --bootstrap-server"),
-        "{text}"
-    );
+    let text = run("--format=text").unwrapped();
+    assert_contains(&text, "does not show an open load window. This does: redrive probe --bootstrap-server");
     assert_eq!(run("--format=json").json().get("loadsInProgress"), Some(&Value::Null));
 
     // Only a recent broker log rules out a load.
@@ -197,7 +189,7 @@ fn a_partition_that_is_overdue_widens_the_range_and_at_last_changes_the_advice()
     assert!(low < 2.0 && high > 30.0, "{low} to {high}");
 
     let dir = scratch_dir().unwrap();
-    let text = unwrapped(&profile(dir.path(), &broker_log(&loads_ms, 2, 126_000), 126_000, "").expect(0));
+    let text = profile(dir.path(), &broker_log(&loads_ms, 2, 126_000), 126_000, "").expect(0).unwrapped();
     assert!(text.contains("No partition has become ready for 2 min. One may be far larger"), "{text}");
 }
 
@@ -205,21 +197,17 @@ fn a_partition_that_is_overdue_widens_the_range_and_at_last_changes_the_advice()
 fn no_time_left_is_given_without_the_sizes_or_without_the_elections() {
     let dir = scratch_dir().unwrap();
     let log = broker_log(&[2000; 10], 2, 13_000);
-    let text = unwrapped(&profile(dir.path(), &log, 13_000, "").expect(0));
+    let text = profile(dir.path(), &log, 13_000, "").expect(0).unwrapped();
     assert!(text.contains("6 of 10 partitions ready after 13 s; the time left is unknown"), "{text}");
-    assert!(
-        text.contains("knows the sizes: redrive probe") && text.contains("window is at least 13 s"),
-        "{text}"
-    );
+    assert_contains(&text, "knows the sizes: redrive probe");
+    assert_contains(&text, "window is at least 13 s");
 
     write_partitions(dir.path());
     // The first ten lines are the elections.
     let tail: String = log.split_inclusive('\n').skip(10).collect();
-    let text = unwrapped(&profile(dir.path(), &tail, 13_000, "data").expect(0));
-    assert!(
-        text.contains("the time left is unknown; over ") && text.contains("More partitions may be queued"),
-        "{text}"
-    );
+    let text = profile(dir.path(), &tail, 13_000, "data").expect(0).unwrapped();
+    assert_contains(&text, "the time left is unknown; over ");
+    assert_contains(&text, "More partitions may be queued");
 }
 
 #[test]
@@ -257,7 +245,7 @@ fn the_first_screen_dates_each_fix_and_has_the_step_of_the_quickest() {
         let rows: usize = run.text().lines().map(|line| line.chars().count().div_ceil(80).max(1)).sum();
         assert!(rows <= 24, "{}", run.text());
 
-        let text = unwrapped(&run);
+        let text = run.unwrapped();
         let parts = [
             "1. Applications create too many transactional ids",
             "takes effect after 7 days",
@@ -304,7 +292,7 @@ fn a_log_that_is_quiet_or_in_another_zone_may_still_be_loading() {
     let dir = scratch_dir().unwrap();
     let log = broker_log(&[2000; 10], 1, 5000);
     for after_ms in [360_000, -8 * HOUR_MS] {
-        let text = unwrapped(&profile(dir.path(), &log, after_ms, "").expect(0));
+        let text = profile(dir.path(), &log, after_ms, "").expect(0).unwrapped();
         assert!(text.starts_with("The transaction coordinator on broker 1 may still be loading"), "{text}");
         assert!(text.contains("begins the load again. To find out: redrive probe"), "{text}");
     }
@@ -327,7 +315,7 @@ fn after_a_load_the_first_line_says_when_it_ended_and_no_sentence_is_repeated() 
         ("the log shows the present", 50_000, format!("{ended}, 30 s ago.")),
         ("the log is old", 72 * HOUR_MS, format!("{ended}.")),
     ] {
-        let text = unwrapped(&profile(dir.path(), &log, after_ms, "").expect(0));
+        let text = profile(dir.path(), &log, after_ms, "").expect(0).unwrapped();
         assert!(text.starts_with(&first_line), "{case}: {text}");
         assert_eq!(text.matches("The broker log shows 1 window.").count(), 1, "{case}: {text}");
     }
@@ -347,14 +335,14 @@ fn a_fault_of_the_cleaner_is_named_once_with_any_other_input() {
         let fault = line(2000, &format!("[kafka-log-cleaner-thread-0]: {message}"));
         let log = loads.clone() + &fault;
         for args in ["", "--details", "data"] {
-            let text = unwrapped(&profile(dir.path(), &log, 3000, args).expect(0));
+            let text = profile(dir.path(), &log, 3000, args).expect(0).unwrapped();
             assert!(text.contains(expected), "{args}: {text}");
             assert!(args == "--details" || text.matches(expected).count() == 1, "{args}: {text}");
         }
         let verdict = profile(dir.path(), &log, 3000, "--format=json").expect(0).json()["verdict"].take();
         assert_eq!(verdict["level"], "warning");
         assert_contains(verdict["detail"].as_str().unwrap(), expected);
-        assert_contains(&profile(dir.path(), &fault, 3000, "").expect(3).stderr, expected);
+        profile(dir.path(), &fault, 3000, "").expect(3).warns(expected);
     }
 }
 
@@ -393,15 +381,14 @@ fn an_out_of_memory_error_during_a_load_leads_the_screen_until_the_broker_loads_
     let with_error =
         |reason| format!("{log}{}java.lang.OutOfMemoryError: {reason}\n", line(6000, "Uncaught exception"));
     for (reason, remedy) in [("Java heap space", "raise -Xmx"), ("Metaspace", "not about the heap")] {
-        let text = unwrapped(&profile(dir.path(), &with_error(reason), 9000, "").expect(1));
+        let text = profile(dir.path(), &with_error(reason), 9000, "").expect(1).unwrapped();
         assert!(
             text.starts_with("OutOfMemoryError at 2026-11-30 19:30:06, during a load on broker 1"),
             "{text}"
         );
-        assert!(
-            text.contains(remedy) && !text.contains("Wait.") && !text.contains("begins the load again"),
-            "{text}"
-        );
+        assert_contains(&text, remedy);
+        assert_lacks(&text, "Wait.");
+        assert_lacks(&text, "begins the load again");
     }
 
     let restarted = with_error("Java heap space")
@@ -413,7 +400,7 @@ fn an_out_of_memory_error_during_a_load_leads_the_screen_until_the_broker_loads_
     let before_the_load = line(-60_000, "java.lang.OutOfMemoryError: Java heap space") + &log;
     let only_an_option = log.clone() + &line(6000, "-XX:+ExitOnOutOfMemoryError");
     for (log, is_mentioned) in [(restarted, true), (before_the_load, true), (only_an_option, false)] {
-        let text = unwrapped(&profile(dir.path(), &log, 22_000, "").expect(0));
+        let text = profile(dir.path(), &log, 22_000, "").expect(0).unwrapped();
         assert!(text.starts_with(LOADING) && text.contains("Wait."), "{text}");
         assert_eq!(text.contains("OutOfMemoryError"), is_mentioned, "{text}");
     }
@@ -426,9 +413,8 @@ fn an_out_of_memory_error_is_named_in_any_tail_of_the_log() {
     let last_loads: String = broker_log(&[100; 10], 1, 2000).split_inclusive('\n').skip(10).collect();
 
     let run = profile(dir.path(), &(last_loads + &error), 70_000, "").expect(1);
-    assert!(unwrapped(&run).starts_with("OutOfMemoryError"), "{}", run.text());
-    let run = profile(dir.path(), &error, 70_000, "").expect(3);
-    assert_contains(&run.stderr, "has an OutOfMemoryError");
+    assert!(run.unwrapped().starts_with("OutOfMemoryError"), "{}", run.text());
+    profile(dir.path(), &error, 70_000, "").expect(3).warns("has an OutOfMemoryError");
 }
 
 #[test]
@@ -444,7 +430,7 @@ fn a_fencing_is_named_as_the_cause_only_of_the_load_that_it_explains() {
         ("it has restarted since", fenced(-60_000, 1) + &startup(), false),
     ] {
         let log = before + &broker_log(&[10; 10], 1, 1000);
-        let text = unwrapped(&profile(dir.path(), &log, HOUR_MS, "").expect(0));
+        let text = profile(dir.path(), &log, HOUR_MS, "").expect(0).unwrapped();
         assert_eq!(text.contains("because the controller fenced broker"), is_cause, "{case}: {text}");
     }
 }

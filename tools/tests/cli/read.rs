@@ -8,7 +8,7 @@ use redrive_tests::corpus::{self, Case};
 use redrive_tests::logs::{BatchSpec, RecordSpec, SegmentFile, write_partition};
 use serde_json::{Value, json};
 
-use crate::common::{ABORT, COMMIT, Run, assert_contains, data, listing, redrive, write_topic};
+use crate::common::{ABORT, COMMIT, Run, data, listing, redrive, write_topic};
 
 pub(crate) fn read(dir: &Path, args: &[&str]) -> Run {
     redrive(["read", dir.to_str().expect("text")].iter().chain(args))
@@ -246,7 +246,7 @@ fn a_partition_is_selected_by_name_or_by_path() {
         (&root.path().join("absent"), &["my-orders-12"], 3, "absent"),
     ] {
         let run = read(dir, args).expect(code);
-        assert_contains(&run.stderr, part);
+        run.warns(part);
         assert!(run.stdout.is_empty());
     }
 
@@ -273,7 +273,7 @@ fn hostile_keys_and_values_are_escaped() {
 
     let text = read(root.path(), &["orders-0"]).expect(0);
     assert!(!text.text().contains(['\u{1b}', '\u{202e}']) && text.text().lines().count() == 2);
-    assert_contains(text.text(), r#""\u{1b}[31m\u{a}\u{202e}\"\\\x80\x9b": "\u{1b}[31m"#);
+    text.prints(r#""\u{1b}[31m\u{a}\u{202e}\"\\\x80\x9b": "\u{1b}[31m"#);
     assert!(text.text().lines().all(|line| line.len() < 1000), "long ones are truncated");
 
     let lines = read(root.path(), &["orders-0", "--format", "ndjson"]).expect(0);
@@ -392,7 +392,7 @@ fn records_that_recovery_would_truncate_are_omitted() {
     fs::write(&log, &whole[..whole.len() - 5]).unwrap();
     let run = read(root.path(), &["orders-0", "--format", "ndjson"]).expect(0);
     assert_eq!(offsets(&run), [0, 1, 3, 5, 6]);
-    assert_contains(&run.stderr, "the file ends 5 bytes before the batch does");
+    run.warns("the file ends 5 bytes before the batch does");
 }
 
 #[test]
@@ -406,7 +406,7 @@ fn full_text_prints_long_values_whole_and_keeps_binary_ones_exact() {
     for selection in [&["orders-0"][..], &["--topic=orders", "--latest", "--isolation=read-uncommitted"]] {
         let print = |format| read(root.path(), &[selection, &["--full-text", format]].concat()).expect(0);
         let text = print("--format=text");
-        assert_contains(text.text(), &format!(r#""k": "{long}\u{{1b}}\"""#));
+        text.prints(&format!(r#""k": "{long}\u{{1b}}\"""#));
         assert_eq!(text.text().matches(r#""h"="text""#).count(), 11);
 
         let lines = print("--format=ndjson").lines();

@@ -16,7 +16,7 @@ use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, SegmentFile, TRANSACTION
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::{ABORT, COMMIT, Run, assert_contains, hold, listing, redrive, write_topic};
+use crate::common::{ABORT, COMMIT, Run, hold, listing, redrive, write_topic};
 use crate::read::{consumed, difference, offsets, read};
 
 /// Runs `redrive read` with options that are separated by spaces.
@@ -214,7 +214,7 @@ fn a_partition_or_a_topic_is_printed_in_each_format() {
     let positions =
         limited.lines().iter().map(|line| json!([line["partition"], line["offset"]])).collect::<Value>();
     assert_eq!(positions, json!([[0, 2], [0, 4], [1, 1]]));
-    assert_contains(&limited.stderr, "found 2 partitions of orders; it may have more");
+    limited.warns("found 2 partitions of orders; it may have more");
     assert_eq!(print("--topic orders --format json --max-records 1").json()["partitions"][1], json!(null));
 }
 
@@ -302,14 +302,14 @@ fn missing_partitions_are_named_and_the_others_are_printed() {
     let all = run(root.path(), "--topic orders --latest --format json").expect(3);
     assert_eq!(all.json()["missingPartitions"], json!([2, 3, 5, 6]));
     assert_eq!(all.json()["partitions"].as_array().unwrap().len(), 3);
-    assert!(all.stderr.contains("lacks 4 partitions of orders (2,3,5,6)"));
+    all.warns("lacks 4 partitions of orders (2,3,5,6)");
 
     let lookup = run(root.path(), "--topic orders --latest --key z").expect(3);
     assert!(lookup.stderr.ends_with("has no value in the part that could be read\n"), "{}", lookup.stderr);
 
     // The list of missing partitions is bounded.
     write_topic(root.path(), "orders-2147483647", &[]);
-    assert!(run(root.path(), "--topic orders --latest").expect(3).stderr.contains("lacks 10,000 partitions"));
+    run(root.path(), "--topic orders --latest").expect(3).warns("lacks 10,000 partitions");
 
     for (partition, id) in [("orders-0", "AAAAAAAAAAAAAAAAAAAAAg"), ("orders-1", "AAAAAAAAAAAAAAAAAAAAAw")] {
         let metadata = format!("version: 0\ntopic_id: {id}");
@@ -353,11 +353,8 @@ fn a_corrupt_partition_is_refused_whole_and_the_others_are_printed() {
         [("--latest", 1), ("--latest --key a", 3), ("--latest --summary", 1), (COMMITTED, 1)]
     {
         let refused = run(root.path(), &format!("orders-2 {options}")).expect(code);
-        assert!(
-            refused.stdout.is_empty() && refused.stderr.contains("CRC does not match"),
-            "{}",
-            refused.stderr
-        );
+        assert_eq!(refused.text(), "");
+        refused.warns("CRC does not match");
     }
 
     let whole = run(root.path(), "--topic orders --latest --format json").expect(1).json();
@@ -386,7 +383,7 @@ fn aborted_values_stay_hidden_without_the_transaction_indexes() {
     let options = format!("events-0 {COMMITTED} --format ndjson");
     // The log also has records after an open transaction.
     let printed = run(&root, &options).expect(3);
-    assert_contains(&printed.stderr, ".txnindex is missing");
+    printed.warns(".txnindex is missing");
     let consumed = consumed(&case, "events-0", "read_committed").unwrap();
     assert_eq!(difference(&printed.lines(), &last_per_key(&consumed)), None);
 

@@ -44,7 +44,7 @@ fn a_corrupt_message_inside_an_old_wrapper_ends_the_read() {
     let mut inner = messages(1, Codec::None, &records(&["a"]));
     *inner.last_mut().unwrap() ^= 1;
     let wrapper = message(0, 1, Codec::Gzip, None, &Codec::Gzip.compress(&inner));
-    assert!(run("read", 0, &wrapper).expect(1).stderr.contains("the CRC of the inner message"));
+    run("read", 0, &wrapper).expect(1).warns("the CRC of the inner message");
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn only_the_first_message_of_a_log_may_begin_below_its_segment() {
 
         let repeated = [segment(2, &records(&["c"])), wrapper.clone()].concat();
         for (base, log) in [(4, wrapper), (2, repeated)] {
-            assert!(run("verify", base, &log).expect(1).text().contains("[below-base]"));
+            run("verify", base, &log).expect(1).prints("[below-base]");
             run("read --latest", base, &log).expect(1);
         }
     }

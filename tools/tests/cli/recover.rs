@@ -17,7 +17,6 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::common::{self, assert_contains, command, data, finish, write_topic};
-use crate::retention::assert_says;
 
 /// The output and exit status of `redrive recover`, as text that a failed assertion can print.
 #[derive(Debug)]
@@ -273,10 +272,8 @@ fn segments_after_a_truncation_are_deleted() {
     let (_dir, root) = make();
     let text = dry_run(&root, &[]).out;
     assert!(text.contains("    later segments would be deleted, by base offset: "), "{text}");
-    assert!(
-        text.contains("1 segment would be truncated") && text.contains(" · 2 segments would be deleted\n"),
-        "{text}"
-    );
+    assert_contains(&text, "1 segment would be truncated");
+    assert_contains(&text, " · 2 segments would be deleted\n");
 }
 
 #[test]
@@ -645,8 +642,8 @@ fn records_that_are_only_in_a_stores_journal_are_reported_until_recovery_adds_th
         let warned = on(name, path).stderr;
         assert!(warned.contains("3 partitions, which are only in the store's journal"), "{name}: {warned}");
     }
-    assert!(on("find-hanging", "").expect(3).text().contains("2 partitions not fully checked"));
-    assert!(on("verify", "").expect(1).text().contains("redrive recover"));
+    on("find-hanging", "").expect(3).prints("2 partitions not fully checked");
+    on("verify", "").expect(1).prints("redrive recover");
 
     assert_eq!(run(dir.path(), &["--in-place"]).status, 0);
     let read = on("read", "orders-0").expect(0);
@@ -674,7 +671,7 @@ fn a_partition_with_an_unknown_control_record_is_left_to_its_broker() {
 
     let before = common::files(&dir.path().join("newer-0"));
     let run = finish(command().arg("recover").arg(dir.path()).arg("--in-place")).expect(1);
-    assert_says(&run, &["offset 1 has a control record of the unknown type 42", "1 partition refused"]);
+    run.says("offset 1 has a control record of the unknown type 42").says("1 partition refused");
     assert_eq!(common::files(&dir.path().join("newer-0")), before);
 }
 
@@ -697,11 +694,10 @@ fn a_damaged_store_is_refused_and_then_loses_only_the_batch_that_the_dry_run_lis
     let before = common::files(dir.path());
 
     let recover = |options: &[&str]| finish(command().arg("recover").arg(dir.path()).args(options));
-    let refused = recover(&["--in-place"]).expect(3);
-    assert_contains(&refused.stderr, "--accept-data-loss");
+    recover(&["--in-place"]).expect(3).warns("--accept-data-loss");
 
     let predicted = recover(&["--dry-run", "--accept-data-loss"]).expect(1);
-    assert_says(&predicted, &["would be lost: offset 1", "older values", "a transaction may be incomplete"]);
+    predicted.says("would be lost: offset 1").says("older values").says("a transaction may be incomplete");
     assert!(common::files(dir.path()) == before);
 
     let report = json(&run(dir.path(), &["--in-place", "--accept-data-loss", "--format", "json"]));

@@ -17,8 +17,7 @@ use redrive_tests::harness::hooked::hooked;
 use redrive_tests::logs::BatchSpec;
 use redrive_tests::scale::scratch_dir;
 
-use crate::common::{Run, assert_contains, command, files, finish, write_topic};
-use crate::retention::assert_says;
+use crate::common::{Run, command, files, finish, write_topic};
 
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
@@ -117,7 +116,7 @@ fn a_damaged_store_whose_last_segment_ends_in_zeros_is_salvaged() -> Outcome {
         bytes[150_000] ^= 1;
         bytes.resize(2 << 20, 0);
     })?;
-    assert!(recover(dir.path(), &["--in-place"]).expect(3).stderr.contains("offset 1 is damaged"));
+    recover(dir.path(), &["--in-place"]).expect(3).warns("offset 1 is damaged");
     recover_listing_files(dir.path(), &["--accept-data-loss"], 1);
     assert_eq!(offsets_of_orders(dir.path())?, [0, 2]);
     Ok(())
@@ -236,14 +235,11 @@ fn write_with_other_id(root: &Path) -> Outcome<PathBuf> {
 fn a_topic_id_that_is_restored_is_reported_with_both_ids() -> Outcome {
     let dir = scratch_dir()?;
     let path = write_with_other_id(dir.path())?;
-    assert_says(
-        &finish(command().arg("verify").arg(dir.path())).expect(1),
-        &[OTHER_ID, "move the topic to Kafka"],
-    );
+    finish(command().arg("verify").arg(dir.path())).expect(1).says(OTHER_ID).says("move the topic to Kafka");
 
     let predicted = recover(dir.path(), &["--dry-run"]).expect(0);
-    assert_says(&predicted, &["would be repaired: orders-0/partition.metadata", OTHER_ID]);
-    assert_says(&predicted, &[&format!("write {OTHER_ID} back before you start the broker")]);
+    predicted.says("would be repaired: orders-0/partition.metadata").says(OTHER_ID);
+    predicted.says(&format!("write {OTHER_ID} back before you start the broker"));
     assert!(!predicted.text().contains("no repair was needed"));
 
     let report = recover_listing_files(dir.path(), &[], 0);
@@ -330,7 +326,7 @@ fn verify_reports_the_refusal_of_an_open() -> Outcome {
     Store::open(&dir)?.close()?;
     fs::write(dir.path().join("redrive-producer-ids"), "damaged")?;
     assert!(Store::open(&dir).is_err());
-    assert_says(&finish(command().arg("verify").arg(dir.path())).expect(1), &["a store does not open"]);
+    finish(command().arg("verify").arg(dir.path())).expect(1).says("a store does not open");
     Ok(())
 }
 
@@ -371,10 +367,9 @@ fn a_missing_partition_of_a_store_without_a_journal_is_reported() -> Outcome {
 
     fs::remove_dir_all(root.join("orders-1"))?;
 
-    assert!(recover(&root, &["--in-place"]).expect(3).stderr.contains("orders-1 is missing"));
-    assert_says(&finish(command().arg("verify").arg(&root)).expect(1), &["orders-1 is missing"]);
-    let accepted = recover(&root, &["--in-place", "--accept-data-loss"]).expect(1);
-    assert!(accepted.stderr.contains("orders-1 is missing"));
+    recover(&root, &["--in-place"]).expect(3).warns("orders-1 is missing");
+    finish(command().arg("verify").arg(&root)).expect(1).says("orders-1 is missing");
+    recover(&root, &["--in-place", "--accept-data-loss"]).expect(1).warns("orders-1 is missing");
     Ok(())
 }
 
@@ -395,7 +390,7 @@ fn a_copy_over_an_older_copy_is_refused_with_the_files_and_the_remedy() -> Outco
     let refused = recover(dir.path(), &["--in-place"]).expect(3).stderr;
     assert!(refused.contains("(redrive-journal-0, ") && refused.contains("rsync --delete"), "{refused}");
     let verified = finish(command().arg("verify").arg(dir.path())).expect(1);
-    assert_says(&verified, &["copy the store again into an empty directory"]);
+    verified.says("copy the store again into an empty directory");
     assert!(!verified.text().contains("--in-place"), "{}", verified.text());
     Ok(())
 }
@@ -406,7 +401,7 @@ fn ndjson_names_the_changes_outside_the_partitions_on_stderr() -> Outcome {
     write_closed(dir.path())?;
     fs::write(dir.path().join("log-start-offset-checkpoint"), "damaged")?;
     let run = recover(dir.path(), &["--in-place", "--format", "ndjson"]).expect(0);
-    assert_contains(&run.stderr, "modified: log-start-offset-checkpoint");
+    run.warns("modified: log-start-offset-checkpoint");
     Ok(())
 }
 
@@ -419,8 +414,7 @@ fn a_torn_write_and_a_refused_partition_exit_with_1() -> Outcome {
             let tail = if is_torn { bytes[..30].to_vec() } else { vec![0; 100] };
             bytes.extend(tail);
         })?;
-        let run = recover(dir.path(), &["--dry-run"]).expect(1);
-        assert_contains(run.text(), "orders-0");
+        recover(dir.path(), &["--dry-run"]).expect(1).prints("orders-0");
     }
     Ok(())
 }

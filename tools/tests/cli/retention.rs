@@ -47,20 +47,6 @@ fn node_without_start() -> Node {
     node
 }
 
-/// Both output streams with single spaces, however they were wrapped.
-fn words(run: &Run) -> String {
-    format!("{} {}", run.text(), run.stderr).split_whitespace().collect::<Vec<_>>().join(" ")
-}
-
-/// Asserts that each part is in the standard output or the standard error, ignoring line breaks.
-#[track_caller]
-pub(crate) fn assert_says(run: &Run, parts: &[&str]) {
-    let text = words(run);
-    for part in parts {
-        assert!(text.contains(part), "no {part:?} in {text}");
-    }
-}
-
 fn kinds(run: &Run) -> Vec<Value> {
     run.lines().iter().map(|finding| finding["kind"].clone()).collect()
 }
@@ -73,13 +59,17 @@ fn a_coordinators_log_without_its_start_fails_every_check_and_the_steps_save_the
     let save = "kafka-consumer-groups.sh --bootstrap-server HOST:PORT --all-groups --reset-offsets --all-topics --to-current";
 
     let profile = node.run("profile").expect(1);
-    assert_says(&profile, &["A restart or leader change can lose committed offsets", evidence, save]);
+    profile.says("A restart or leader change can lose committed offsets").says(evidence).says(save);
     let verify = node.run("verify").expect(1);
-    assert_says(&verify, &[evidence, "[coordinator-log-start]", save, "a broker may not have all its data"]);
+    verify
+        .says(evidence)
+        .says("[coordinator-log-start]")
+        .says(save)
+        .says("a broker may not have all its data");
 
     let export = node.run("offsets --format csv").expect(1);
     assert_eq!(export.text(), "billing,orders,0,30\nshipping,orders,0,1\n");
-    assert_says(&export, &["the output may be incomplete, because the log has lost its start"]);
+    export.says("the output may be incomplete, because the log has lost its start");
 
     let coverage = node.run("offsets --format json").expect(1).json()["coverage"].take();
     assert_eq!([&coverage[0]["complete"], &coverage[1]["complete"]], [true, false]);
@@ -151,7 +141,7 @@ fn a_setting_that_keeps_a_topic_from_being_compacted_is_named() {
         // `compact` obeys the lag, and needs no dirty ratio.
         let objection = if expected.contains("cleanup.policy") { expected } else { "" };
         for (run, expected) in [(compaction, objection), (summary.expect(0), expected)] {
-            assert_says(&run, &[expected]);
+            run.says(expected);
             assert_eq!(run.stderr.contains("redrive: orders "), !expected.is_empty(), "{}", run.stderr);
         }
     }
@@ -192,7 +182,7 @@ fn a_compacted_copy_obeys_the_topics_settings() {
         let [disk, copy] = ["disk1", "copy"].map(|name| node.path(name).display().to_string());
         let run = redrive(["compact", &disk, "--topic", "orders", "--partition", "0", "--out", &copy]);
         let Some(expected) = expected else {
-            assert_says(&run.expect(3), &["--accept-data-loss"]);
+            run.expect(3).says("--accept-data-loss");
             continue;
         };
         run.expect(0);
@@ -274,12 +264,9 @@ fn each_broker_is_charged_for_its_own_replica_and_an_all_clear_says_what_it_lack
     };
     assert_eq!([records(0), records(1)], [(2, 20_000), (1, 1)]);
 
-    assert_says(
-        &redrive(["profile", first]).expect(0),
-        &[
-            "The log is healthy.",
-            "Not checked: the log start offsets and the sizes of other replicas (",
-            "; the topic's settings (the input has no metadata log)",
-        ],
-    );
+    redrive(["profile", first])
+        .expect(0)
+        .says("The log is healthy.")
+        .says("Not checked: the log start offsets and the sizes of other replicas (")
+        .says("; the topic's settings (the input has no metadata log)");
 }

@@ -9,7 +9,6 @@ use crate::common::{
     EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, Run, batches, data, redrive, value, write_log, write_topic,
 };
 use crate::offsets_log::{HOUR_MS, OffsetsLog};
-use crate::retention::assert_says;
 
 /// 2023-11-14 22:13:20 UTC.
 const START_MS: i64 = 1_700_000_000_000;
@@ -93,20 +92,24 @@ fn a_long_transaction_is_shown_with_its_id_its_deadline_and_both_ways_to_end_it(
     let terminate = "kafka-transactions.sh --bootstrap-server HOST:PORT forceTerminateTransaction --transactionalId='my sink'";
     let restore = "restore it before the timeout ends";
     let search = run("find-hanging", dir.path(), &["--now", &now]).expect(0);
-    assert_says(
-        &search,
-        &["transactional id my sink is Ongoing", deadline, restore, terminate, "none hanging"],
-    );
+    search
+        .says("transactional id my sink is Ongoing")
+        .says(deadline)
+        .says(restore)
+        .says(terminate)
+        .says("none hanging");
 
     let report = run("find-hanging", dir.path(), &["--now", &now, "--format", "json"]).json();
     assert_eq!(report["longRunning"][0]["deadlineMs"], START_MS + DAY_MS);
-    assert_says(&run("describe", dir.path(), &["my sink", "--now", &now]).expect(0), &[deadline]);
+    run("describe", dir.path(), &["my sink", "--now", &now]).expect(0).says(deadline);
 
     let profile = run("profile", dir.path(), &["--now", &now, "--details"]).expect(0);
-    assert_says(
-        &profile,
-        &["blocks compaction", "Its transactional id is my sink", deadline, restore, terminate],
-    );
+    profile
+        .says("blocks compaction")
+        .says("Its transactional id is my sink")
+        .says(deadline)
+        .says(restore)
+        .says(terminate);
     assert!(!profile.text().contains("--start-offset"), "{}", profile.text());
 }
 
@@ -142,7 +145,7 @@ fn a_history_says_who_began_each_abort() {
         let rows =
             run("describe", dir.path(), &["my sink", "--history", "--format", "ndjson"]).expect(0).lines();
         assert_eq!(rows[values.len() - 2]["abortCause"], cause);
-        assert_says(&run("describe", dir.path(), &["my sink", "--history"]), &[text]);
+        run("describe", dir.path(), &["my sink", "--history"]).says(text);
     }
 }
 
@@ -160,15 +163,9 @@ fn an_expired_id_is_told_from_one_that_never_existed() {
     );
 
     let expiry = "expired at 2023-11-21 22:13:20.000 UTC, after 7";
-    assert_says(
-        &run("describe", dir.path(), &["nightly"]).expect(1),
-        &[expiry, "InvalidPidMappingException"],
-    );
-    assert_says(&run("describe", dir.path(), &["nightly", "--history"]).expect(0), &[expiry]);
-    assert_says(
-        &run("describe", dir.path(), &["typo"]).expect(1),
-        &["no transactional id typo: it never existed"],
-    );
+    run("describe", dir.path(), &["nightly"]).expect(1).says(expiry).says("InvalidPidMappingException");
+    run("describe", dir.path(), &["nightly", "--history"]).expect(0).says(expiry);
+    run("describe", dir.path(), &["typo"]).expect(1).says("no transactional id typo: it never existed");
 
     let report = run("describe", dir.path(), &["nightly", "typo", "--format", "json"]).expect(1).json();
     let expired = json!([{
@@ -196,14 +193,14 @@ fn describe_after_damage(options: &[&str]) -> Run {
 #[test]
 fn an_id_is_not_called_expired_if_damage_ends_its_history_after_the_tombstone() {
     let run = describe_after_damage(&["--lenient"]).expect(1);
-    assert_says(&run, &["there is no transactional id nightly"]);
+    run.says("there is no transactional id nightly");
     assert!(!run.stderr.contains("expired"), "{}", run.stderr);
 }
 
 #[test]
 fn an_id_is_not_called_expired_if_its_partition_was_refused() {
     let run = describe_after_damage(&[]).expect(1);
-    assert_says(&run, &["was refused", "there is no transactional id nightly"]);
+    run.says("was refused").says("there is no transactional id nightly");
     assert!(!run.stderr.contains("expired"), "{}", run.stderr);
 }
 
@@ -223,12 +220,13 @@ fn a_transaction_in_many_partitions_is_counted_and_explained_once() {
     );
 
     let running = run("find-hanging", dir.path(), &["--now", &now]).expect(0);
-    assert_says(
-        &running,
-        &["orders, partitions 0-11", "open in 12 partitions", "· 1 open transaction ·", "Kafka 4.1"],
-    );
+    running
+        .says("orders, partitions 0-11")
+        .says("open in 12 partitions")
+        .says("· 1 open transaction ·")
+        .says("Kafka 4.1");
     assert_eq!(running.text().matches("forceTerminateTransaction").count(), 1);
-    assert_says(&run("verify", dir.path(), &[]), &[" 1 open transaction checked"]);
+    run("verify", dir.path(), &[]).says(" 1 open transaction checked");
 
     let report = run("find-hanging", dir.path(), &["--now", &now, "--format", "json"]).json();
     assert_eq!([&report["openTransactions"], &report["distinctTransactions"]], [12, 1]);
@@ -237,7 +235,7 @@ fn a_transaction_in_many_partitions_is_counted_and_explained_once() {
     // Each partition needs its own marker.
     write_history(dir.path(), &[state(EMPTY, 1, 2000 * DAY_MS, DAY_MS)]);
     let hanging = run("find-hanging", dir.path(), &[]).expect(1);
-    assert_says(&hanging, &["· 1 open transaction · 1 hanging"]);
+    hanging.says("· 1 open transaction · 1 hanging");
     assert_eq!(
         ["to unblock consumers", "abort --topic orders"].map(|text| hanging.text().matches(text).count()),
         [1, 12]

@@ -57,7 +57,7 @@ fn damage_is_reported_in_every_format() {
     assert!(finding["message"].as_str().is_some_and(|text| text.contains("where no batch begins")));
 
     let text = redrive(["verify", root, "--threads", "1"]).expect(1);
-    assert!(text.text().contains("index-entry-false") && text.text().contains("1 error, 0 notes"));
+    text.prints("index-entry-false").prints("1 error, 0 notes");
     let document = redrive(["verify", root, "--format", "json"]).expect(1).json();
     assert_eq!(document["errors"], 1);
     assert_eq!(document["notes"], 0);

@@ -11,7 +11,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::common::{
-    COMMIT, COMPLETE_ABORT, assert_contains, batches, data, redrive, write_log, write_topic,
+    COMMIT, COMPLETE_ABORT, assert_contains, assert_lacks, batches, data, redrive, write_log, write_topic,
 };
 use crate::find_hanging::{late_data, transaction};
 
@@ -80,8 +80,8 @@ fn commands(dirs: &[&TempDir]) -> String {
 #[track_caller]
 fn assert_unknown(dir: &TempDir, reason: &str) {
     let run = verify(&[dir], "text").expect(0);
-    assert_contains(run.text(), "  cannot tell whether");
-    assert_contains(run.text(), reason);
+    run.prints("  cannot tell whether");
+    run.prints(reason);
     assert_eq!(verify(&[dir], "json").json()["startup"], "unknown");
 }
 
@@ -95,7 +95,7 @@ fn the_all_clear_needs_a_clean_shutdown_and_matching_cluster_metadata() {
     let dir = healthy(1, &[1, 2]);
     assert!(verify(&[&dir], "text").expect(0).text().contains(ALL_CLEAR));
     fs::remove_file(dir.path().join(".kafka_cleanshutdown")).unwrap();
-    assert!(verify(&[&dir], "text").expect(0).text().contains("all the data that reached the disk"));
+    verify(&[&dir], "text").expect(0).prints("all the data that reached the disk");
 
     fs::write(dir.path().join("orders-0/leader-epoch-checkpoint"), "0\n2\n0 0\n1 9\n").unwrap();
     assert_unknown(&dir, "the last records of orders-0 were lost");
@@ -141,10 +141,8 @@ fn an_offline_abort_is_offered_only_for_a_known_single_replica() {
     fs::remove_dir_all(unknown.path().join("__cluster_metadata-0")).unwrap();
     for dir in [hanging(&[1, 2]), unknown] {
         let commands = commands(&[&dir]);
-        assert!(
-            commands.contains("kafka-transactions.sh") && !commands.contains("redrive abort"),
-            "{commands}"
-        );
+        assert_contains(&commands, "kafka-transactions.sh");
+        assert_lacks(&commands, "redrive abort");
     }
 }
 
@@ -152,7 +150,7 @@ fn an_offline_abort_is_offered_only_for_a_known_single_replica() {
 fn a_recent_open_transaction_on_one_of_several_replicas_is_undecided() {
     let [one, two] = [1, 2].map(|node| broker(node, &[1, 2], &late_data(KNOWN_PRODUCER), TIME + 1000));
     assert_eq!(verify(&[&one], "json").expect(0).json()["undecidedTransactions"], 1);
-    assert!(verify(&[&one, &two], "text").expect(1).text().contains("[hanging-transaction]"));
+    verify(&[&one, &two], "text").expect(1).prints("[hanging-transaction]");
 }
 
 #[test]
@@ -212,7 +210,7 @@ fn an_offline_abort_is_neither_offered_nor_made_without_a_servers_intact_state_f
 
         let root = dir.path().to_str().unwrap();
         let abort = redrive(["abort", root, "orders-0", "--producer-id=7", "--in-place"]).expect(3);
-        assert_contains(&abort.stderr, "redrive-raft-state");
+        abort.warns("redrive-raft-state");
         assert_eq!(find_hanging(&dir).expect(3).lines()[0]["kind"], "undecided-transaction");
     }
 }
@@ -251,7 +249,7 @@ fn a_transaction_hangs_on_a_single_server_or_if_the_node_has_its_id() {
         assert_eq!(find_hanging(&dir).expect(1).lines()[0]["kind"], "hanging-transaction");
     }
     let dir = server_node(&raft_state(3, CLEAN), KNOWN_PRODUCER);
-    assert!(verify(&[&dir], "text").expect(1).text().contains("[hanging-transaction]"));
+    verify(&[&dir], "text").expect(1).prints("[hanging-transaction]");
 }
 
 #[test]

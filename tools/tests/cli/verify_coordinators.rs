@@ -9,8 +9,8 @@ use redrive_tests::logs::{BatchSpec, CONTROL, TransactionValue};
 use serde_json::{Value, json};
 
 use crate::common::{
-    COMMIT, COMPLETE_COMMIT, LOG_OVERHEAD, ONGOING, PREPARE_COMMIT, Run, assert_contains, batches, data,
-    hold, redrive, write_log, write_topic,
+    COMMIT, COMPLETE_COMMIT, LOG_OVERHEAD, ONGOING, PREPARE_COMMIT, Run, batches, data, hold, redrive,
+    write_log, write_topic,
 };
 use crate::find_hanging::transaction;
 
@@ -95,7 +95,7 @@ fn a_stray_marker_is_found_at_its_offset() {
     assert_eq!(finding["producerId"], 987_654);
 
     let text = redrive(["verify", case.data_dirs[0].to_str().expect("text")]).expect(1);
-    assert_contains(text.text(), "  2 open transactions checked against the coordinators\n");
+    text.prints("  2 open transactions checked against the coordinators\n");
     assert!(text.text().ends_with("  2 errors, 1 note\n"), "{}", text.text());
 }
 
@@ -166,7 +166,7 @@ fn an_id_outside_the_partition_of_its_hash_is_misplaced() {
     write_log(root.path(), 1, &batches(&[id(b"b")]));
     verify(&[root.path()], &[]).expect(0);
     let run = verify(&[root.path()], &["--transaction-partitions", "2"]).expect(1);
-    assert_contains(run.text(), "partition 1 of 2 (set by --transaction-partitions)");
+    run.prints("partition 1 of 2 (set by --transaction-partitions)");
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn the_partition_count_of_a_partial_log_is_inferred_from_its_ids() {
     verify(&[part.path()], &["--transaction-partitions", "50"]).expect(0);
     let run = verify(&[part.path()], &["--transaction-partitions", "49"]).expect(1);
     assert_eq!(found(&run).len(), 40, "twenty of each partition");
-    assert!(run.text().contains("more errors and 0 more notes"));
+    run.prints("more errors and 0 more notes");
 
     // With one partition renamed, no count fits.
     fs::rename(part.path().join("__transaction_state-3"), part.path().join("__transaction_state-4")).unwrap();
@@ -235,7 +235,7 @@ fn a_marker_of_an_unknown_producer_or_epoch_is_reported() {
     // Likewise for an open transaction.
     write_topic(root.path(), "orders-0", &[data(0, 7, &["a"])]);
     let run = redrive(["verify", root.path().to_str().expect("text")]).expect(0);
-    assert_contains(run.text(), "1 open transaction checked against the coordinators, 1 undecided");
+    run.prints("1 open transaction checked against the coordinators, 1 undecided");
 
     let run = verify(&[root.path()], &["--transaction-partitions", "1"]).expect(1);
     assert_eq!(kinds(&run), ["error hanging-transaction"]);

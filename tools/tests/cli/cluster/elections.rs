@@ -101,7 +101,7 @@ fn an_idle_partition_beside_a_busy_one_is_in_doubt_only_if_it_is_large() {
         mock.state().offsets_log.iter_mut().for_each(|partition| partition.error = NO_ERROR);
         let run = gate.finish().expect(0);
         assert_eq!(run.stderr.contains("a possible second load"), is_distrusted, "{}", run.stderr);
-        assert!(run.stderr.contains("a last commit could not be read"), "{}", run.stderr);
+        run.warns("a last commit could not be read");
     }
 }
 

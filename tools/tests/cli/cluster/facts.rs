@@ -9,7 +9,6 @@ use super::protocol::{
     COMPLETE_COMMIT, NO_ERROR, NOT_LEADER_OR_FOLLOWER, TOPIC_AUTHORIZATION_FAILED, UNKNOWN_SERVER_ERROR,
 };
 use super::session::Session;
-use crate::retention::assert_says;
 use crate::startup::records::commit;
 
 const GATE: &str = "probe @ --wait-for in-sync --stable-for 0s --interval 10ms";
@@ -30,10 +29,9 @@ fn without_start() -> (Mock, Session) {
 fn the_window_is_that_of_the_follower_that_is_not_compacted() {
     let (mock, session) = Mock::start();
     let unknown = session.run("profile @ --max-window 30s").expect(0);
-    assert_says(
-        &unknown,
-        &["The log is healthy.", "the sizes of other replicas (the user lacks DESCRIBE on the cluster)"],
-    );
+    unknown
+        .says("The log is healthy.")
+        .says("the sizes of other replicas (the user lacks DESCRIBE on the cluster)");
 
     mock.state().partition_bytes = Some(2000);
     mock.state().settings = vec![("cleanup.policy", "compact")];
@@ -57,14 +55,12 @@ fn the_window_is_that_of_the_follower_that_is_not_compacted() {
     assert!(takeover["seconds"].as_f64() > Some(3600.0) && takeover["seconds"] == report["kafka"]["seconds"]);
     assert_eq!(report["findings"][0]["predictedSeconds"], healthy["kafka"]["seconds"]);
 
-    assert_says(
-        &session.run("profile @ --max-window 30s").expect(1),
-        &[
-            "A replica is far larger than its leader",
-            "broker 1 if it takes over from broker 0",
-            "Stop no other broker",
-        ],
-    );
+    session
+        .run("profile @ --max-window 30s")
+        .expect(1)
+        .says("A replica is far larger than its leader")
+        .says("broker 1 if it takes over from broker 0")
+        .says("Stop no other broker");
     session.says(GATE, 0, "broker 1 would load 600.0 GB of __transaction_state-0, whose leader has 2.0 kB");
 }
 
@@ -76,10 +72,10 @@ fn offsets_that_only_a_coordinator_has_fail_the_profile_the_gate_and_an_export()
     let evidence =
         "The next load loses what exists only in a coordinator's memory: 1 offset of 1 group (idle job).";
     let save = "--group='idle job' --reset-offsets --all-topics --to-current --execute";
-    assert_says(&session.run("profile @ --max-window 30s").expect(1), &[evidence, save]);
+    session.run("profile @ --max-window 30s").expect(1).says(evidence).says(save);
     let closed = "not ready: a restart or leader change can lose committed offsets";
-    assert_says(&session.run(GATE).expect(1), &[evidence, save, closed]);
-    assert_says(&session.run("offsets @ --format csv").expect(1), &["may be incomplete", evidence]);
+    session.run(GATE).expect(1).says(evidence).says(save).says(closed);
+    session.run("offsets @ --format csv").expect(1).says("may be incomplete").says(evidence);
     session.run("offsets @ --format csv --group billing").expect(0);
     // A stopped broker must still be started.
     session.run("probe @ --wait-for serving --stable-for 0s --interval 10ms").expect(0);
@@ -89,16 +85,17 @@ fn offsets_that_only_a_coordinator_has_fail_the_profile_the_gate_and_an_export()
 fn a_log_without_its_start_passes_once_it_has_all_that_the_coordinators_hold() {
     let (mock, session) = without_start();
     for line in ["profile @", GATE, "offsets @"] {
-        assert_says(
-            &session.run(line).expect(1),
-            &["may exist only in a coordinator's memory", "may not describe every group"],
-        );
+        session
+            .run(line)
+            .expect(1)
+            .says("may exist only in a coordinator's memory")
+            .says("may not describe every group");
     }
 
     mock.state().in_memory = Some(vec!["shipping", "billing"]);
     let evidence = "Retention has deleted the start of partitions 0";
     for line in ["profile @", GATE] {
-        assert_says(&session.run(line).expect(0), &[evidence, "The log has all the committed offsets"]);
+        session.run(line).expect(0).says(evidence).says("The log has all the committed offsets");
     }
     let export = session.run("offsets @ --format json").expect(0).json();
     assert_eq!(export["coverage"][0]["complete"], true);
@@ -115,14 +112,9 @@ fn an_id_that_only_its_coordinator_has_fails_the_profile() {
     mock.state().in_memory = Some(vec!["id-0-4", "id-0-5", "id-1-5"]);
 
     let run = session.run("profile @").expect(1);
-    assert_says(
-        &run,
-        &[
-            "can lose transactional ids",
-            "memory: 1 transactional id (id-0-4)",
-            "commit a transaction or restart",
-        ],
-    );
+    run.says("can lose transactional ids")
+        .says("memory: 1 transactional id (id-0-4)")
+        .says("commit a transaction or restart");
 }
 
 #[test]
@@ -130,7 +122,7 @@ fn a_policy_with_retention_is_named_although_nothing_is_lost_yet() {
     let (mock, session) = Mock::start();
     mock.state().settings = vec![("cleanup.policy", "compact,delete"), ("retention.ms", "86400000")];
     let fix = "--alter --topic __transaction_state --add-config cleanup.policy=compact";
-    assert_says(&session.run("profile @").expect(0), &["Retention deletes live records", fix]);
+    session.run("profile @").expect(0).says("Retention deletes live records").says(fix);
 
     let fetches = mock.requests(0, ApiKey::Fetch);
     session.says(
@@ -158,7 +150,10 @@ fn an_offset_before_a_followers_log_start_fails_the_checks_until_it_is_committed
     for line in ["profile @", GATE] {
         let evidence =
             ["__consumer_offsets-0, which begins at offset 1 on broker 1", "1 offset of 1 group (shipping)"];
-        assert_says(&session.run(line).expect(1), &evidence);
+        let run = session.run(line).expect(1);
+        for part in evidence {
+            run.says(part);
+        }
     }
 
     append_commit(&mut mock.state().offsets_log[0], "shipping", 30, 2);
@@ -175,17 +170,21 @@ fn the_loss_of_ids_on_a_follower_can_be_accepted_unless_their_transaction_is_ope
     for line in ["profile @", GATE] {
         mock.state().in_memory = Some(vec!["id-0-4", "id-1-5"]);
         let ways_out = ["1 transactional id (id-0-4)", "--accept-lost-ids PREFIX", "they expire, 2"];
-        assert_says(&session.run(line).expect(1), &ways_out);
+        let run = session.run(line).expect(1);
+        for part in ways_out {
+            run.says(part);
+        }
 
         session.run(&format!("{line} --accept-lost-ids other-")).expect(1);
         let accepting = format!("{line} --accept-lost-ids id-0");
-        assert_says(&session.run(&accepting).expect(0), &["loses only the 1 transactional id that"]);
+        session.run(&accepting).expect(0).says("loses only the 1 transactional id that");
 
         mock.state().in_memory = Some(vec!["id-0-4", "id-0-open"]);
-        assert_says(
-            &session.run(&accepting).expect(1),
-            &["1 transactional id (id-0-open)", "--accept-lost-ids id-0"],
-        );
+        session
+            .run(&accepting)
+            .expect(1)
+            .says("1 transactional id (id-0-open)")
+            .says("--accept-lost-ids id-0");
     }
 }
 
@@ -193,13 +192,13 @@ fn the_loss_of_ids_on_a_follower_can_be_accepted_unless_their_transaction_is_ope
 fn a_replica_that_does_not_tell_its_log_start_is_named_and_a_leaders_comes_from_the_mirror() {
     let (mock, session) = Mock::start();
     mock.state().log_start_errors = [NO_ERROR, TOPIC_AUTHORIZATION_FAILED];
-    assert_says(&session.run("profile @").expect(0), &["the log start offsets (on broker 1: error 29"]);
+    session.run("profile @").expect(0).says("the log start offsets (on broker 1: error 29");
     session.says(GATE, 0, "the log start offsets were not checked (on broker 1: error 29");
 
     let (mock, session) = without_start();
     mock.state().log_start_errors = [TOPIC_AUTHORIZATION_FAILED, TOPIC_AUTHORIZATION_FAILED];
     mock.state().in_memory = Some(vec!["idle"]);
-    assert_says(&session.run("profile @").expect(1), &["1 offset of 1 group (idle)"]);
+    session.run("profile @").expect(1).says("1 offset of 1 group (idle)");
 }
 
 #[test]
@@ -222,11 +221,11 @@ fn a_setting_counts_although_only_the_follower_has_it() {
     mock.state().transaction_log[1].elect(0);
     mock.state().settings = vec![("cleanup.policy", "compact,delete"), ("max.message.bytes", "1000000")];
     mock.state().settings.extend(cases.map(|(name, usual, ..)| (name, usual)));
-    assert_says(&session.run("profile @").expect(0), &["The log is healthy."]);
+    session.run("profile @").expect(0).says("The log is healthy.");
 
     for (name, _, value, expected) in cases {
         mock.state().own_settings = vec![(1, name, value)];
-        assert_says(&session.run("profile @ --details --runs 0").expect(0), &[expected]);
+        session.run("profile @ --details --runs 0").expect(0).says(expected);
     }
 }
 
@@ -270,17 +269,13 @@ fn a_smaller_follower_is_charged_for_its_own_size_once_it_is_in_sync() {
 #[test]
 fn the_steps_for_offsets_cover_streams_groups_name_the_lost_metadata_and_end_with_both_coordinators() {
     let (mock, session) = without_start();
-    assert_says(
-        &session.run("profile @").expect(1),
-        &["--all-groups --reset-offsets", "kafka-streams-groups.sh"],
-    );
+    session.run("profile @").expect(1).says("--all-groups --reset-offsets").says("kafka-streams-groups.sh");
 
     mock.state().in_memory = Some(vec!["idle", "idle-streams"]);
     let run = session.run("profile @").expect(1);
-    assert_says(
-        &run,
-        &["--group=idle --describe", "--group=idle-streams --reset-offsets", "epochs and metadata"],
-    );
+    run.says("--group=idle --describe")
+        .says("--group=idle-streams --reset-offsets")
+        .says("epochs and metadata");
     assert!(!run.text().contains("--coordinator"), "{}", run.text());
 }
 
@@ -301,7 +296,7 @@ fn earlier_offsets_of_a_repaired_log_are_complete_unless_it_was_loaded_since() {
 
     mock.state().offsets_log[0].elect(1);
     let run = session.run(export).expect(1);
-    assert_says(&run, &["orders,0,30", "an election since that time"]);
+    run.says("orders,0,30").says("an election since that time");
     assert!(!run.stderr.contains("profile"), "{}", run.stderr);
 }
 
@@ -334,8 +329,5 @@ fn a_log_start_is_read_from_a_broker_with_an_old_list_offsets_api() {
     mock.state().in_memory = Some(vec!["shipping"]);
     append_commit(&mut mock.state().offsets_log[0], "shipping", 30, 1);
     mock.state().offsets_log[0].follower_start = 1;
-    assert_says(
-        &session.run(GATE).expect(1),
-        &["__consumer_offsets-0, which begins at offset 1 on broker 1"],
-    );
+    session.run(GATE).expect(1).says("__consumer_offsets-0, which begins at offset 1 on broker 1");
 }

@@ -13,6 +13,7 @@ use super::protocol::{
     NOT_COORDINATOR, TOPIC_AUTHORIZATION_FAILED,
 };
 use super::session::Session;
+use crate::common::{assert_contains, assert_lacks};
 use crate::offsets_log::{ORDERS_ID, OffsetsLog};
 use crate::profile_kafka::column;
 
@@ -78,20 +79,15 @@ fn a_log_that_the_acls_deny_is_left_out_with_a_warning() {
     mock.state().offsets_log.iter_mut().for_each(|partition| partition.error = TOPIC_AUTHORIZATION_FAILED);
     let (topics, warnings) = profiled(&session);
     assert_eq!(topics, json!(["__transaction_state", null]));
-    assert!(
-        warnings.contains("left out the group coordinator") && warnings.contains("add an ACL"),
-        "{warnings}"
-    );
+    assert_contains(&warnings, "left out the group coordinator");
+    assert_contains(&warnings, "add an ACL");
     session.says("offsets @", 3, "add an ACL on the topic");
 
     mock.state().offsets_log.iter_mut().for_each(|partition| partition.error = GROUP_AUTHORIZATION_FAILED);
     session.says(GATE, 0, "left out the group coordinator");
-    assert!(
-        !session
-            .run("probe @ --duration 0s --format openmetrics")
-            .expect(0)
-            .text()
-            .contains("__consumer_offsets")
+    assert_lacks(
+        session.run("probe @ --duration 0s --format openmetrics").expect(0).text(),
+        "__consumer_offsets",
     );
     session.says("probe @ --coordinator both", 3, "DESCRIBE ACL on these groups");
     session.says("probe @ --id-prefix other-", 3, "DESCRIBE ACL on these transactional ids");
@@ -117,8 +113,7 @@ fn a_cluster_with_one_log_needs_no_option_and_refuses_a_request_for_both() {
 fn an_outage_that_outlasts_the_probe_is_reported_as_open() {
     let (mock, session) = start();
     mock.state().offsets_log[1].error = NOT_COORDINATOR;
-    let run = session.run("probe @ --duration 200ms").expect(0);
-    assert!(run.text().contains("1 still open; the longest lasted at least"), "{}", run.text());
+    session.run("probe @ --duration 200ms").expect(0).prints("1 still open; the longest lasted at least");
 }
 
 #[test]

@@ -27,7 +27,7 @@ use super::protocol::{
     UNKNOWN_TOPIC_OR_PARTITION,
 };
 use super::session::Session;
-use crate::common::wait_for;
+use crate::common::{assert_contains, wait_for};
 
 const LOG: &str = "__transaction_state";
 /// The first offset that DescribeProducers reports for a producer without an open transaction.
@@ -288,17 +288,12 @@ fn a_hanging_transaction_comes_with_commands_for_this_cluster() {
         json!([document["clusterId"], finding["path"], finding["transactionalId"], finding["highWatermark"]]),
         json!(["mock", null, "app", 25])
     );
-    assert!(
-        finding["remedy"][1]["command"].as_str().unwrap().contains("--command-config java.properties abort")
+    assert_contains(
+        finding["remedy"][1]["command"].as_str().unwrap(),
+        "--command-config java.properties abort",
     );
 
-    assert!(
-        session
-            .run(&format!("{FIND} --topic orders --partition 1"))
-            .expect(0)
-            .text()
-            .contains(" 1 partition ")
-    );
+    session.run(&format!("{FIND} --topic orders --partition 1")).expect(0).prints(" 1 partition ");
     session.says(&format!("{FIND} --topic other"), 3, "nothing was checked");
 }
 
@@ -431,8 +426,7 @@ fn an_id_that_another_users_acl_hides_is_not_called_hanging() {
 
     let (script, session) = start();
     script.lock().denying_acl = Some(("app", LITERAL));
-    let run = session.run("find-hanging @").expect(3);
-    assert!(run.text().contains("first ACL locks out every other user"), "{}", run.text());
+    session.run("find-hanging @").expect(3).prints("first ACL locks out every other user");
 
     let unreadable =
         "undecided-transaction its transactional id may be hidden by an ACL that the user cannot read";
@@ -500,9 +494,7 @@ fn the_printed_command_unblocks_a_real_partition() {
     assert_eq!(Value::from(facts), json!(["hanging-transaction", 0, "late", 2, 2]));
 
     let [history, abort] = [0, 1].map(|step| finding["remedy"][step]["command"].as_str().unwrap());
-    assert!(
-        session.run(history.strip_prefix("redrive ").unwrap()).expect(0).text().contains("PrepareCommit")
-    );
+    session.run(history.strip_prefix("redrive ").unwrap()).expect(0).prints("PrepareCommit");
     let listed = session.run("list @ --state Ongoing --format ndjson").expect(0).json();
     assert_eq!(listed["transactionalId"], "open");
 

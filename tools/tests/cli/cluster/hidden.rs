@@ -9,6 +9,7 @@ use super::protocol::{
     COORDINATOR_LOAD_IN_PROGRESS, NO_ERROR, NO_LEADER, TOPIC_AUTHORIZATION_FAILED, UNKNOWN_TOPIC_OR_PARTITION,
 };
 use super::session::Session;
+use crate::common::assert_contains;
 
 /// Both hash to partition 1, which broker 1 leads.
 const NAMES: &str = "--group redrive-a --transactional-id redrive-c";
@@ -48,21 +49,17 @@ fn a_failover_of_named_ids_is_recorded_by_name() {
     mock.wait_for_requests(0, ApiKey::OffsetFetch);
     mock.state().offsets_log[1].error = NO_ERROR;
     probe.wait_for("group redrive-a unavailable for");
-    assert!(probe.stop(Signal::SIGHUP).expect(0).text().contains("on 1 of 2 ids"));
+    probe.stop(Signal::SIGHUP).expect(0).prints("on 1 of 2 ids");
 
     let report: serde_json::Value = serde_json::from_str(&session.read("out/probe.json")).unwrap();
     let window = &report["windows"][0];
     let found = json!([window["name"], window["partition"], window["fromBroker"], window["toBroker"]]);
     assert_eq!(found, json!(["redrive-a", null, 1, 0]));
     let metrics = session.read("out/probe.prom");
-    assert!(
-        metrics.contains("redrive_probe_windows_total{cluster_id=\"mock\",group=\"redrive-a\"} 1\n"),
-        "{metrics}"
-    );
-    assert!(
-        metrics
-            .contains("redrive_probe_windows_total{cluster_id=\"mock\",transactional_id=\"redrive-c\"} 0\n"),
-        "{metrics}"
+    assert_contains(&metrics, "redrive_probe_windows_total{cluster_id=\"mock\",group=\"redrive-a\"} 1\n");
+    assert_contains(
+        &metrics,
+        "redrive_probe_windows_total{cluster_id=\"mock\",transactional_id=\"redrive-c\"} 0\n",
     );
 }
 

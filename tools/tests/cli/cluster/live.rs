@@ -29,7 +29,7 @@ fn live_queries_equal_those_of_a_mirror_and_leave_no_files() {
     }
 
     assert!(session.run("list @").expect(0).text().ends_with("39 of 39 ids\n"));
-    assert!(session.run("describe id-1-3 @").expect(0).text().contains("UTC, the current time\n"));
+    session.run("describe id-1-3 @").expect(0).prints("UTC, the current time\n");
     session.says("describe @ id-0-5", 1, "there is no transactional id id-0-5");
     // Only `copy` is left.
     assert_eq!(fs::read_dir(session.path("")).unwrap().count(), 1);
@@ -105,11 +105,6 @@ fn any_failure_to_write_a_temporary_mirror_names_tmpdir() {
         );
         let mut shell = Command::new("sh");
         shell.args(["-c", &script, env!("CARGO_BIN_EXE_redrive")]).env("TMPDIR", session.path(""));
-        let run = finish(&mut shell).expect(3);
-        assert!(
-            run.stderr.contains("File too large") && run.stderr.contains("; set TMPDIR to"),
-            "{}",
-            run.stderr
-        );
+        finish(&mut shell).expect(3).warns("File too large").warns("; set TMPDIR to");
     }
 }

@@ -11,8 +11,8 @@ use serde_json::json;
 use super::mock::{Mock, Partition};
 use super::protocol::{COORDINATOR_LOAD_IN_PROGRESS, NO_ERROR};
 use super::session::Session;
-use crate::common::{command, finish_within};
-use crate::profile_progress::{ends, unwrapped};
+use crate::common::{assert_contains, command, finish_within, single_spaced};
+use crate::profile_progress::ends;
 
 const LIMIT: Duration = Duration::from_secs(600);
 
@@ -37,7 +37,7 @@ fn a_live_profile_reports_a_load_before_it_copies_and_says_when_it_has_ended() {
     mock.state().transaction_log[0].stops_at = Some(12);
     let mut running = session.spawn("profile @");
     running.wait_for("adds to the work of the loading broker");
-    let first_lines = session.read("profi.out").split_whitespace().collect::<Vec<_>>().join(" ");
+    let first_lines = single_spaced(&session.read("profi.out"));
     for part in [
         "The group coordinator on broker 0 is loading now",
         "1 of 4 partitions (1.0 GB of 4.0 GB)",
@@ -50,7 +50,7 @@ fn a_live_profile_reports_a_load_before_it_copies_and_says_when_it_has_ended() {
     finish_loads(&mock);
     mock.wait_for_requests(0, ApiKey::OffsetFetch);
     mock.state().transaction_log[0].stops_at = None;
-    let text = unwrapped(&running.finish().expect(0));
+    let text = running.finish().expect(0).unwrapped();
     assert!(text.contains("redrive profile LOG_DIR The load has ended. It ran until 20"), "{text}");
 }
 
@@ -58,11 +58,7 @@ fn a_live_profile_reports_a_load_before_it_copies_and_says_when_it_has_ended() {
 fn a_load_in_progress_is_in_the_json_and_fails_a_limit() {
     let (mock, session) = loading_groups();
     let run = session.run("profile @ --runs 0 --format json --max-window 1h").expect(1);
-    assert!(
-        run.stderr.contains("is loading now") && run.stderr.contains("a load is in progress"),
-        "{}",
-        run.stderr
-    );
+    run.warns("is loading now").warns("a load is in progress");
     let load = run.json()["loadsInProgress"][0].take();
     let (shortest_window, _) = ends(&run.json()["consumerOffsets"]["kafka"]);
     assert!(shortest_window >= load["elapsed"]["minSeconds"].as_f64().unwrap(), "{load}");
@@ -78,7 +74,7 @@ fn a_load_in_progress_is_in_the_json_and_fails_a_limit() {
     finish_loads(&mock);
     let found = session.run("profile @ --runs 0 --format json --max-window 1h").expect(0).json();
     assert_eq!(found["loadsInProgress"], json!([]));
-    assert!(unwrapped(&session.run("profile @").expect(0)).contains("Neither coordinator is loading."));
+    assert!(session.run("profile @").expect(0).unwrapped().contains("Neither coordinator is loading."));
 }
 
 #[test]
@@ -86,7 +82,7 @@ fn a_profile_that_cannot_ask_the_coordinators_says_so_and_goes_on() {
     let (mock, session) = Mock::start();
     // No version of the API is usable.
     mock.state().newest_version = Some((ApiKey::DescribeTransactions, -1));
-    let text = unwrapped(&session.run("profile @").expect(0));
+    let text = session.run("profile @").expect(0).unwrapped();
     assert!(
         text.starts_with("An open load window could not be ruled out") && text.contains("load window is"),
         "{text}"
@@ -130,8 +126,8 @@ fn a_partition_that_is_too_large_to_copy_still_gets_its_range_and_the_next_step(
     mock.state().replica_bytes.insert((1, 1), 9_000_000_000_000_000);
 
     let run = session.run("profile @").expect(3);
-    assert!(run.stderr.contains("cannot keep a temporary mirror"), "{}", run.stderr);
-    let text = unwrapped(&run);
+    run.warns("cannot keep a temporary mirror");
+    let text = run.unwrapped();
     assert!(
         text.starts_with("The largest partition is __transaction_state-1, with 9.0 PB on broker 1."),
         "{text}"
@@ -180,15 +176,13 @@ fn a_real_load_is_reported_while_it_runs_and_ends_within_the_range() {
     gate.wait_for(" left (");
     let mut profile = session.spawn("profile @");
     profile.wait_for("adds to the work of the loading broker");
-    let first_lines = unwrapped(&profile.stop(Signal::SIGTERM));
+    let first_lines = profile.stop(Signal::SIGTERM).unwrapped();
     assert!(
         first_lines.starts_with("The transaction coordinator on broker 1 is loading now"),
         "{first_lines}"
     );
-    assert!(
-        first_lines.contains(" of 50 partitions (") && first_lines.contains(" to load in "),
-        "{first_lines}"
-    );
+    assert_contains(&first_lines, " of 50 partitions (");
+    assert_contains(&first_lines, " to load in ");
 
     let whole_log =
         |log: &str| (log.matches("Completed loading transaction").count() >= 50).then(|| log.to_owned());

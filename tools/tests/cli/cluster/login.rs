@@ -292,7 +292,7 @@ fn a_printed_command_has_a_placeholder_for_the_token_command() {
     let run = session
         .run("profile @ --max-window 0s --details --runs 0 --token-command echo${IFS}hunter2")
         .expect(1);
-    assert!(run.text().contains("client.properties --token-command COMMAND"), "{}", run.text());
+    run.prints("client.properties --token-command COMMAND");
 }
 
 #[test]

@@ -196,7 +196,7 @@ fn aborted_and_open_transactions_stay_hidden_across_runs() {
     assert_eq!(json["fetchedBytes"], tail);
     assert_eq!(json["partitions"][0]["topic"], "orders");
     assert_eq!(committed(&session), "a=1 b=1 c=1");
-    assert!(session.run("verify copy").expect(0).text().contains("is a mirror"));
+    session.run("verify copy").expect(0).prints("is a mirror");
     session.says("find-hanging copy", 3, "copies of different moments");
 }
 
@@ -255,11 +255,7 @@ fn compaction_soon_after_a_run_costs_only_the_tail_and_is_recorded() {
     });
 
     let run = session.run(MIRROR).expect(0);
-    assert!(
-        run.stderr.contains("orders-0: offsets 2 to 2 were compacted between two runs"),
-        "{}",
-        run.stderr
-    );
+    run.warns("orders-0: offsets 2 to 2 were compacted between two runs");
     let missed = json!({"fromOffset": 2, "toOffset": 3, "cause": "between-runs"});
     assert_eq!(run.json()["partitions"][0]["missed"], missed);
     assert_eq!(run.json()["partitions"][0]["coverage"]["gaps"][0]["reason"], "missed-by-mirror");
@@ -345,7 +341,7 @@ fn a_topic_that_is_compacted_during_every_copy_fails_and_keeps_its_missed_offset
     let missed = json!({"fromOffset": 26, "toOffset": 31, "cause": "during-copy"});
     let manifest: Value = serde_json::from_str(&session.read(MANIFEST)).unwrap();
     assert_eq!(manifest["topics"]["orders"]["partitions"][0]["missed"], missed);
-    assert!(run.stderr.contains("a deleted key may remain; raise delete.retention.ms"), "{}", run.stderr);
+    run.warns("a deleted key may remain; raise delete.retention.ms");
     assert_eq!(session.run(MIRROR).expect(0).json()["partitions"][0]["missed"], Value::Null);
 }
 
@@ -537,7 +533,7 @@ fn a_topic_that_is_created_again_during_a_run_is_never_mixed_with_the_old_one() 
         mock.wait_for_requests(0, ApiKey::Fetch);
 
         mock.state().topics.insert("orders".to_owned(), topic(2, &["x=1", "y=1"]));
-        assert!(running.finish().expect(3).stderr.contains("deleted and created again"));
+        running.finish().expect(3).warns("deleted and created again");
         let run = session.run("read copy orders-0 --format ndjson");
         // By name, the new topic's second record may have been appended before the metadata showed the new id.
         if !(fetches_by_name && run.stderr.contains("incomplete mirror")) {

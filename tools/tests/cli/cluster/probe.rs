@@ -113,13 +113,9 @@ fn the_rate_is_bounded_while_a_partition_is_offline() {
     assert_eq!((causes(window), &window["toBroker"]), (vec!["COORDINATOR_NOT_AVAILABLE"], &Value::Null));
 
     let metrics = session.run("probe @ --duration 0s --format openmetrics").expect(0);
-    assert!(
-        metrics
-            .text()
-            .contains("available{cluster_id=\"mock\",topic=\"__transaction_state\",partition=\"0\"} 0\n")
-    );
+    metrics.prints("available{cluster_id=\"mock\",topic=\"__transaction_state\",partition=\"0\"} 0\n");
     assert!(metrics.text().ends_with("# EOF\n"));
-    assert!(metrics.text().contains("# TYPE redrive_probe_windows counter\n"));
+    metrics.prints("# TYPE redrive_probe_windows counter\n");
     session.says("probe @ --interval 1ms", 2, "at least 10ms");
 }
 

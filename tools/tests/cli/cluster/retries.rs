@@ -62,8 +62,7 @@ fn every_command_survives_a_failure_of_the_token_endpoint() {
 fn an_unknown_server_error_is_retried() {
     let (mock, session) = Mock::start();
     mock.state().transaction_log[0].error = UNKNOWN_SERVER_ERROR;
-    let metrics = session.run("probe @ --duration 0s").expect(0);
-    assert!(metrics.text().contains("COORDINATOR_NOT_AVAILABLE"), "{}", metrics.text());
+    session.run("probe @ --duration 0s").expect(0).prints("COORDINATOR_NOT_AVAILABLE");
     let list = session.spawn("list @");
     mock.wait_for_requests(0, ApiKey::ListOffsets);
     mock.state().transaction_log[0].error = NO_ERROR;

@@ -11,7 +11,7 @@ use redrive_tests::files::copy_tree;
 
 use super::mock::Mock;
 use super::session::Session;
-use crate::common::{assert_contains, batches, files, listing, write_topic};
+use crate::common::{batches, files, listing, write_topic};
 
 const SEGMENT: &str = "data/hang-0/00000000000000000000.log";
 const STATE_SEGMENT: &str = "data/__transaction_state-0/00000000000000000000.log";
@@ -127,8 +127,8 @@ fn a_loss_needs_consent_and_leaves_a_copy() {
         let before = files(&session.path(""));
         let refused = session.run(line);
         assert!(refused.code == Some(3) && before == files(&session.path("")), "{line}");
-        assert_contains(&refused.stderr, loss);
-        assert_contains(&refused.stderr, "--accept-data-loss");
+        refused.warns(loss);
+        refused.warns("--accept-data-loss");
 
         session.run(&format!("{line} --accept-data-loss")).expect(code);
         for segment in [SEGMENT, STATE_SEGMENT] {

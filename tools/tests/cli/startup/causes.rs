@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::mutations::directory;
 use super::node::{METADATA_LOG, Node, new_errors};
 use super::records::{commit, truncated_commit};
+use crate::common::assert_contains;
 
 const CLEAN_SHUTDOWN: [&str; 2] = ["disk1/.kafka_cleanshutdown", "disk2/.kafka_cleanshutdown"];
 /// The size of the last batch in the real node's metadata segment at offset 85.
@@ -76,7 +77,7 @@ fn a_zeroed_quorum_state_is_listed_before_a_zeroed_checkpoint() {
     node.write("disk2/replication-offset-checkpoint", [0; 100]);
     node.write(&format!("{METADATA_LOG}/quorum-state"), [0; 100]);
     assert!(first_line(&node).ends_with("[quorum-state]"), "{}", first_line(&node));
-    assert!(node.run("verify").text().contains("has zero bytes in place of its version [checkpoint]"));
+    node.run("verify").prints("has zero bytes in place of its version [checkpoint]");
 }
 
 #[test]
@@ -216,8 +217,6 @@ fn the_remedy_for_the_only_replica_of_corrupt_offsets_exports_them_for_the_repai
     node.write(log, bytes);
 
     let remedy = findings_of(&node, "crc")[0]["remedy"].to_string();
-    assert!(
-        remedy.contains("--lenient > offsets.csv") && remedy.contains("Repair the partition"),
-        "{remedy}"
-    );
+    assert_contains(&remedy, "--lenient > offsets.csv");
+    assert_contains(&remedy, "Repair the partition");
 }

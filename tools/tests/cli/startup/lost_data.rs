@@ -7,8 +7,7 @@ use redrive_tests::corpus;
 
 use super::node::{Change, METADATA_LOG, Node, id, segment};
 use super::records::commit;
-use crate::common::{Run, hold, redrive};
-use crate::retention::assert_says;
+use crate::common::{Run, assert_lacks, hold, redrive};
 
 const PARTITION: &str = "disk2/__consumer_offsets-1";
 const LIVE_EXPORT: &str = "redrive offsets --bootstrap-server HOST:PORT --format csv > offsets.csv";
@@ -73,7 +72,7 @@ fn a_segment_that_is_shorter_than_its_index_fails_every_command_and_its_index_is
         let node = node();
         damage(&node);
         for run in [node.run("offsets"), node.run("profile --runs 0"), read(&node)] {
-            assert_says(&run.expect(1), &["are missing, according to"]);
+            run.expect(1).says("are missing, according to");
         }
         let report = node.verify();
         assert_eq!(report["startup"], "loses-data", "{condition}");
@@ -88,7 +87,7 @@ fn an_uncompacted_segment_that_was_emptied_with_its_indexes_is_a_loss() {
     for suffix in ["log", "index", "timeindex"] {
         fs::write(root.join(format!("__transaction_state-0/{:020}.{suffix}", 61)), []).unwrap();
     }
-    assert_says(&redrive(["list".into(), root]).expect(1), &["from offset 61 up to 122 are missing"]);
+    redrive(["list".into(), root]).expect(1).says("from offset 61 up to 122 are missing");
 }
 
 #[test]
@@ -127,12 +126,9 @@ fn files_that_were_deleted_under_a_running_broker_are_saved_from_the_cluster_and
         let _lock = mark_running(&node);
         for command in ["profile --runs 0 --details", "verify"] {
             let run = node.run(command).expect(1);
-            assert_says(&run, &[LIVE_EXPORT, "--reset-offsets --from-file offsets.csv --execute"]);
-            assert!(
-                !run.text().contains("Retention") && !run.text().contains("profile --bootstrap-server"),
-                "{}",
-                run.text()
-            );
+            run.says(LIVE_EXPORT).says("--reset-offsets --from-file offsets.csv --execute");
+            assert_lacks(run.text(), "Retention");
+            assert_lacks(run.text(), "profile --bootstrap-server");
         }
     }
 
@@ -141,7 +137,7 @@ fn files_that_were_deleted_under_a_running_broker_are_saved_from_the_cluster_and
     remove(&node, 0, &["log", "index", "timeindex"]);
     node.write(&format!("{PARTITION}/leader-epoch-checkpoint"), "0\n1\n1 10\n");
     let _lock = mark_running(&node);
-    assert_says(&node.run("profile --runs 0").expect(1), &["Retention has deleted the start"]);
+    node.run("profile --runs 0").expect(1).says("Retention has deleted the start");
 }
 
 #[test]
@@ -151,13 +147,13 @@ fn one_loss_does_not_hide_another_from_the_steps() {
     remove(&node, 20, &["log"]);
     let lock = mark_running(&node);
     let run = node.run("profile --runs 0 --details").expect(1);
-    assert_says(&run, &[LIVE_EXPORT]);
+    run.says(LIVE_EXPORT);
     assert!(!run.text().contains("Retention") && !run.text().contains(COMMIT_AGAIN), "{}", run.text());
 
     // The cluster cannot read a shortened file.
     shorten(&node, 10, 0);
     node.write(&file(15, "log"), segment(15, &[commit("billing", 15, 1)]));
-    assert_says(&node.run("profile --runs 0 --details").expect(1), &[COMMIT_AGAIN]);
+    node.run("profile --runs 0 --details").expect(1).says(COMMIT_AGAIN);
 
     drop(lock);
     assert!(!node.run("profile --runs 0 --details").expect(1).text().contains("Retention"));
@@ -170,9 +166,9 @@ fn offsets_in_a_file_that_was_shortened_under_a_running_broker_are_committed_aga
         let node = node();
         node.write(&file(0, "log"), &node.read(&file(0, "log"))[..bytes]);
         let _lock = mark_running(&node);
-        assert_says(&node.run("verify").expect(1), &[COMMIT_AGAIN, "Repair the partition"]);
+        node.run("verify").expect(1).says(COMMIT_AGAIN).says("Repair the partition");
         let expected = if bytes == 0 { COMMIT_AGAIN } else { "verify" };
-        assert_says(&node.run("profile --runs 0 --details").expect(1), &[expected]);
+        node.run("profile --runs 0 --details").expect(1).says(expected);
     }
 }
 
@@ -181,7 +177,7 @@ fn a_stopped_brokers_deleted_segment_is_not_blamed_on_retention() {
     let node = node();
     remove(&node, 0, &["log"]);
     let run = node.run("profile --runs 0 --details").expect(1);
-    assert_says(&run, &["Segment files are missing or too short in __consumer_offsets-1", "redrive verify"]);
+    run.says("Segment files are missing or too short in __consumer_offsets-1").says("redrive verify");
     assert!(!run.text().contains("Retention"), "{}", run.text());
 }
 
@@ -197,8 +193,8 @@ fn a_running_brokers_high_watermark_shows_a_lost_active_segment_unless_a_truncat
 
     let last = File::options().write(true).open(node.path(&file(10, "log"))).unwrap();
     last.set_modified(SystemTime::now() - Duration::from_secs(60)).unwrap();
-    assert_says(&node.run("offsets").expect(1), &["records from offset 12 up to 22 are missing"]);
-    assert_says(&node.run("verify").expect(1), &[LIVE_EXPORT]);
+    node.run("offsets").expect(1).says("records from offset 12 up to 22 are missing");
+    node.run("verify").expect(1).says(LIVE_EXPORT);
 
     // A file with this suffix shows that the broker itself has deleted the segment.
     node.write(&file(20, "log.deleted"), []);
@@ -210,10 +206,7 @@ fn a_topic_whose_files_were_deleted_under_a_running_broker_is_mirrored_first() {
     let node = node();
     fs::remove_file(node.path("disk2/orders-1/00000000000000000000.log")).unwrap();
     let _lock = mark_running(&node);
-    assert_says(
-        &node.run("verify").expect(1),
-        &["redrive mirror --bootstrap-server HOST:PORT --topic orders"],
-    );
+    node.run("verify").expect(1).says("redrive mirror --bootstrap-server HOST:PORT --topic orders");
 }
 
 #[test]
@@ -230,7 +223,10 @@ fn an_only_controller_without_its_metadata_log_is_predicted_to_lose_every_partit
     fs::remove_dir_all(node.path(METADATA_LOG)).unwrap();
     let prediction =
         ["renames its 4 partitions to -stray", "[missing-metadata-log]", "do not start the node"];
-    assert_says(&verify("broker,controller", "1@a:9093").expect(1), &prediction);
+    let run = verify("broker,controller", "1@a:9093").expect(1);
+    for part in prediction {
+        run.says(part);
+    }
     // Other nodes have the metadata.
     verify("broker,controller", "1@a:9093,2@b:9093,3@c:9093").expect(0);
     verify("broker", "2@b:9093").expect(0);
@@ -239,7 +235,9 @@ fn an_only_controller_without_its_metadata_log_is_predicted_to_lose_every_partit
         node.write(&format!("{disk}/meta.properties"), "version=0\nbroker.id=1\n");
     }
     let run = verify("broker,controller", "1@a:9093").expect(1);
-    assert_says(&run, &prediction);
+    for part in prediction {
+        run.says(part);
+    }
     assert!(!run.text().contains("keeps its topic ids"), "{}", run.text());
 }
 
@@ -255,14 +253,11 @@ fn stray_partitions_of_a_forgotten_topic_get_no_all_clear_and_are_pointed_to() {
         );
     }
     assert_eq!(node.verify()["startup"], "unknown");
-    assert_says(
-        &node.run("verify").expect(0),
-        &["renamed to -stray (2 in total, such as __consumer_offsets-1)"],
-    );
+    node.run("verify").expect(0).says("renamed to -stray (2 in total, such as __consumer_offsets-1)");
 
     // Kafka has created __consumer_offsets again, but not yet __transaction_state.
-    assert_says(&node.run("offsets --group billing").expect(0), &[&stray(PARTITION), "name it to read it"]);
-    assert_says(&node.run("list").expect(3), &[&stray("disk2/__transaction_state-0"), "name it to read it"]);
+    node.run("offsets --group billing").expect(0).says(&stray(PARTITION)).says("name it to read it");
+    node.run("list").expect(3).says(&stray("disk2/__transaction_state-0")).says("name it to read it");
     let named = redrive(["offsets".into(), node.path(&stray(PARTITION))]).expect(0);
     assert!(named.text().contains("billing") && !named.stderr.contains("skipped"), "{}", named.stderr);
 }

@@ -14,7 +14,9 @@ use super::records::{
     truncated_commit,
 };
 use crate::cluster::protocol::{COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT};
-use crate::common::{data, finish, hold, redrive, value, write_log, write_topic};
+use crate::common::{
+    assert_contains, assert_lacks, data, finish, hold, redrive, value, write_log, write_topic,
+};
 
 fn errors(node: &Node) -> Vec<Value> {
     let findings = node.run("verify --format ndjson").lines().into_iter();
@@ -33,8 +35,8 @@ fn a_healthy_node_gets_a_plain_yes_and_names_what_was_not_given() {
     assert_eq!(report["startup"], "ok");
     assert_eq!(unchecked(&report), ["configuration", "broker-user"]);
     let run = node.run("verify").expect(0);
-    assert!(run.text().contains("\n  a broker will start with all its data\n"), "{}", run.text());
-    assert!(run.text().contains("not checked: server.properties"));
+    run.prints("\n  a broker will start with all its data\n");
+    run.prints("not checked: server.properties");
 }
 
 #[test]
@@ -113,14 +115,11 @@ fn a_commit_after_the_log_end_is_an_error_whose_remedy_moves_the_group_back() {
     let [error] = &errors(&node)[..] else { panic!("{:?}", errors(&node)) };
     assert_eq!(error["kind"], "commit-beyond-log");
     let command = error["remedy"][0]["command"].as_str().unwrap();
-    assert!(
-        command.contains("--group=billing --topic=orders:1 --reset-offsets --to-offset 10 "),
-        "{command}"
-    );
+    assert_contains(command, "--group=billing --topic=orders:1 --reset-offsets --to-offset 10 ");
 
     // Without the metadata, another broker may have the records.
     fs::remove_dir_all(node.path(METADATA_LOG)).unwrap();
-    assert!(node.run("verify").expect(0).text().contains("[commit-beyond-log]"));
+    node.run("verify").expect(0).prints("[commit-beyond-log]");
 }
 
 #[test]
@@ -161,11 +160,8 @@ fn a_prediction_without_the_metadata_log_names_every_check_that_needs_it() {
 
     node.write("disk2/orders-1/00000000000000000000.timeindex", [0; 12]);
     let run = node.run("verify").expect(1);
-    assert!(
-        run.text().contains("may answer wrongly") && !run.text().contains("will start"),
-        "{}",
-        run.text()
-    );
+    run.prints("may answer wrongly");
+    assert_lacks(run.text(), "will start");
 }
 
 #[test]
@@ -185,11 +181,8 @@ fn a_zookeeper_broker_is_not_asked_for_a_metadata_log() {
         node.write(&format!("{disk}/meta.properties"), "version=0\nbroker.id=1\n");
     }
     let run = node.run("verify").expect(0);
-    assert!(
-        run.text().contains("in ZooKeeper") && !run.text().contains("__cluster_metadata"),
-        "{}",
-        run.text()
-    );
+    run.prints("in ZooKeeper");
+    assert_lacks(run.text(), "__cluster_metadata");
 }
 
 #[test]
@@ -236,7 +229,7 @@ fn records_of_preview_releases_are_read_but_get_no_all_clear() {
     {
         let node = Node::with_tail(&[record]);
         assert_eq!(node.run("offsets --group billing --format csv").expect(0).text(), "orders,0,3\n");
-        assert!(node.run("verify").expect(0).text().contains("[preview-records]"));
+        node.run("verify").expect(0).prints("[preview-records]");
         assert_eq!(node.verify()["startup"], "unknown");
     }
 }
@@ -320,7 +313,7 @@ fn producer_snapshots_of_kafka_2_3_cause_no_findings() {
     node.write("old/orders-0/00000000000000000002.snapshot", snapshot);
 
     let run = redrive(["verify", root.to_str().unwrap()]).expect(0);
-    assert!(run.text().contains("1 compared with the log"), "{}", run.text());
+    run.prints("1 compared with the log");
     assert!(!run.text().contains("completed-without-marker"), "{}", run.text());
 }
 
@@ -405,8 +398,7 @@ fn an_encoding_that_hides_a_setting_of_server_properties_is_named() {
         (utf16, 3, "is in UTF-16"),
     ] {
         node.write("server.properties", bytes);
-        let run = redrive(["verify", node.path("server.properties").to_str().unwrap()]).expect(code);
-        assert!(run.stderr.contains(message), "{}", run.stderr);
+        redrive(["verify", node.path("server.properties").to_str().unwrap()]).expect(code).warns(message);
     }
 }
 

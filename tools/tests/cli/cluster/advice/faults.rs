@@ -16,7 +16,6 @@ use crate::cluster::kafka::{commit_offsets, fetch_offsets};
 use crate::cluster::protocol::{NO_ERROR, PRODUCE_VERSION};
 use crate::cluster::session::addresses;
 use crate::offsets_log::{HOUR_MS, OffsetsLog};
-use crate::retention::assert_says;
 
 pub(super) const GATE: &str = "probe @ --wait-for in-sync --stable-for 1s";
 pub(super) const CONFIGURE: &str = "kafka-configs.sh --bootstrap-server HOST:PORT --alter --topic";
@@ -154,9 +153,9 @@ fn offsets_that_retention_has_deleted_survive_a_restart_only_after_the_printed_s
         delete_start(&mut trial, "__consumer_offsets", "offsets @ --format json");
         let evidence = "only in a coordinator's memory: 100 offsets of 10 groups";
         for line in ["profile @ --max-window 30s", GATE, "offsets @ --format csv"] {
-            assert_says(&trial.session.run(line).expect(1), &[evidence]);
+            trial.session.run(line).expect(1).says(evidence);
         }
-        assert_says(&trial.session.run("verify broker-1/data").expect(1), &["[coordinator-log-start]"]);
+        trial.session.run("verify broker-1/data").expect(1).says("[coordinator-log-start]");
 
         if follows_advice {
             println!("{}", trial.session.run("profile @").text());
@@ -191,7 +190,7 @@ fn an_id_that_retention_has_deleted_survives_a_restart_only_if_its_producer_comm
 
     saved.send("orders", &[0], b"value").unwrap();
     saved.end(true).unwrap();
-    assert_says(&trial.session.run("profile @").expect(1), &["memory: 1 transactional id (idle)"]);
+    trial.session.run("profile @").expect(1).says("memory: 1 transactional id (idle)");
     trial.session.run(&format!("{GATE} --accept-lost-ids idle")).expect(0);
 
     trial.restart("", "");

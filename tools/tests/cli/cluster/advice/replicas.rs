@@ -13,7 +13,6 @@ use crate::cluster::kafka::{commit_offsets, fetch_offsets};
 use crate::cluster::protocol::NO_ERROR;
 use crate::common::wait_for;
 use crate::offsets_log::OffsetsLog;
-use crate::retention::assert_says;
 
 const SERVING: &str = "probe @ --coordinator group --wait-for serving --stable-for 0s";
 
@@ -54,7 +53,7 @@ fn offsets_that_only_a_follower_has_lost_survive_a_failover_only_after_the_print
         for line in ["profile @ --max-window 30s", GATE] {
             let run = trial.session.run(line).expect(1);
             println!("{}{}", run.text(), run.stderr);
-            assert_says(&run, &["on broker 1.", &format!("10 offsets of 1 group ({group})")]);
+            run.says("on broker 1.").says(&format!("10 offsets of 1 group ({group})"));
         }
 
         // Broker 1 takes over, with or without the printed steps before that.
@@ -74,10 +73,12 @@ fn offsets_that_only_a_follower_has_lost_survive_a_failover_only_after_the_print
         assert_eq!(fetch_offsets(&trial.cluster, group).1, expected);
     }
 
-    assert_says(
-        &trial.session.run("profile @").expect(0),
-        &["Not checked: the log start offsets, ", "(on broker 2: not running)"],
-    );
+    trial
+        .session
+        .run("profile @")
+        .expect(0)
+        .says("Not checked: the log start offsets, ")
+        .says("(on broker 2: not running)");
 }
 
 #[test]
@@ -115,7 +116,7 @@ fn the_printed_steps_save_the_offsets_of_a_streams_group() {
     // A live cluster names the group, and the steps for a directory must list it.
     for input in [LIVE, "broker-1/data"] {
         delete_start(&mut trial, "__consumer_offsets", "offsets @ --format json");
-        assert_says(&trial.session.run(GATE).expect(1), &["2 offsets of 1 group (app)"]);
+        trial.session.run(GATE).expect(1).says("2 offsets of 1 group (app)");
         trial.arguments = input.to_owned();
         for command in commands(&trial.profile()["findings"][0]["steps"]) {
             println!("$ {command}\n{}", trial.shell(&command));
@@ -168,7 +169,7 @@ fn a_broker_that_is_elected_twice_answers_before_its_load_and_both_commands_repo
         assert_eq!(fetch_offsets(&trial.cluster, "last"), (NO_ERROR, vec![42]), "the gate opened early");
         // An answer without offsets came before the load had ended.
         if answer.1.is_empty() {
-            assert_says(&gate, &["the end of 1 window is uncertain"]);
+            gate.says("the end of 1 window is uncertain");
         }
         answer.1.is_empty()
     });
@@ -177,8 +178,5 @@ fn a_broker_that_is_elected_twice_answers_before_its_load_and_both_commands_repo
     trial.cluster.broker(1).wait_for("the ignored load", LIMIT, ignored).unwrap();
     let profile = trial.session.run("profile --broker-log broker-1/broker.log").expect(1);
     println!("{}", profile.text());
-    assert_says(
-        &profile,
-        &["broker 1 served partition 0 of __consumer_offsets before the load had ended, for up to"],
-    );
+    profile.says("broker 1 served partition 0 of __consumer_offsets before the load had ended, for up to");
 }

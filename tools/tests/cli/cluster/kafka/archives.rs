@@ -38,7 +38,7 @@ fn static_programs_need_nothing_but_the_kernel() {
     for architecture in architectures {
         let root = Root::unpack(&archives, architecture, &live.session.path(architecture));
         assert_eq!(root.redrive("--version").text(), format!("redrive {VERSION}\n"));
-        assert!(root.redrive("replay txn-state-50").text().contains("loaded 50 of 50 partitions"));
+        root.redrive("replay txn-state-50").prints("loaded 50 of 50 partitions");
         let logs = root.dir.join("txn-state-50");
         let list = live.session.run(&format!("list {} --format ndjson", logs.display())).expect(0).lines();
         assert_eq!(list.len(), 5000);

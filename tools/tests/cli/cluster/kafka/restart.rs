@@ -153,7 +153,7 @@ impl Restart {
         self.session.configure(&["client.id=limited"]);
         let run = self.session.run("probe @ --duration 15s").expect(0);
         print!("{}{}", run.stderr, run.text());
-        assert!(run.stderr.contains("throttles the probe") && run.text().contains("stayed available"));
+        run.warns("throttles the probe").prints("stayed available");
         self.session.configure(&[]);
     }
 

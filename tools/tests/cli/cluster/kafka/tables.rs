@@ -359,7 +359,7 @@ fn a_mirror_stays_right_through_expired_tombstones_deleted_records_and_topic_cha
     running.wait_for("caught up");
     live.tool("TopicCommand", &format!("--delete --topic {MIXED}"));
     create();
-    assert!(running.finish().expect(3).stderr.contains("was deleted and created again"));
+    running.finish().expect(3).warns("was deleted and created again");
     assert_eq!(live.summary("copy", MIXED, COMMITTED)["summary"]["liveKeys"], grown.table(COMMITTED).len());
 }
 
