@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::common::{
-    ABORT, COMPLETE_ABORT, COMPLETE_COMMIT, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, Run, batches, data,
-    files, hold, listing, redrive, write_log, write_topic,
+    ABORT, COMPLETE_ABORT, COMPLETE_COMMIT, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, Run, batches, copy_of,
+    data, files, hold, listing, mark_clean_shutdown, redrive, write_file, write_log, write_topic,
 };
 use crate::find_hanging::{late_data, transaction};
 
@@ -22,18 +22,17 @@ fn abort(root: &Path, args: &[&str]) -> Run {
     redrive(["abort", root.to_str().expect("text"), "--accept-data-loss"].iter().chain(args))
 }
 
-/// Marks a directory as cleanly shut down.
-fn mark_clean_shutdown(root: &Path) {
-    fs::write(root.join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":7}").expect("written");
-    fs::write(root.join(".lock"), "").expect("written");
+/// Leaves the files of a cleanly stopped broker.
+fn mark_stopped(root: &Path) {
+    mark_clean_shutdown(root);
+    write_file(root.join(".lock"), "");
 }
 
 /// A real broker's directory, in which producer 8 has a hanging transaction and producer 9 an ongoing one.
 fn hanging() -> (TempDir, PathBuf) {
-    let dir = scratch_dir().expect("a directory");
-    let root = corpus::case("data-hanging").copy_to(dir.path()).expect("a copy").remove(0);
-    fs::write(root.join(".lock"), "").expect("written");
-    (dir, root.canonicalize().expect("a directory"))
+    let (dir, root) = copy_of("data-hanging");
+    write_file(root.join(".lock"), "");
+    (dir, root)
 }
 
 #[test]
@@ -123,7 +122,7 @@ fn a_hanging_transaction_is_aborted() {
 fn the_marker_gets_the_epoch_of_a_leader_that_has_written_nothing() {
     let (_dir, root) = hanging();
     // The log ends at offset 83.
-    fs::write(root.join("hang-0/leader-epoch-checkpoint"), "0\n2\n0 0\n2 83\n").expect("written");
+    write_file(root.join("hang-0/leader-epoch-checkpoint"), "0\n2\n0 0\n2 83\n");
     let aborted = abort(&root, &["hang-0", "--producer-id", "8", "--in-place", "--format", "json"]);
     assert_eq!(aborted.expect(0).json()["leaderEpoch"], 2);
     assert!(!redrive(["verify", root.to_str().expect("text")]).text().contains("epoch-mismatch"));
@@ -196,7 +195,7 @@ fn a_decided_transaction_that_awaits_its_markers_is_refused() {
         let root = scratch_dir().expect("a directory");
         write_topic(root.path(), "orders-0", &[data(0, 7, &["a"])]);
         write_log(root.path(), 0, &batches(&[(b"a", Some(transaction(status, 7, Some(("orders", 0)))))]));
-        mark_clean_shutdown(root.path());
+        mark_stopped(root.path());
         let args = ["orders-0", "--producer-id", "7"];
         assert_refused(root.path(), &args, "coordinated", 1, "transactional id a is Prepare");
     }
@@ -208,7 +207,7 @@ fn an_abort_without_the_coordinators_log_is_undecided() {
     let make = || {
         let root = scratch_dir().expect("a directory");
         write_topic(root.path(), "orders-0", &late_data(7));
-        mark_clean_shutdown(root.path());
+        mark_stopped(root.path());
         root
     };
 
@@ -219,7 +218,7 @@ fn an_abort_without_the_coordinators_log_is_undecided() {
     let coordinator_with = |id: &[u8], status| {
         let dir = scratch_dir().expect("a directory");
         write_log(dir.path(), 0, &batches(&[(id, Some(transaction(status, 7, Some(("orders", 0)))))]));
-        mark_clean_shutdown(dir.path());
+        mark_stopped(dir.path());
         dir
     };
 
@@ -260,7 +259,7 @@ fn a_replicated_or_unrecovered_log_is_refused() {
 
     let log = root.join("hang-0/00000000000000000000.log");
     let whole = fs::read(&log).expect("a log");
-    fs::write(&log, &whole[..whole.len() - 1]).expect("written");
+    write_file(&log, &whole[..whole.len() - 1]);
     assert_refused(
         &root,
         &args,
@@ -269,7 +268,7 @@ fn a_replicated_or_unrecovered_log_is_refused() {
         "hang-0 has to be recovered first: its last batches cannot be read",
     );
 
-    fs::write(&log, &whole).expect("written");
+    write_file(&log, &whole);
 
     fs::remove_file(root.join(".kafka_cleanshutdown")).expect("removed");
     assert_refused(&root, &args, "needs-recovery", 1, "was not cleanly shut down");
@@ -284,8 +283,7 @@ fn replicas_in_the_metadata_log_rule_out_an_offline_abort() {
 
     // The same topic id, in hex and in base64.
     let id = "0102030405060708090a0b0c0d0e0f10";
-    fs::write(root.join("hang-0/partition.metadata"), "version: 0\ntopic_id: AQIDBAUGBwgJCgsMDQ4PEA")
-        .expect("written");
+    write_file(root.join("hang-0/partition.metadata"), "version: 0\ntopic_id: AQIDBAUGBwgJCgsMDQ4PEA");
 
     // A PartitionRecord with the replicas 1 and 2. Then two PartitionChangeRecords: one moves the partition to broker
     // 300, and the other sets only the leader and the in-sync replicas.
@@ -323,16 +321,16 @@ fn replicas_in_the_metadata_log_rule_out_an_offline_abort() {
         assert_eq!(run.stderr, "redrive: this was a dry run: nothing was changed\n");
     };
 
-    fs::write(metadata.join(log), batches(0, &[&on_two, &in_sync])).expect("written");
+    write_file(metadata.join(log), batches(0, &[&on_two, &in_sync]));
     assert_ruled_out();
-    fs::write(metadata.join(log), batches(0, &[&on_two, &on_one, &in_sync])).expect("written");
+    write_file(metadata.join(log), batches(0, &[&on_two, &on_one, &in_sync]));
     assert_allowed();
 
     // A snapshot overrides the log below its end offset.
-    fs::write(metadata.join(snapshot), batches(0, &[&on_two])).expect("written");
+    write_file(metadata.join(snapshot), batches(0, &[&on_two]));
     assert_ruled_out();
 
-    fs::write(metadata.join(log), batches(0, &[&on_two, &in_sync, &on_one])).expect("written");
+    write_file(metadata.join(log), batches(0, &[&on_two, &in_sync, &on_one]));
     assert_allowed();
 }
 
@@ -374,8 +372,8 @@ fn a_running_brokers_directory_is_refused() {
 fn a_metadata_log_that_cannot_be_read_in_full_prevents_an_abort() {
     fn with_file(metadata: &Path, name: &str, bytes: &str) {
         fs::create_dir(metadata).unwrap();
-        fs::write(metadata.join("00000000000000000005.log"), "").unwrap();
-        fs::write(metadata.join(name), bytes).unwrap();
+        write_file(metadata.join("00000000000000000005.log"), "");
+        write_file(metadata.join(name), bytes);
     }
     type Damage = fn(&Path);
     let cases: [(&str, Damage); 5] = [
@@ -414,7 +412,7 @@ fn add_mismatched_journal(root: &Path) {
 fn a_journal_that_the_logs_do_not_match_prevents_an_abort() {
     let root = scratch_dir().unwrap();
     write_topic(root.path(), "orders-0", &late_data(7));
-    mark_clean_shutdown(root.path());
+    mark_stopped(root.path());
     let coordinator = scratch_dir().unwrap();
     write_log(coordinator.path(), 0, &batches(&[(b"billing", Some(transaction(COMPLETE_ABORT, 7, None)))]));
     let args = ["orders-0", "--producer-id", "7", "--coordinator", coordinator.path().to_str().unwrap()];

@@ -13,8 +13,7 @@ use std::path::Path;
 use std::process::Command;
 
 use nix::fcntl::{FcntlArg, fcntl};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use redrive::offsets_log::{OffsetCommit, OffsetKey};
 use redrive::transaction_log::partition_for;
 use redrive_tests::logs::BatchSpec;
@@ -22,8 +21,8 @@ use redrive_tests::scale::scratch_dir;
 use tempfile::TempDir;
 
 use crate::common::{
-    ABORT, EMPTY, assert_contains, batches, command, finish, handles_interrupt, hold, redrive, value,
-    wait_for, write_log, write_topic,
+    ABORT, EMPTY, assert_contains, batches, command, edit_file, finish, handles_interrupt, hold, redrive,
+    send_signal, value, wait_for, write_file, write_log, write_topic,
 };
 use crate::offsets_log::OffsetsLog;
 use crate::read_latest::batch;
@@ -116,7 +115,7 @@ fn inputs() -> [(&'static str, TempDir); 4] {
 
     let server = whole();
     let is_clean = false;
-    fs::write(server.path().join("data/redrive-raft-state"), raft_state(1, is_clean)).unwrap();
+    write_file(server.path().join("data/redrive-raft-state"), raft_state(1, is_clean));
 
     [
         ("a whole directory", whole()),
@@ -183,9 +182,7 @@ fn a_corrupt_length_before_intact_batches_is_no_torn_tail() {
     for (length, is_held) in [(0, false), (i32::MAX / 2, false), (i32::MAX / 2, true)] {
         let dir = whole();
         let segment = write_topic(&dir.path().join("data"), "orders-0", &log);
-        let mut bytes = fs::read(&segment).unwrap();
-        bytes[second_length..][..4].copy_from_slice(&length.to_be_bytes());
-        fs::write(&segment, bytes).unwrap();
+        edit_file(&segment, |bytes| bytes[second_length..][..4].copy_from_slice(&length.to_be_bytes()));
         let _broker = is_held.then(|| hold(&dir.path().join("data")));
 
         for line in [
@@ -269,7 +266,7 @@ fn sigbus_ends_every_command_with_a_message() {
         drop(command);
 
         wait_for("the signal handlers", || handles_interrupt(child.id()));
-        kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGBUS).unwrap();
+        send_signal(&child, Signal::SIGBUS);
         let mut output = String::new();
         reader.read_to_string(&mut output).unwrap();
 

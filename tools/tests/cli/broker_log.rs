@@ -11,7 +11,7 @@ use redrive_tests::corpus;
 use serde_json::{Value, json};
 
 use crate::common::{
-    COMPLETE_COMMIT, assert_contains, assert_lacks, batches, command, finish, value, write_log,
+    COMPLETE_COMMIT, assert_contains, assert_lacks, command, finish, states, write_file, write_log,
 };
 use crate::profile_kafka::{column, profile};
 
@@ -66,7 +66,7 @@ fn render(layout: &str, entries: &[Entry]) -> String {
 }
 
 fn write(dir: &Path, name: &str, entries: &[Entry]) {
-    fs::write(dir.join(name), render("[2026-11-30 %t,000] INFO %m (kafka)\n", entries)).unwrap();
+    write_file(dir.join(name), render("[2026-11-30 %t,000] INFO %m (kafka)\n", entries));
 }
 
 /// Profiles a startup and `entries` with a limit of 30 s, and returns the seconds and outcomes of each window.
@@ -118,7 +118,7 @@ fn every_layout_gives_the_same_window() {
     for (name, bytes) in
         texts.map(|(name, text)| (name, text.into_bytes())).into_iter().chain([("UTF-16", utf16)])
     {
-        fs::write(dir.path().join("log"), bytes).unwrap();
+        write_file(dir.path().join("log"), bytes);
         let found = profile(dir.path(), "--broker-log=log --format=ndjson").expect(0).lines();
         let windows: Vec<_> =
             found.iter().map(|window| json!([window["start"], window["seconds"]])).collect();
@@ -204,7 +204,7 @@ fn a_load_of_unknown_length_fails_the_limit() {
     assert_eq!(windows(&[&load(0, 1, 1)[3..]], 1), json!([[0.0, ["unfinished"]]]));
     let dir = tempfile::tempdir().unwrap();
     let entries = [&load(0, 1, 1)[..2], &[coordinator(1800, "Shutting down.")]].concat();
-    fs::write(dir.path().join("undated"), render("[%t,000] %m\n", &entries)).unwrap();
+    write_file(dir.path().join("undated"), render("[%t,000] %m\n", &entries));
     profile(dir.path(), "--broker-log=undated --max-window=30s").expect(1);
 }
 
@@ -225,7 +225,7 @@ fn the_downtime_between_two_files_is_not_load_time() {
 #[test]
 fn an_unfinished_load_fails_the_limit_beside_a_short_estimate() {
     let dir = tempfile::tempdir().unwrap();
-    write_log(&dir.path().join("data"), 0, &batches(&[(b"a", Some(value(COMPLETE_COMMIT)))]));
+    write_log(&dir.path().join("data"), 0, &states(&[("a", COMPLETE_COMMIT)]));
     write(dir.path(), "server.log", &load(0, 1, 20)[..2]);
     let run = profile(dir.path(), "data --broker-log server.log --max-window=30s").expect(1);
     run.prints("1 load had not finished");
@@ -269,8 +269,8 @@ fn rotated_files_come_from_a_glob_or_standard_input() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let entries = load(0, 1, 20);
-    write_log(&dir.join("data"), 0, &batches(&[(b"a", Some(value(COMPLETE_COMMIT)))]));
-    fs::write(dir.join("kafka.conf"), "log.dirs=data").unwrap();
+    write_log(&dir.join("data"), 0, &states(&[("a", COMPLETE_COMMIT)]));
+    write_file(dir.join("kafka.conf"), "log.dirs=data");
     write(
         dir,
         "server.log.1",
@@ -296,7 +296,7 @@ fn rotated_files_come_from_a_glob_or_standard_input() {
     profile(dir, "--broker-log server.log server.log.1").expect(0).prints("at least 10 min");
 
     // A file with the magic number of zstd is refused, with the command that unpacks it.
-    fs::write(dir.join("server.log.zst"), b"\x28\xb5\x2f\xfd").unwrap();
+    write_file(dir.join("server.log.zst"), b"\x28\xb5\x2f\xfd");
     profile(dir, "--broker-log server.log.1 server.log.zst").expect(3).warns("zstdcat FILE |");
 }
 
@@ -311,7 +311,7 @@ fn logs_of_real_brokers_are_read_plain_or_gzipped() {
     for (name, bytes) in
         [("old", &gzip[..]), ("new", new.as_bytes()), ("truncated", &gzip[..99]), ("none", b"\xff\n")]
     {
-        fs::write(dir.path().join(name), bytes).unwrap();
+        write_file(dir.path().join(name), bytes);
     }
 
     let all = "--broker-log=new --broker-log=old --broker-log=new --format=json --out=out";
@@ -342,7 +342,7 @@ fn logs_of_real_brokers_are_read_plain_or_gzipped() {
     // An error before the same excerpt marks the load of partition 0 as failed.
     let error = "ERROR [Transaction State Manager 1]: Error loading transactions from transaction log \
                  __transaction_state-0\njava.lang.OutOfMemoryError: Java heap space\n";
-    fs::write(dir.path().join("failed"), format!("{error}{new}")).unwrap();
+    write_file(dir.path().join("failed"), format!("{error}{new}"));
     let found = profile(dir.path(), "--broker-log=failed --format=json").expect(0).json();
     assert_eq!(column(&found["observedWindows"][0]["partitions"], "failed"), json!([true, false]));
     assert_eq!(found["verdict"]["level"], "warning");
@@ -353,7 +353,7 @@ fn logs_of_real_brokers_are_read_plain_or_gzipped() {
 #[test]
 fn a_broker_log_needs_no_flag() {
     let dir = tempfile::tempdir().unwrap();
-    write_log(&dir.path().join("data"), 0, &batches(&[(b"a", Some(value(COMPLETE_COMMIT)))]));
+    write_log(&dir.path().join("data"), 0, &states(&[("a", COMPLETE_COMMIT)]));
     let settings = vec![(0, "KafkaConfig values:\n\tlog.dirs = /absent\n".to_owned())];
     write(dir.path(), "server.log", &[settings, load(0, 1, 20)].concat());
 

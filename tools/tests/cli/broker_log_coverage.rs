@@ -8,7 +8,7 @@
 //! log. `covered` is an entry of `brokerLogCoverage.brokers`: a broker, and the period for which the profile answers.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::ops::Range;
 
@@ -17,7 +17,7 @@ use redrive_tests::logs::Rng;
 use redrive_tests::scale::{scaled, scratch_dir};
 use serde_json::{Value, json};
 
-use crate::common::{Run, command, finish};
+use crate::common::{Run, command, finish, write_file};
 
 /// Kafka reads the clock for a message slightly before the logger does.
 const TOLERANCE_MS: i64 = 100;
@@ -61,7 +61,7 @@ fn profile_with(files: &[&[String]], options: &[&str]) -> Run {
     profile.args(options);
     for (number, lines) in files.iter().enumerate() {
         let path = dir.path().join(number.to_string());
-        fs::write(&path, lines.join("\n")).unwrap();
+        write_file(&path, lines.join("\n"));
         profile.arg("--broker-log").arg(path);
     }
     finish(&mut profile)

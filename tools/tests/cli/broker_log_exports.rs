@@ -1,11 +1,9 @@
 //! `redrive profile --broker-log` on a log service's exports: the windows are those of the file, or the export is refused.
 
-use std::fs;
-
 use redrive_tests::logs::Rng;
 use serde_json::{Value, json};
 
-use crate::common::Run;
+use crate::common::{Run, write_file};
 use crate::profile_kafka::profile;
 
 /// 2026-11-30 19:00:00 UTC. The broker's own time zone is one hour ahead.
@@ -74,7 +72,7 @@ fn broker_log() -> Vec<Line> {
 
 fn run(export: &str) -> Run {
     let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join("export"), export).unwrap();
+    write_file(dir.path().join("export"), export);
     profile(dir.path(), "--broker-log=export --format=json")
 }
 
@@ -304,8 +302,8 @@ fn a_complete_stream_in_one_file_does_not_excuse_a_single_page_in_another() {
     let page = |events: Value| json!({"events": events, "nextForwardToken": "f/1"}).to_string() + "\n";
     let first_page = page(each(&broker_log(), |line| json!({"message": line.text()})));
     let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join("whole"), first_page.clone() + &page(json!([]))).unwrap();
-    fs::write(dir.path().join("page"), first_page).unwrap();
+    write_file(dir.path().join("whole"), first_page.clone() + &page(json!([])));
+    write_file(dir.path().join("page"), first_page);
     profile(dir.path(), "--broker-log=whole").expect(0);
     let refusal = profile(dir.path(), "--broker-log=page --broker-log=whole").expect(3).stderr;
     assert!(refusal.contains("lacks the empty page"), "{refusal}");

@@ -5,7 +5,7 @@ use std::fs;
 use redrive_tests::scale::scratch_dir;
 use serde_json::Value;
 
-use crate::common::{Run, assert_contains, assert_lacks};
+use crate::common::{Run, assert_contains, assert_lacks, write_file};
 use crate::profile_kafka::profile;
 
 const CLEANER_START: &str = "[kafka-log-cleaner-thread-0]: Starting";
@@ -71,7 +71,7 @@ fn run(files: &[(&str, String)], options: &str) -> Run {
     for (name, text) in files {
         let path = dir.path().join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(path, text).unwrap();
+        write_file(path, text);
         args += &format!(" --broker-log={name}");
     }
     profile(dir.path(), &args)

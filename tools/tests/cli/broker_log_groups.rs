@@ -3,11 +3,9 @@
 //! The messages here have placeholders, which [`expand`] replaces: `<3.x>` and `<4.x>` are the logger's prefixes in those
 //! versions of Kafka, and `<partition>` is the partition that is loaded. Each message comes with its time in seconds.
 
-use std::fs;
-
 use serde_json::{Value, json};
 
-use crate::common::{Run, assert_contains, assert_lacks};
+use crate::common::{Run, assert_contains, assert_lacks, write_file};
 use crate::profile_kafka::{column, profile};
 
 const SCHEDULED: &str = "<4.x> Scheduling loading of metadata from <partition> with epoch";
@@ -40,7 +38,7 @@ fn run_excerpt(entries: &[(u32, &str)], options: &str) -> Run {
         format!("[2026-11-30 19:30:{at:02},000] INFO {} (kafka)\n", expand(message))
     };
     let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join("server.log"), entries.iter().map(line).collect::<String>()).unwrap();
+    write_file(dir.path().join("server.log"), entries.iter().map(line).collect::<String>());
     profile(dir.path(), format!("--broker-log=server.log --format=json {options}").trim_end())
 }
 
@@ -266,7 +264,7 @@ fn a_line_is_read_after_a_byte_order_mark_or_the_zeros_of_a_rotation() {
     let marked = format!("\u{feff}{line}");
     let dir = tempfile::tempdir().unwrap();
     let windows = |bytes: &[u8]| {
-        fs::write(dir.path().join("server.log"), bytes).unwrap();
+        write_file(dir.path().join("server.log"), bytes);
         let run = profile(dir.path(), "--broker-log=server.log --format=json --max-window=30s");
         run.expect(1).json()["consumerOffsets"]["observedWindows"].take()
     };
@@ -287,7 +285,7 @@ fn a_line_is_read_after_a_byte_order_mark_or_the_zeros_of_a_rotation() {
 fn a_line_with_no_break_spaces_is_refused() {
     let line = format!("[2026-11-30 19:30:50,000] INFO {}", expand(&finished(2, 1000)));
     let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join("server.log"), format!("{line}\n{}\n", line.replace(' ', "\u{a0}"))).unwrap();
+    write_file(dir.path().join("server.log"), format!("{line}\n{}\n", line.replace(' ', "\u{a0}")));
 
     let run = profile(dir.path(), "--broker-log=server.log --max-window=30s").expect(3);
     run.warns("line 2 has no-break spaces");

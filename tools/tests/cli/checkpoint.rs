@@ -1,8 +1,8 @@
 //! `redrive checkpoint` and `--checkpoint`.
 
-use std::fs;
-
-use crate::common::{COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT, batches, files, redrive, value, write_log};
+use crate::common::{
+    COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT, batches, files, redrive, value, write_file, write_log,
+};
 
 #[test]
 fn commands_give_the_same_output_with_a_checkpoint_and_leave_the_log_unchanged() {
@@ -16,7 +16,7 @@ fn commands_give_the_same_output_with_a_checkpoint_and_leave_the_log_unchanged()
         (b"b", None),
     ];
     write_log(&root, 0, &batches(&records));
-    fs::write(root.join("replication-offset-checkpoint"), "0\n1\n__transaction_state 0 3\n").unwrap();
+    write_file(root.join("replication-offset-checkpoint"), "0\n1\n__transaction_state 0 3\n");
     let before = files(&root);
     let log = root.to_str().unwrap();
     let out = cache.to_str().unwrap();
@@ -42,7 +42,7 @@ fn commands_give_the_same_output_with_a_checkpoint_and_leave_the_log_unchanged()
             assert_eq!(run.text(), redrive(command).text());
             run.warns(note);
         }
-        fs::write(cache.join("__transaction_state-0.checkpoint"), "junk").unwrap();
+        write_file(cache.join("__transaction_state-0.checkpoint"), "junk");
     }
 
     // Bad usage: a checkpoint inside the log directory, of a lenient load, or in a directory that does not exist.

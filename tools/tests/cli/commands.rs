@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::common::{
     COMPLETE_ABORT, COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, batches, command, finish,
-    listing, plain, redrive, value, write_log,
+    listing, plain, redrive, states, value, write_file, write_log,
 };
 use redrive_tests::corpus::{self, Case, MapEntry};
 use redrive_tests::logs::TransactionValue;
@@ -197,20 +197,8 @@ fn a_tolerated_torn_tail_is_reported_and_is_not_an_error() {
 /// Three ids in partition 0; in partition 1 the second of three batches has a wrong CRC.
 /// Returns the byte position of that batch.
 fn write_damaged_log(root: &Path) -> u64 {
-    write_log(
-        root,
-        0,
-        &batches(&[
-            (b"a", Some(value(ONGOING))),
-            (b"b", Some(value(PREPARE_COMMIT))),
-            (b"c", Some(value(COMPLETE_COMMIT))),
-        ]),
-    );
-    let mut second = batches(&[
-        (b"d", Some(value(EMPTY))),
-        (b"e", Some(value(PREPARE_ABORT))),
-        (b"f", Some(value(COMPLETE_ABORT))),
-    ]);
+    write_log(root, 0, &states(&[("a", ONGOING), ("b", PREPARE_COMMIT), ("c", COMPLETE_COMMIT)]));
+    let mut second = states(&[("d", EMPTY), ("e", PREPARE_ABORT), ("f", COMPLETE_ABORT)]);
     let position = second[0].encode().len() as u64;
     second[1].crc_flip = 1;
     write_log(root, 1, &second);
@@ -356,7 +344,7 @@ fn describe_shows_every_field_and_the_history() {
     let root = tempfile::tempdir().unwrap();
 
     // Tag 4 is the last producer epoch, which the JSON also lists as a raw tag. Tag 9 is unknown.
-    let tagged = TransactionValue { tags: vec![(4, vec![0, 7]), (9, b"new".to_vec())], ..value(1) };
+    let tagged = TransactionValue { tags: vec![(4, vec![0, 7]), (9, b"new".to_vec())], ..value(ONGOING) };
     let path = write_log(
         root.path(),
         0,
@@ -472,7 +460,7 @@ fn unreadable_input_exits_with_3() {
     let empty = root.path().to_str().unwrap();
     let missing = root.path().join("missing");
     let file = root.path().join("file");
-    fs::write(&file, "text").unwrap();
+    write_file(&file, "text");
     let missing = missing.to_str().unwrap();
     let file = file.to_str().unwrap();
     let dir = plain();
@@ -520,8 +508,8 @@ fn several_directories_and_single_partitions_are_read() {
     let root = tempfile::tempdir().unwrap();
     let one = root.path().join("one");
     let two = root.path().join("two");
-    write_log(&one, 0, &batches(&[(b"a", Some(value(ONGOING)))]));
-    write_log(&two, 1, &batches(&[(b"b", Some(value(ONGOING)))]));
+    write_log(&one, 0, &states(&[("a", ONGOING)]));
+    write_log(&two, 1, &states(&[("b", ONGOING)]));
     let one = one.to_str().unwrap();
     let two = two.to_str().unwrap();
     let rows = redrive(["list", "--format", "ndjson", one, two, one]).expect(0).lines();

@@ -4,19 +4,23 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use redrive_tests::corpus;
 use redrive_tests::logs::{
     BatchSpec, RecordSpec, SegmentFile, TRANSACTIONAL, TopicPartitions, TransactionValue, encode_key,
     write_partition,
 };
+use redrive_tests::scale::scratch_dir;
 use serde_json::Value;
+use tempfile::TempDir;
 
 /// A command that runs this long is considered hung.
 const HANGS_AFTER: Duration = Duration::from_secs(60);
@@ -32,6 +36,8 @@ pub(crate) const COMPLETE_ABORT: i8 = 5;
 // The outcomes that `BatchSpec::marker` takes.
 pub(crate) const COMMIT: bool = true;
 pub(crate) const ABORT: bool = false;
+
+pub(crate) type TestResult<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
 /// The bytes of a batch that its length field does not count: the base offset and the length itself.
 pub(crate) const LOG_OVERHEAD: usize = 12;
@@ -128,6 +134,16 @@ pub(crate) fn redrive<A: AsRef<OsStr>>(args: impl IntoIterator<Item = A>) -> Run
     finish(command().args(args))
 }
 
+/// Runs the subcommand `name` on a path.
+pub(crate) fn redrive_on(name: &str, path: &Path, options: &[&str]) -> Run {
+    finish(command().arg(name).arg(path).args(options))
+}
+
+/// Runs a command line, whose words are separated by spaces, in a working directory.
+pub(crate) fn redrive_in(dir: impl AsRef<Path>, line: &str) -> Run {
+    finish(command().current_dir(dir).args(line.split(' ')))
+}
+
 /// Runs a prepared command to its end, and fails if it hangs.
 pub(crate) fn finish(command: &mut Command) -> Run {
     finish_within(HANGS_AFTER, command)
@@ -137,12 +153,12 @@ pub(crate) fn finish(command: &mut Command) -> Run {
 pub(crate) fn finish_within(limit: Duration, command: &mut Command) -> Run {
     let child =
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the command can be started");
-    let pid = nix::unistd::Pid::from_raw(child.id().cast_signed());
+    let pid = Pid::from_raw(child.id().cast_signed());
     let (done, is_done) = std::sync::mpsc::channel();
     let watch = std::thread::spawn(move || {
         let hangs = is_done.recv_timeout(limit).is_err();
         if hangs {
-            let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL);
+            let _ = kill(pid, Signal::SIGKILL);
         }
         hangs
     });
@@ -164,6 +180,10 @@ pub(crate) fn wait_for(what: &str, mut holds: impl FnMut() -> bool) {
         assert!(start.elapsed() < HANGS_AFTER, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
+}
+
+pub(crate) fn send_signal(child: &Child, signal: Signal) {
+    kill(Pid::from_raw(child.id().cast_signed()), signal).unwrap();
 }
 
 /// Whether a process has a handler for SIGINT.
@@ -192,13 +212,48 @@ pub(crate) fn hold(root: &Path) -> File {
     lock
 }
 
+/// Copies a case of the corpus, and returns the copy with its first log directory.
+pub(crate) fn copy_of(case: &str) -> (TempDir, PathBuf) {
+    let dir = scratch_dir().unwrap();
+    let root = corpus::case(case).copy_to(dir.path()).unwrap()[0].canonicalize().unwrap();
+    (dir, root)
+}
+
+/// Writes a file, and creates the directories above it.
+#[track_caller]
+pub(crate) fn write_file(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) {
+    fs::create_dir_all(path.as_ref().parent().unwrap()).unwrap();
+    fs::write(path, bytes).unwrap();
+}
+
+#[track_caller]
+pub(crate) fn edit_file(path: impl AsRef<Path>, edit: impl FnOnce(&mut Vec<u8>)) {
+    let mut bytes = fs::read(&path).unwrap();
+    edit(&mut bytes);
+    fs::write(path, bytes).unwrap();
+}
+
+pub(crate) fn mark_clean_shutdown(root: &Path) {
+    write_file(root.join(".kafka_cleanshutdown"), r#"{"version":0,"brokerEpoch":1}"#);
+}
+
+/// Gives a log directory to a node. All such nodes are in the cluster `AAAAAAAAAAAAAAAAAAAAAQ`.
+pub(crate) fn write_identity(root: &Path, node: i32) {
+    let identity = format!("version=1\nnode.id={node}\ncluster.id=AAAAAAAAAAAAAAAAAAAAAQ\n");
+    write_file(root.join("meta.properties"), identity);
+}
+
+pub(crate) fn topic_partitions(topic: &[u8], ids: impl IntoIterator<Item = i32>) -> TopicPartitions {
+    TopicPartitions { topic: topic.to_vec(), partition_ids: Vec::from_iter(ids), tags: Vec::new() }
+}
+
 /// A value of the transaction log. An ongoing or prepared transaction has the partitions orders-0 and orders-3.
 pub(crate) fn value(status: i8) -> TransactionValue {
     let partitions = (status != EMPTY).then(|| {
         if status >= COMPLETE_COMMIT {
             return Vec::new();
         }
-        vec![TopicPartitions { topic: b"orders".to_vec(), partition_ids: vec![3, 0], tags: Vec::new() }]
+        vec![topic_partitions(b"orders", [3, 0])]
     });
     TransactionValue { status, partitions, ..TransactionValue::default() }
 }
@@ -213,6 +268,12 @@ pub(crate) fn batches(records: &[(&[u8], Option<TransactionValue>)]) -> Vec<Batc
         )
     };
     records.iter().enumerate().map(batch).collect()
+}
+
+/// Like [`batches`], for records that each put an id in a state.
+pub(crate) fn states(records: &[(&str, i8)]) -> Vec<BatchSpec> {
+    let records = records.iter().map(|(id, status)| (id.as_bytes(), Some(value(*status))));
+    batches(&Vec::from_iter(records))
 }
 
 /// A transactional data batch.

@@ -10,7 +10,8 @@ use redrive_tests::scale::scratch_dir;
 use serde_json::{Value, json};
 
 use crate::common::{
-    COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_COMMIT, Run, batches, files, listing, redrive, value, write_log,
+    COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_COMMIT, Run, batches, files, listing, redrive, states, value,
+    write_file, write_log,
 };
 
 const TRANSACTION_LOG: &str = "__transaction_state";
@@ -214,7 +215,7 @@ fn compaction_ends_at_the_last_stable_offset_and_keeps_the_later_batches() {
     for (high_watermark, end) in
         [(0, 0), (423, 419), (429, 419), (430, 430), (853, 848), (854, 851), (1611, 1428)]
     {
-        fs::write(&checkpoint, format!("0\n1\ntable 0 {high_watermark}\n")).expect("a checkpoint");
+        write_file(&checkpoint, format!("0\n1\ntable 0 {high_watermark}\n"));
         let made = checked_copy(root, &dir.path().join(high_watermark.to_string()), &["--topic", "table"]);
         assert_eq!(figures(&made)[0]["cleanedToOffset"], end, "replicated to {high_watermark}");
 
@@ -237,9 +238,9 @@ fn one_record_above_the_high_watermark_is_kept_and_supersedes_nothing() {
     log[3].partition_leader_epoch = 5;
     write_log(&root, 0, &log);
     let epochs = "0\n2\n0 0\n5 3\n";
-    fs::write(root.join("__transaction_state-0/leader-epoch-checkpoint"), epochs).unwrap();
+    write_file(root.join("__transaction_state-0/leader-epoch-checkpoint"), epochs);
     let high_watermark = "0\n1\n__transaction_state 0 3\n";
-    fs::write(root.join("replication-offset-checkpoint"), high_watermark).unwrap();
+    write_file(root.join("replication-offset-checkpoint"), high_watermark);
 
     assert_eq!(figures(&checked_copy_of_transaction_log(&root, &out))[0]["cleanedToOffset"], 3);
     let read = |name: &str| fs::read(out.join(name)).unwrap();
@@ -253,8 +254,7 @@ fn one_record_above_the_high_watermark_is_kept_and_supersedes_nothing() {
 fn every_format_reports_the_same_sizes() {
     let dir = scratch_dir().unwrap();
     let root = dir.path().join("data");
-    let log =
-        batches(&[(b"a", Some(value(ONGOING))), (b"b", Some(value(EMPTY))), (b"a", Some(value(EMPTY)))]);
+    let log = states(&[("a", ONGOING), ("b", EMPTY), ("a", EMPTY)]);
     let bytes: Vec<usize> = log.iter().map(|batch| batch.encode().len()).collect();
     write_log(&root, 3, &log);
     let root = root.canonicalize().unwrap();

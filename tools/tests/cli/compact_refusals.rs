@@ -9,14 +9,13 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use redrive_tests::logs::{
-    BatchSpec, RecordSpec, SegmentFile, TopicPartitions, TransactionValue, write_partition,
-};
+use redrive_tests::logs::{BatchSpec, RecordSpec, SegmentFile, TransactionValue, write_partition};
 use redrive_tests::scale::scratch_dir;
 use serde_json::{Value, json};
 
 use crate::common::{
-    EMPTY, ONGOING, batches, command, data, finish, hold, listing, value, wait_for, write_log, write_topic,
+    EMPTY, ONGOING, batches, command, data, finish, hold, listing, mark_clean_shutdown, states,
+    topic_partitions, value, wait_for, write_file, write_log, write_topic,
 };
 use crate::compact::{compact, figures, state, text};
 
@@ -35,9 +34,9 @@ fn an_output_that_is_occupied_or_inside_the_input_is_refused() {
     let dir = scratch_dir().unwrap();
     let path = |name: &str| dir.path().join(name);
     let root = path("data");
-    write_log(&root, 0, &batches(&[(b"a", Some(value(EMPTY)))]));
+    write_log(&root, 0, &states(&[("a", EMPTY)]));
     fs::create_dir(path("full")).unwrap();
-    fs::write(path("full/file"), "x").expect("a file");
+    write_file(path("full/file"), "x");
     fs::create_dir(root.join("empty")).unwrap();
     symlink(&root, path("link")).expect("a link");
     symlink(root.join("__transaction_state-0"), path("deep")).expect("a link");
@@ -99,7 +98,7 @@ fn a_bind_mount_of_the_input_is_refused_and_other_mounts_are_accepted() {
 
     let dir = scratch_dir().unwrap();
     let root = dir.path().join("data");
-    write_log(&root, 0, &batches(&[(b"a", Some(value(EMPTY)))]));
+    write_log(&root, 0, &states(&[("a", EMPTY)]));
     let mount_point = dir.path().join("mount");
     fs::create_dir(&mount_point).unwrap();
 
@@ -167,8 +166,7 @@ fn uncleanable(dir: &Path, args: &[&str], kind: &str, part: &str) -> Value {
 fn a_corrupt_keyless_or_oversized_partition_is_refused() {
     let dir = scratch_dir().unwrap();
     let root = dir.path().join("data");
-    let log =
-        batches(&[(b"a", Some(value(ONGOING))), (b"b", Some(value(EMPTY))), (b"a", Some(value(EMPTY)))]);
+    let log = states(&[("a", ONGOING), ("b", EMPTY), ("a", EMPTY)]);
     write_log(&root, 0, &log);
     let mut damaged = log.clone();
     damaged[1].crc_flip = 1;
@@ -202,7 +200,7 @@ fn a_corrupt_keyless_or_oversized_partition_is_refused() {
     let damaged = BatchSpec { crc_flip: 1, ..keyed.clone() };
     write_partition(&root.join("sums-0"), &[segment(0, &damaged), segment(2, &keyed)]).expect("written");
     uncleanable(dir.path(), &["--topic", "sums"], "needs-recovery", "recover");
-    fs::write(root.join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":7}").expect("written");
+    mark_clean_shutdown(&root);
 
     // Two keys exceed the load factor of a map with two slots.
     write_topic(&root, "keys-0", &log);
@@ -219,8 +217,7 @@ fn a_corrupt_keyless_or_oversized_partition_is_refused() {
 fn symlinks_in_the_input_are_not_written_through() {
     let dir = scratch_dir().unwrap();
     let path = |name: &str| dir.path().join(name);
-    let log =
-        batches(&[(b"a", Some(value(ONGOING))), (b"b", Some(value(EMPTY))), (b"a", Some(value(EMPTY)))]);
+    let log = states(&[("a", ONGOING), ("b", EMPTY), ("a", EMPTY)]);
     let segment = write_log(&path("data"), 0, &log);
 
     // A symlinked segment, with its target inside or outside the log directory.
@@ -246,7 +243,7 @@ fn symlinks_in_the_input_are_not_written_through() {
     for name in
         ["meta.properties", "replication-offset-checkpoint", "__transaction_state-2/partition.metadata"]
     {
-        fs::write(path("outside.txt"), "0\n0\n").expect("a file");
+        write_file(path("outside.txt"), "0\n0\n");
         symlink(path("outside.txt"), path("data").join(name)).expect("a link");
         let mut command = command();
         command.args(["compact", text(&path("data")), "--out", text(&path("new"))]);
@@ -263,8 +260,8 @@ fn symlinks_in_the_input_are_not_written_through() {
 
 /// Writes a log of few, large records, so that planning its compaction is short and copying it is long.
 fn write_slow_to_copy(root: &Path) {
-    let topic = TopicPartitions { topic: vec![b'x'; 4_000], partition_ids: vec![0], tags: Vec::new() };
-    let value = TransactionValue { partitions: Some(vec![topic]), ..value(1) };
+    let topic = topic_partitions(&[b'x'; 4_000], [0]);
+    let value = TransactionValue { partitions: Some(vec![topic]), ..value(ONGOING) };
     let ids: Vec<Vec<u8>> = (0..4_000).map(|id| format!("id-{id}").into_bytes()).collect();
     let records: Vec<_> = ids.iter().map(|id| (&id[..], Some(value.clone()))).collect();
     let segment = write_log(root, 0, &batches(&records));
@@ -274,7 +271,7 @@ fn write_slow_to_copy(root: &Path) {
         fs::create_dir(&copy).unwrap();
         fs::hard_link(&segment, copy.join(segment.file_name().expect("a name"))).expect("a link");
     }
-    fs::write(root.join(".lock"), "").expect("a file");
+    write_file(root.join(".lock"), "");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use redrive_tests::logs::BatchSpec;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::{EMPTY, Run, batches, redrive, value, write_log, write_topic};
+use crate::common::{EMPTY, Run, redrive, states, write_file, write_log, write_topic};
 use crate::read::offsets;
 use crate::read_latest::{batch, run};
 
@@ -30,9 +30,9 @@ fn late_start(checkpoint: Option<i64>, first_epoch: i64) -> TempDir {
     let root = tempfile::tempdir().unwrap();
     let segment = write_topic(root.path(), "orders-0", &[batch(100, None, "local=1 gone")]);
     fs::rename(&segment, segment.with_file_name("00000000000000000100.log")).unwrap();
-    fs::write(segment.with_file_name("leader-epoch-checkpoint"), format!("0\n1\n0 {first_epoch}\n")).unwrap();
+    write_file(segment.with_file_name("leader-epoch-checkpoint"), format!("0\n1\n0 {first_epoch}\n"));
     if let Some(start) = checkpoint {
-        fs::write(root.path().join(LOG_STARTS), format!("0\n1\norders 0 {start}\n")).unwrap();
+        write_file(root.path().join(LOG_STARTS), format!("0\n1\norders 0 {start}\n"));
     }
     root
 }
@@ -85,7 +85,7 @@ fn an_answer_that_needs_no_remote_record_is_complete() {
 #[test]
 fn lost_first_segments_are_not_called_deleted() {
     let root = late_start(None, 0);
-    fs::write(root.path().join(LOG_STARTS), "0\n0\n").unwrap();
+    write_file(root.path().join(LOG_STARTS), "0\n0\n");
     let read = run(root.path(), "orders-0 --format json").expect(1).json();
     assert_eq!(brief(&read["coverage"]), json!([false, 100, 102, [["lost", 0, 100]]]));
 }
@@ -141,8 +141,7 @@ fn a_loose_segment_does_not_show_that_a_key_has_no_value() {
 #[test]
 fn every_load_of_the_transaction_log_has_the_same_coverage() {
     let root = tempfile::tempdir().unwrap();
-    let mut log =
-        batches(&[(b"a", Some(value(EMPTY))), (b"b", Some(value(EMPTY))), (b"c", Some(value(EMPTY)))]);
+    let mut log = states(&[("a", EMPTY), ("b", EMPTY), ("c", EMPTY)]);
     write_log(root.path(), 0, &log);
     log[1].crc_flip = 1;
     write_log(root.path(), 2, &log);
@@ -200,7 +199,7 @@ fn offsets_that_a_mirror_missed_put_only_earlier_values_in_doubt() {
     let state = json!({ "partition": 0, "leader": 1, "endOffset": 4, "complete": true, "asOfMs": 1, "missed": missed });
     let orders = json!({ "version": 1, "clusterId": "c", "topicId": "t", "partitions": [state] });
     let manifest = json!({ "version": 1, "topics": { "orders": orders } });
-    fs::write(root.path().join("redrive-mirror-topics.json"), manifest.to_string()).unwrap();
+    write_file(root.path().join("redrive-mirror-topics.json"), manifest.to_string());
 
     let look_up = |key: &str| {
         run(root.path(), &format!("orders-0 --latest --isolation read-uncommitted --format json --key {key}"))
@@ -213,7 +212,7 @@ fn offsets_that_a_mirror_missed_put_only_earlier_values_in_doubt() {
 
     // A gap that arose during a copy makes the earlier value unreliable.
     let likely = manifest.to_string().replace("between-runs", "during-copy");
-    fs::write(root.path().join("redrive-mirror-topics.json"), likely).unwrap();
+    write_file(root.path().join("redrive-mirror-topics.json"), likely);
     look_up("early").expect(3);
     look_up("late").expect(0);
 }
@@ -221,8 +220,8 @@ fn offsets_that_a_mirror_missed_put_only_earlier_values_in_doubt() {
 #[test]
 fn a_topic_that_was_tiered_since_the_last_checkpoint_has_remote_offsets() {
     let root = late_start(None, 0);
-    fs::write(root.path().join(LOG_STARTS), "0\n0\n").unwrap();
-    fs::write(root.path().join("orders-0/00000000000000000000.log.deleted"), "").unwrap();
+    write_file(root.path().join(LOG_STARTS), "0\n0\n");
+    write_file(root.path().join("orders-0/00000000000000000000.log.deleted"), "");
     let read = run(root.path(), "orders-0 --latest --format json").expect(3).json();
     assert_eq!(brief(&read["coverage"]), json!([false, 100, 102, [["remote", 0, 100]]]));
 }

@@ -9,8 +9,8 @@ use redrive_tests::scale::scratch_dir;
 use serde_json::{Value, json};
 
 use crate::common::{
-    ABORT, COMPLETE_ABORT, EMPTY, PREPARE_ABORT, PREPARE_COMMIT, Run, batches, data, finish, hold, redrive,
-    write_log, write_topic,
+    ABORT, COMPLETE_ABORT, EMPTY, PREPARE_ABORT, PREPARE_COMMIT, Run, batches, data, edit_file, finish, hold,
+    redrive, write_file, write_log, write_topic,
 };
 use crate::find_hanging::{late_data, transaction};
 
@@ -90,7 +90,7 @@ fn partial_copies_pass_without_an_all_clear() {
     run("verify", &[&root]).expect(0).prints("has no meta.properties");
 
     // With this file, the directory is taken for a broker's own, so the absent files are errors.
-    fs::write(root.join("bootstrap.checkpoint"), "").unwrap();
+    write_file(root.join("bootstrap.checkpoint"), "");
     let count = |kind: &str| errors(&[&root]).iter().filter(|error| error["kind"] == kind).count();
     assert_eq!((count("missing-file"), count("missing-records")), (1, 6));
     run("verify", &[root.join("__transaction_state-0")]).expect(0);
@@ -99,7 +99,7 @@ fn partial_copies_pass_without_an_all_clear() {
 #[test]
 fn checking_nothing_is_a_failure() {
     let root = scratch_dir().unwrap();
-    fs::write(root.path().join("meta.properties"), "broker.id=1").unwrap();
+    write_file(root.path().join("meta.properties"), "broker.id=1");
     fs::create_dir(root.path().join("broker-1")).unwrap();
     for command in ["verify", "find-hanging"] {
         run(command, &[&root]).expect(3).warns("nothing was checked");
@@ -115,9 +115,7 @@ fn corruption_is_reported_under_a_broker_and_rules_out_a_rebuild() {
     // One bit flips in the first batch's record, and one in the first index entry's position.
     for (extension, at) in [("log", 70), ("index", 7)] {
         let path = root.join("__transaction_state-0/00000000000000000000").with_extension(extension);
-        let mut bytes = fs::read(&path).unwrap();
-        bytes[at] ^= 1;
-        fs::write(path, bytes).unwrap();
+        edit_file(&path, |bytes| bytes[at] ^= 1);
     }
 
     let stopped = errors(&[&root]);
@@ -147,11 +145,10 @@ fn an_undecodable_transaction_value_is_an_error() {
 fn replicas_form_one_cluster() {
     let roots = [(); 3].map(|()| scratch_dir().unwrap());
     let identify = |number: usize, node: usize, cluster: &str| {
-        fs::write(
+        write_file(
             roots[number].path().join("meta.properties"),
             format!("broker.id={node}\ncluster.id={cluster}\n"),
-        )
-        .unwrap();
+        );
     };
 
     for (number, root) in roots.iter().enumerate() {
@@ -166,7 +163,7 @@ fn replicas_form_one_cluster() {
 
     // The longest replica is a deposed leader. Its extra record will be truncated, so it does not hang.
     write_topic(roots[0].path(), "orders-0", &late_data(7));
-    fs::write(roots[1].path().join("orders-0/leader-epoch-checkpoint"), "0\n2\n0 0\n1 2\n").unwrap();
+    write_file(roots[1].path().join("orders-0/leader-epoch-checkpoint"), "0\n2\n0 0\n1 2\n");
     run("find-hanging", &roots).expect(0).warns("diverges at offset 2");
     assert_eq!(errors(&roots).iter().map(|error| &error["kind"]).collect::<Vec<_>>(), ["replica-diverges"]);
 
@@ -189,8 +186,7 @@ fn lost_records_decide_nothing() {
         write_log(root.path(), 0, &batches(&[(b"a", Some(transaction(COMPLETE_ABORT, 7, None)))]));
 
         // The recovery point, 9, is past the end of the log.
-        fs::write(root.path().join("recovery-point-offset-checkpoint"), format!("0\n1\n{topic} 0 9\n"))
-            .unwrap();
+        write_file(root.path().join("recovery-point-offset-checkpoint"), format!("0\n1\n{topic} 0 9\n"));
         run("find-hanging", &[&root]).expect(1).prints("1 undecided, 1 partition not fully checked");
         assert!(!run("verify", &[&root]).expect(1).text().contains("hanging-transaction"));
     }
@@ -240,7 +236,7 @@ fn a_commit_that_damage_leaves_in_doubt_is_not_stated_as_a_fact() {
     let root = scratch_dir().unwrap();
     let [earlier_data, marker, open_data] = late_data(7);
     let first_segment = write_topic(root.path(), "orders-0", &[earlier_data, marker]);
-    fs::write(first_segment.with_file_name("00000000000000000002.log"), open_data.encode()).unwrap();
+    write_file(first_segment.with_file_name("00000000000000000002.log"), open_data.encode());
     let commit = TransactionValue {
         last_update_timestamp_ms: TIME,
         ..transaction(PREPARE_COMMIT, 7, Some(("orders", 0)))
@@ -250,9 +246,7 @@ fn a_commit_that_damage_leaves_in_doubt_is_not_stated_as_a_fact() {
     run("recover --in-place", &[&root]).expect(0);
 
     // The segment ends with the marker that shows the commit to be an earlier transaction's.
-    let mut bytes = fs::read(&first_segment).unwrap();
-    *bytes.last_mut().unwrap() ^= 1;
-    fs::write(&first_segment, bytes).unwrap();
+    edit_file(&first_segment, |bytes| *bytes.last_mut().unwrap() ^= 1);
 
     run("find-hanging", &[&root]).expect(1).prints("this transaction may have been committed");
 }
@@ -287,13 +281,15 @@ fn compaction_just_before_a_snapshot_is_no_error() {
     let root = scratch_dir().unwrap();
     let log = [BatchSpec::single(0, b"k".to_vec(), None), data(1, 5, &["a"])];
     let path = write_topic(root.path(), "kv-0", &log);
-    fs::write(path.with_file_name("00000000000000000002.log"), BatchSpec::marker(2, 5, 0, ABORT, 0).encode())
-        .unwrap();
+    write_file(
+        path.with_file_name("00000000000000000002.log"),
+        BatchSpec::marker(2, 5, 0, ABORT, 0).encode(),
+    );
     run("recover --in-place", &[&root]).expect(0);
 
     // Compaction removes the aborted batch, after recovery has written the snapshots.
     // A broker that does this leaves no valid manifest.
     fs::remove_file(path.with_file_name("09223372036854775805.index.deleted")).unwrap();
-    fs::write(path, log[0].encode()).unwrap();
+    write_file(path, log[0].encode());
     run("verify", &[&root]).expect(0);
 }

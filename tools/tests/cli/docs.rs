@@ -7,6 +7,7 @@
 //! The guide's commands name a broker's directory, [`LOG_DIR`]. A sample directory takes its place: `kafka-logs`, or the one
 //! that the page last named in a line `<!-- sample: NAME -->`.
 
+use crate::common::write_file;
 use redrive_tests::files::files_in;
 use redrive_tests::scale::scratch_dir;
 use std::collections::HashMap;
@@ -214,6 +215,6 @@ fn a_link_to_a_missing_file_or_heading_is_broken() {
     let scratch = scratch_dir().expect("a directory");
     let page = scratch.path().join("a.md");
     let text = "# `read --latest`\n```sh\n# comment\n```\n[1](a.md#read---latest) [2](b.md) [3](#comment)";
-    fs::write(&page, text).expect("a page");
+    write_file(&page, text);
     assert_eq!(broken_links(&page), ["b.md", "#comment"]);
 }

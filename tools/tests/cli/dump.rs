@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::common::{ONGOING, PREPARE_COMMIT, Run, batches, redrive, value, write_log};
+use crate::common::{ONGOING, PREPARE_COMMIT, Run, redrive, states, write_file, write_log};
 use serde_json::json;
 
 const OWN_FORMATS: [&str; 3] = ["text", "json", "ndjson"];
@@ -43,14 +43,14 @@ fn a_missing_file_exits_with_3_under_any_name() {
 #[test]
 fn a_copied_log_is_dumped_under_any_name() {
     let root = tempfile::tempdir().unwrap();
-    let mut batches = batches(&[(b"a", Some(value(ONGOING))), (b"b", Some(value(PREPARE_COMMIT)))]);
+    let mut batches = states(&[("a", ONGOING), ("b", PREPARE_COMMIT)]);
     batches[0].base_offset = 41;
     batches[1].base_offset = 42;
     let log = write_log(root.path(), 0, &batches);
     let copy = root.path().join("segment.log");
     fs::copy(&log, &copy).unwrap();
     let empty = root.path().join("empty.log");
-    fs::write(&empty, "").unwrap();
+    write_file(&empty, "");
     let snapshot = root.path().join("segment.checkpoint");
     fs::copy(&log, &snapshot).unwrap();
 
@@ -78,8 +78,8 @@ fn an_index_without_a_base_offset_in_its_name_is_refused() {
     let path = |name: &str| root.path().join(name).to_str().unwrap().to_owned();
 
     // Each index has one entry, whose offset is relative to the base offset.
-    fs::write(path("copy.index"), [0, 0, 0, 1, 0, 0, 0, 9]).unwrap();
-    fs::write(path("copy.timeindex"), [0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 1]).unwrap();
+    write_file(path("copy.index"), [0, 0, 0, 1, 0, 0, 0, 9]);
+    write_file(path("copy.timeindex"), [0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 1]);
     for name in ["copy.index", "copy.timeindex"] {
         for format in OWN_FORMATS {
             dump(&path(name), format).expect(3).warns("its name is not an offset");
@@ -89,7 +89,7 @@ fn an_index_without_a_base_offset_in_its_name_is_refused() {
 
     // A transaction index stores absolute offsets. An entry starts with its version, 0.
     let entry: Vec<u8> = [&[0, 0][..], &[7_i64, 3, 5, 6].map(i64::to_be_bytes).concat()].concat();
-    fs::write(path("copy.txnindex"), entry).unwrap();
+    write_file(path("copy.txnindex"), entry);
     let document = dump(&path("copy.txnindex"), "json").expect(0).json();
     assert_eq!(
         document["files"][0]["items"],
@@ -103,8 +103,7 @@ fn an_index_without_a_base_offset_in_its_name_is_refused() {
 #[test]
 fn an_empty_file_name_is_bad_usage_except_in_the_kafka_format() {
     let root = tempfile::tempdir().unwrap();
-    let log =
-        write_log(root.path(), 0, &batches(&[(b"a", Some(value(ONGOING)))])).to_str().unwrap().to_owned();
+    let log = write_log(root.path(), 0, &states(&[("a", ONGOING)])).to_str().unwrap().to_owned();
     for files in ["", ",", ",,", &format!("{log},"), &format!(",{log}"), &format!("{log},,{log}")] {
         for format in OWN_FORMATS {
             let run = dump(files, format).expect(2);
@@ -131,9 +130,8 @@ fn an_empty_file_name_is_bad_usage_except_in_the_kafka_format() {
 fn directories_lists_and_server_properties_expand_to_segments() {
     let top = tempfile::tempdir().unwrap();
     let path = |name: &str| top.path().join(name).to_str().unwrap().to_owned();
-    let logs =
-        [0, 1].map(|n| write_log(path("volume/data").as_ref(), n, &batches(&[(b"a", Some(value(ONGOING)))])));
-    fs::write(path("server.properties"), format!("log.dirs={}", path("volume/data"))).unwrap();
+    let logs = [0, 1].map(|n| write_log(path("volume/data").as_ref(), n, &states(&[("a", ONGOING)])));
+    write_file(path("server.properties"), format!("log.dirs={}", path("volume/data")));
 
     let expected = dump(&format!("{},{}", logs[0].display(), logs[1].display()), "json").expect(0).json();
     let mixed = format!("{},{}", logs[0].display(), logs[1].parent().unwrap().display());
@@ -155,6 +153,6 @@ fn directories_lists_and_server_properties_expand_to_segments() {
     }
 
     logs.iter().for_each(|log| fs::remove_file(log).unwrap());
-    fs::write(path("volume/data/meta.properties"), "version=1").unwrap();
+    write_file(path("volume/data/meta.properties"), "version=1");
     redrive(["dump", &path("volume/data")]).expect(3).warns("no segments");
 }

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Parser;
-use redrive_tests::logs::{TopicPartitions, TransactionValue};
+use redrive_tests::logs::TransactionValue;
 use redrive_tests::scale::{scaled, scratch_dir};
 use redrive_tests::vectors;
 use redrive_tools::internals::{DumpArgs, Status, dump_files};
 use serde_json::Value;
 
-use crate::common::ONGOING;
+use crate::common::{ONGOING, topic_partitions, write_file};
 
 #[derive(Parser)]
 struct Cli {
@@ -56,7 +56,7 @@ fn dump_as_kafka(path: &Path, options: &[&str]) -> Answer {
 fn write(dir: &Path, path: &str, bytes: &[u8]) -> PathBuf {
     let path = dir.join(path);
     fs::create_dir_all(path.parent().expect("inside the directory")).expect("a writable directory");
-    fs::write(&path, bytes).expect("a writable directory");
+    write_file(&path, bytes);
     path
 }
 
@@ -261,7 +261,7 @@ fn hostile_log() -> Vec<u8> {
     for (offset, id) in (0..).zip(hostile_ids()) {
         let mut key = Vec::new();
         redrive::transaction_log::encode_key(&id, &mut key).unwrap();
-        let topic = TopicPartitions { topic: id.clone(), partition_ids: vec![3], tags: Vec::new() };
+        let topic = topic_partitions(&id, [3]);
         let transaction = TransactionValue {
             version: 0,
             producer_epoch: 5,
@@ -394,18 +394,18 @@ fn corrupt_files_of_every_kind_are_reported_without_a_panic() {
         let file = dir.path().join(&path);
         let step = if bytes.len() < SMALL_FILE_BYTES { 1 } else { 7 } * scaled(5, 1);
         for at in (0..bytes.len()).step_by(step) {
-            fs::write(&file, &bytes[..at]).unwrap();
+            write_file(&file, &bytes[..at]);
             dump_in_every_format(&file);
 
             let mut damaged = bytes.clone();
             damaged[at] ^= 1 << (at % 8);
-            fs::write(&file, &damaged).unwrap();
+            write_file(&file, &damaged);
             dump_in_every_format(&file);
             dumps += 2;
         }
 
         // Later files in this directory are checked against the original.
-        fs::write(&file, &bytes).unwrap();
+        write_file(&file, &bytes);
     }
     assert!(dumps > scaled(400, 2000), "{dumps} damaged files dumped");
 }

@@ -10,12 +10,13 @@ use std::fs;
 use std::path::PathBuf;
 
 use redrive_tests::corpus::{self, MapEntry};
-use redrive_tests::logs::{BatchSpec, TopicPartitions, TransactionValue};
+use redrive_tests::logs::{BatchSpec, TransactionValue};
 use serde_json::{Value, json};
 
 use crate::common::{
-    ABORT, COMMIT, COMPLETE_ABORT, COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_COMMIT, Run, batches, data, hold,
-    listing, redrive, value, write_log, write_topic,
+    ABORT, COMMIT, COMPLETE_ABORT, COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_COMMIT, Run, batches, copy_of,
+    data, hold, listing, mark_clean_shutdown, redrive, topic_partitions, value, write_file, write_log,
+    write_topic,
 };
 
 /// The timestamp of every record in these tests.
@@ -180,11 +181,7 @@ fn open_transactions_are_reported_with_another_clusters_transaction_log() {
 
 /// A transaction as a coordinator knows it, with at most one partition.
 pub(crate) fn transaction(status: i8, producer_id: i64, partition: Option<(&str, i32)>) -> TransactionValue {
-    let topic = partition.map(|(topic, id)| TopicPartitions {
-        topic: topic.as_bytes().to_vec(),
-        partition_ids: vec![id],
-        tags: Vec::new(),
-    });
+    let topic = partition.map(|(topic, id)| topic_partitions(topic.as_bytes(), [id]));
     let partitions = (status != EMPTY).then(|| topic.into_iter().collect());
     TransactionValue { producer_id, partitions, ..value(status) }
 }
@@ -375,7 +372,7 @@ fn a_transaction_newer_than_the_transaction_log_is_undecided() {
     run.prints("newer than the transaction log, which ends at 2023-11-14 22:13:20.000 UTC");
 
     // After a clean shutdown, one directory is consistent.
-    fs::write(root.path().join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":1}").unwrap();
+    mark_clean_shutdown(root.path());
     assert_eq!(found(&find(&roots, &["--format", "ndjson"]).expect(1), "hanging-transaction").len(), 1);
 
     // Two brokers may have stopped at different times.
@@ -393,9 +390,9 @@ fn a_transaction_newer_than_the_transaction_log_is_undecided() {
 
     // An older transaction hangs, unless its epoch is newer.
     let batch = data(0, 7, &["a"]);
-    fs::write(&log, batch.encode()).unwrap();
+    write_file(&log, batch.encode());
     find(&roots, &[]).expect(1);
-    fs::write(&log, BatchSpec { producer_epoch: 1, ..batch }.encode()).unwrap();
+    write_file(&log, BatchSpec { producer_epoch: 1, ..batch }.encode());
     find(&roots, &[]).expect(3);
 }
 
@@ -476,8 +473,7 @@ fn a_journal_that_the_logs_do_not_match_leaves_a_transaction_undecided() {
 
 #[test]
 fn the_printed_abort_command_runs_for_a_topic_with_a_leading_hyphen() {
-    let dir = tempfile::tempdir().unwrap();
-    let root = corpus::case("data-hanging").copy_to(dir.path()).unwrap().remove(0);
+    let (_dir, root) = copy_of("data-hanging");
     fs::rename(root.join("hang-0"), root.join("-orders-0")).unwrap();
     let run = find(&[root], &["--topic=-orders"]).expect(1);
     let (_, printed) = run.text().split_once("redrive abort ").unwrap();

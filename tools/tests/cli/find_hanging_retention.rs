@@ -1,6 +1,5 @@
 //! Open transactions whose records or earlier marker retention, DeleteRecords or compaction has removed.
 
-use std::fs;
 use std::path::Path;
 
 use redrive::producer_state::{BatchMetadata, ProducerEntry, ProducerSnapshot};
@@ -10,7 +9,7 @@ use redrive_tests::scale::scratch_dir;
 use serde_json::{Value, json};
 
 use crate::common::{
-    COMMIT, COMPLETE_COMMIT, PREPARE_COMMIT, Run, batches, command, data, finish, hold, write_log,
+    COMMIT, COMPLETE_COMMIT, PREPARE_COMMIT, Run, batches, command, data, finish, hold, write_file, write_log,
 };
 use crate::find_hanging::transaction;
 
@@ -49,7 +48,7 @@ fn write_logs(root: &Path, first_base: i64, segments: &[&str]) {
     }
     assert_eq!(offset, END);
     write_partition(&root.join("orders-0"), &files).unwrap();
-    fs::write(root.join("orders-0/leader-epoch-checkpoint"), format!("0\n1\n0 {first_base}\n")).unwrap();
+    write_file(root.join("orders-0/leader-epoch-checkpoint"), format!("0\n1\n0 {first_base}\n"));
 
     let prepared = transaction(PREPARE_COMMIT, PRODUCER, Some(("orders", 0)));
     let mut completed = transaction(COMPLETE_COMMIT, PRODUCER, None);
@@ -74,7 +73,7 @@ fn write_snapshot(root: &Path, offset: i64, is_open: bool) {
         current_txn_first_offset: Some(Offset(OPEN_SINCE)),
     };
     let snapshot = ProducerSnapshot { entries: Vec::from_iter(is_open.then_some(entry)) };
-    fs::write(root.join(format!("orders-0/{offset:020}.snapshot")), snapshot.encode().unwrap()).unwrap();
+    write_file(root.join(format!("orders-0/{offset:020}.snapshot")), snapshot.encode().unwrap());
 }
 
 fn run(root: &Path, line: &str) -> Run {
@@ -103,7 +102,7 @@ fn a_running_brokers_open_transactions_are_those_of_its_newest_snapshot() {
         let root = dir.path();
         write_logs(root, first_base, segments);
         snapshots.iter().for_each(|&(offset, is_open)| write_snapshot(root, offset, is_open));
-        fs::write(root.join("log-start-offset-checkpoint"), format!("0\n1\norders 0 {log_start}\n")).unwrap();
+        write_file(root.join("log-start-offset-checkpoint"), format!("0\n1\norders 0 {log_start}\n"));
         let _lock = hold(root);
 
         let found = run(root, "find-hanging .").expect(stable.is_some().into()).json();
@@ -119,7 +118,7 @@ fn a_running_brokers_open_transactions_are_those_of_its_newest_snapshot() {
 fn a_running_brokers_only_snapshot_that_is_damaged_gives_no_all_clear() {
     let dir = scratch_dir().unwrap();
     write_logs(dir.path(), 6, &["ppp"]);
-    fs::write(dir.path().join(format!("orders-0/{:020}.snapshot", 6)), "damaged").unwrap();
+    write_file(dir.path().join(format!("orders-0/{:020}.snapshot", 6)), "damaged");
     let _lock = hold(dir.path());
 
     let found = finish(command().current_dir(dir.path()).args(["find-hanging", "."]));

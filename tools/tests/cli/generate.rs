@@ -3,11 +3,10 @@
 use std::fs;
 use std::process::Stdio;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use redrive_tests::scale::scratch_dir;
 
-use crate::common::{command, redrive, wait_for};
+use crate::common::{command, redrive, send_signal, wait_for, write_file};
 
 #[test]
 fn the_summary_equals_the_counts_of_a_replay() {
@@ -80,7 +79,7 @@ fn bad_usage_exits_with_2_and_an_unusable_directory_with_3() {
     let absent = root.path().join("absent");
     redrive(["generate", "streams", "--into", absent.to_str().unwrap()]).expect(3);
     redrive(["generate", "streams", "--into", here]).expect(3);
-    fs::write(root.path().join("x"), "x").unwrap();
+    write_file(root.path().join("x"), "x");
     let run = redrive(["generate", "streams", "--out", here]).expect(3);
     assert_eq!(run.stderr.lines().count(), 1, "{}", run.stderr);
 }
@@ -99,7 +98,7 @@ fn an_interrupt_removes_the_partial_output() {
         .unwrap();
 
     wait_for("work in progress", || fs::read_dir(root.path()).unwrap().count() > 0);
-    kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGINT).unwrap();
+    send_signal(&child, Signal::SIGINT);
     assert_eq!(child.wait().unwrap().code(), Some(130));
     assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
 }

@@ -21,7 +21,7 @@ use redrive_tools::generate::{
 };
 use tempfile::TempDir;
 
-use crate::common::LOG_OVERHEAD;
+use crate::common::{LOG_OVERHEAD, write_file};
 
 pub(crate) const NOW_MS: i64 = 1_796_000_000_000;
 pub(crate) const TOPIC: &str = "__transaction_state";
@@ -301,7 +301,7 @@ fn an_occupied_output_path_is_refused() {
     let spec = small(Scenario::Streams, 1);
     let full = parent.path().join("full");
     fs::create_dir(&full).expect("created");
-    fs::write(full.join("precious"), "old").expect("written");
+    write_file(full.join("precious"), "old");
     let link = parent.path().join("link");
     std::os::unix::fs::symlink(parent.path().join("nowhere"), &link).expect("a link");
     for occupied in [full.clone(), full.join("precious")] {

@@ -11,6 +11,7 @@ use redrive_tests::scale::scratch_dir;
 use redrive_tools::generate::{GenerateError, Scenario, Spec, generate, generate_into};
 use tempfile::TempDir;
 
+use crate::common::write_file;
 use crate::generator::{
     CancelAfter, PARTITIONS, TOPIC, assert_loads_as, batches, generated, non_zero, partition, small,
 };
@@ -34,11 +35,7 @@ fn broker() -> Broker {
     let spec = small(Scenario::Streams, 99);
     let summary = generate(&spec, root.path(), &mut ()).expect("generated");
 
-    let write = |name: &str, content: &str| {
-        let path = root.path().join(name);
-        fs::create_dir_all(path.parent().expect("a directory")).expect("created");
-        fs::write(path, content).expect("written");
-    };
+    let write = |name: &str, content: &str| write_file(root.path().join(name), content);
     write("meta.properties", "version=1\nnode.id=1\ncluster.id=abc\n");
     write(".lock", "");
     write("orders-0/00000000000000000000.log", "not looked at");
@@ -146,7 +143,7 @@ fn generate_into_refuses_an_unsuitable_directory_and_changes_nothing() {
     // One partition has another topic id, and then none.
     let metadata = partition(root.path(), 2).join("partition.metadata");
     let good = fs::read(&metadata).expect("read");
-    fs::write(&metadata, "version: 0\ntopic_id: AAAAAAAAAAEAAAAAAAAAAg").expect("written");
+    write_file(&metadata, "version: 0\ntopic_id: AAAAAAAAAAEAAAAAAAAAAg");
     let text = refused(root.path(), &spec);
     assert!(text.contains("topic id"), "{text}");
 
@@ -154,11 +151,11 @@ fn generate_into_refuses_an_unsuitable_directory_and_changes_nothing() {
     let text = refused(root.path(), &spec);
     assert!(text.contains("no partition.metadata"), "{text}");
 
-    fs::write(&metadata, good).expect("written");
+    write_file(&metadata, good);
 
     // A checkpoint announces seven entries and has none.
     let checkpoint = root.path().join("cleaner-offset-checkpoint");
-    fs::write(&checkpoint, "0\n7\n").expect("written");
+    write_file(&checkpoint, "0\n7\n");
     let text = refused(root.path(), &spec);
     assert!(text.contains("cleaner-offset-checkpoint") && text.contains("0 entries"), "{text}");
 

@@ -1,7 +1,7 @@
 //! The help of every command, and logging.
 
 use crate::answers::command_names;
-use crate::common::{ONGOING, batches, command, finish, redrive, value, write_log};
+use crate::common::{ONGOING, command, finish, redrive, states, write_log};
 
 #[test]
 fn every_help_has_examples_and_the_short_one_fits_a_screen() {
@@ -32,7 +32,7 @@ fn every_help_has_examples_and_the_short_one_fits_a_screen() {
 #[test]
 fn logging_is_off_until_requested() {
     let root = tempfile::tempdir().unwrap();
-    write_log(root.path(), 0, &batches(&[(b"a", Some(value(ONGOING)))]));
+    write_log(root.path(), 0, &states(&[("a", ONGOING)]));
     let plain = redrive(["list", root.path().to_str().unwrap()]).expect(0);
     let log = |args: &[&str], filter| {
         let run = finish(command().args(args).arg(root.path()).env("RUST_LOG", filter)).expect(0);

@@ -10,10 +10,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
-use redrive_tests::logs::{TopicPartitions, TransactionValue};
+use redrive_tests::logs::TransactionValue;
 use serde_json::{Value, json};
 
-use crate::common::{ONGOING, PREPARE_COMMIT, Run, batches, redrive, value, write_log};
+use crate::common::{
+    ONGOING, PREPARE_COMMIT, Run, batches, redrive, states, topic_partitions, value, write_file, write_log,
+};
 
 /// Longest id that a key can hold.
 const ID_BYTES_MAX: usize = 32_767;
@@ -55,8 +57,8 @@ fn write_hostile(root: &Path) -> Vec<Vec<u8>> {
     let records: Vec<(&[u8], Option<TransactionValue>)> = ids
         .iter()
         .map(|id| {
-            let topic = TopicPartitions { topic: id.clone(), partition_ids: vec![1], tags: Vec::new() };
-            (&**id, Some(TransactionValue { partitions: Some(vec![topic]), ..value(1) }))
+            let topic = topic_partitions(id, [1]);
+            (&**id, Some(TransactionValue { partitions: Some(vec![topic]), ..value(ONGOING) }))
         })
         .collect();
     write_log(root, 0, &batches(&records));
@@ -198,9 +200,9 @@ fn a_hostile_id_in_a_corrupt_record_is_escaped() {
 fn hostile_file_names_are_escaped() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("\u{1b}[2J\n\u{202e}logs");
-    write_log(&dir, 0, &batches(&[(b"a", Some(value(PREPARE_COMMIT)))]));
+    write_log(&dir, 0, &states(&[("a", PREPARE_COMMIT)]));
     fs::create_dir(dir.join("\u{1b}]0;x\u{7}\n")).unwrap();
-    fs::write(dir.join("__transaction_state-0/\u{9b}31m"), "").unwrap();
+    write_file(dir.join("__transaction_state-0/\u{9b}31m"), "");
 
     for (args, code) in [
         (vec!["replay"], 0),
@@ -244,8 +246,8 @@ fn assert_not_read(dir: &Path, path: &Path) {
 fn pipes_and_devices_are_never_opened() {
     let temp = tempfile::tempdir().unwrap();
     let root = fs::canonicalize(temp.path()).unwrap();
-    write_log(&root, 0, &batches(&[(b"a", Some(value(ONGOING)))]));
-    write_log(&root, 1, &batches(&[(b"b", Some(value(ONGOING)))]));
+    write_log(&root, 0, &states(&[("a", ONGOING)]));
+    write_log(&root, 1, &states(&[("b", ONGOING)]));
     let mode = Mode::S_IRUSR | Mode::S_IWUSR;
     let partition = root.join("__transaction_state-0");
 
@@ -297,16 +299,16 @@ fn linked_partitions_are_read_but_segments_linked_from_outside_are_not() {
     let outside = root.join("outside");
 
     // Partition 0 has a segment that links to another directory.
-    write_log(&inside, 0, &batches(&[(b"mine", Some(value(ONGOING)))]));
-    let foreign = write_log(&outside, 1, &batches(&[(b"foreign", Some(value(ONGOING)))]));
+    write_log(&inside, 0, &states(&[("mine", ONGOING)]));
+    let foreign = write_log(&outside, 1, &states(&[("foreign", ONGOING)]));
     symlink(&foreign, inside.join("__transaction_state-0/00000000000000000900.log")).unwrap();
 
     // Partition 1 is itself a link.
-    write_log(&outside, 4, &batches(&[(b"moved", Some(value(ONGOING)))]));
+    write_log(&outside, 4, &states(&[("moved", ONGOING)]));
     symlink(outside.join("__transaction_state-4"), inside.join("__transaction_state-1")).unwrap();
 
     // A link to a file in the same log directory is followed.
-    let own = write_log(&inside, 3, &batches(&[(b"mine", Some(value(ONGOING)))]));
+    let own = write_log(&inside, 3, &states(&[("mine", ONGOING)]));
     fs::create_dir(inside.join("__transaction_state-2")).unwrap();
     let name = "00000000000000000000.log";
     symlink(&own, inside.join("__transaction_state-2").join(name)).unwrap();

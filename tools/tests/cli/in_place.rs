@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use redrive_tests::corpus;
-use tempfile::TempDir;
 
-use crate::common::{Run, data, files, finish, listing, redrive, write_topic};
+use crate::common::{Run, copy_of, data, files, finish, listing, redrive, write_file, write_topic};
 
 const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
 
@@ -22,12 +21,6 @@ const GENERATE: &str = "generate flink --ids 10 --accept-data-loss --into DIR";
 const OWNER: u32 = 4711;
 const GROUP: u32 = 4712;
 const OTHER_USER: u32 = 4712;
-
-fn copy_of(case: &str) -> (TempDir, PathBuf) {
-    let temp = tempfile::tempdir().unwrap();
-    let root = corpus::case(case).copy_to(temp.path()).unwrap().remove(0);
-    (temp, root)
-}
 
 fn words(line: &str, root: &Path) -> Vec<String> {
     line.split(' ').map(|word| word.replace("DIR", root.to_str().unwrap())).collect()
@@ -73,7 +66,9 @@ fn owner_and_mode_are_preserved() {
 #[test]
 #[ignore = "needs root; run by .ci/run external"]
 fn only_the_owner_or_root_may_write() {
-    let (temp, root) = copy_of("data-hanging");
+    // The scratch directory may not allow the copy of the program to run.
+    let temp = tempfile::tempdir().unwrap();
+    let root = corpus::case("data-hanging").copy_to(temp.path()).unwrap().remove(0);
     for path in tree(&root) {
         chown(path, Some(OWNER), None).expect("this test needs root");
     }
@@ -111,7 +106,7 @@ fn a_brokers_directory_stays_kafkas() {
     ] {
         let (_temp, root) = copy_of(case);
         let identity = "version=1\nnode.id=1\ncluster.id=AAAAAAAAAAAAAAAAAAAAAQ\n";
-        fs::write(root.join("meta.properties"), identity).unwrap();
+        write_file(root.join("meta.properties"), identity);
 
         run(line, &root).expect(code);
 
@@ -193,11 +188,11 @@ fn the_marker_is_written_only_if_inactive_logs_were_recovered() {
         let unique_id = "a".repeat(32);
         let segment = write_topic(&root, &format!("moving-0.{unique_id}-{suffix}"), &[data(0, 7, &["a"])]);
         let whole = fs::read(&segment).unwrap();
-        fs::write(&segment, [&whole, &whole[..30]].concat()).unwrap();
+        write_file(&segment, [&whole, &whole[..30]].concat());
 
         // An unreadable epoch file keeps it from being recovered.
         let epochs = segment.with_file_name("leader-epoch-checkpoint");
-        fs::write(&epochs, "garbage").unwrap();
+        write_file(&epochs, "garbage");
         run(RECOVER, &root).expect(1).prints("not marked as clean");
         assert!(!root.join(CLEAN_SHUTDOWN).exists());
         fs::remove_file(epochs).unwrap();
@@ -216,7 +211,7 @@ fn tiered_log_start_offsets_and_epochs_are_preserved() {
         ("tiered-0/leader-epoch-checkpoint", "0\n1\n0 40\n"),
     ];
     for (name, text) in kept {
-        fs::write(root.join(name), text).unwrap();
+        write_file(root.join(name), text);
     }
 
     fs::remove_file(root.join(CLEAN_SHUTDOWN)).unwrap();
@@ -232,7 +227,7 @@ fn tiered_log_start_offsets_and_epochs_are_preserved() {
 #[test]
 fn evidence_of_lost_records_is_kept_until_the_loss_is_accepted() {
     let (_temp, root) = copy_of("data-hanging");
-    fs::write(root.join("recovery-point-offset-checkpoint"), "0\n1\nhang 0 90\n").unwrap();
+    write_file(root.join("recovery-point-offset-checkpoint"), "0\n1\nhang 0 90\n");
     let before = files(&root.join("hang-0"));
     for line in [RECOVER, RECOVER, "compact DIR --topic hang --dry-run"] {
         assert!(run(line, &root).expect(1).text().contains("from offset 83 up to 90 are missing"), "{line}");

@@ -9,7 +9,8 @@ use redrive_tests::corpus;
 use redrive_tests::logs::{Codec, TransactionValue};
 
 use crate::common::{
-    ONGOING, Run, batches, command, data, files, finish, hold, listing, value, write_log, write_topic,
+    ONGOING, Run, batches, command, data, files, finish, hold, listing, states, value, write_file, write_log,
+    write_topic,
 };
 
 const SEGMENT: &str = "00000000000000000000.log";
@@ -27,7 +28,7 @@ impl Sandbox {
     }
 
     fn write(&self, path: &str, text: &str) {
-        fs::write(self.path(path), text).unwrap();
+        write_file(self.path(path), text);
     }
 
     /// Writes a partition of the transaction log with ongoing transactions.
@@ -173,7 +174,7 @@ fn a_single_segment_is_read() {
     sandbox.assert_says(&format!("find-hanging {SEGMENT}"), 3, "redrive dump");
 
     let second = "d/__transaction_state-3/00000000000000000002.log";
-    fs::write(sandbox.path(second), data(2, 7, &["v"]).encode()).unwrap();
+    write_file(sandbox.path(second), data(2, 7, &["v"]).encode());
     assert_eq!(sandbox.run(&format!("read {second} --format ndjson")).expect(0).json()["offset"], 2);
 }
 
@@ -232,7 +233,9 @@ fn printed_ids_and_commands_are_accepted() {
 fn ages_count_from_the_last_write_unless_a_broker_runs() {
     const WRITTEN_MS: i64 = 1_700_000_000_000;
     let sandbox = Sandbox::new();
-    let at = |ms| Some(TransactionValue { start_timestamp_ms: ms, last_update_timestamp_ms: ms, ..value(1) });
+    let at = |ms| {
+        Some(TransactionValue { start_timestamp_ms: ms, last_update_timestamp_ms: ms, ..value(ONGOING) })
+    };
     write_log(&sandbox.path("d"), 0, &batches(&[(b"b", at(WRITTEN_MS))]));
 
     // The last write is a large batch in another partition, followed by preallocated space.
@@ -287,7 +290,7 @@ fn replicas_are_one_cluster() {
     }
 
     // A higher leader epoch wins over a longer log.
-    let mut newer = batches(&[(b"a", Some(value(ONGOING))), (b"new", Some(value(ONGOING)))]);
+    let mut newer = states(&[("a", ONGOING), ("new", ONGOING)]);
     newer[1].partition_leader_epoch = 99;
     write_log(&sandbox.path("c/b1"), 0, &newer);
     assert_eq!(sandbox.ids("list c/b1,c/b2"), "a new");
@@ -353,6 +356,6 @@ fn read_prints_an_old_message_without_key_or_value() {
     let message =
         [&[0; 8][..], &22_u32.to_be_bytes(), &0xcc2f_79d9_u32.to_be_bytes(), &[1, 0], &[0; 8], &[0xff; 8]];
     fs::create_dir(sandbox.path("old-0")).unwrap();
-    fs::write(sandbox.path("old-0").join(SEGMENT), message.concat()).unwrap();
+    write_file(sandbox.path("old-0").join(SEGMENT), message.concat());
     sandbox.run("read old-0").expect(0).prints("null: null");
 }

@@ -4,7 +4,7 @@ use std::fs;
 
 use redrive_tests::logs::Codec;
 
-use crate::common::{EMPTY, batches, redrive, value, write_log};
+use crate::common::{EMPTY, batches, redrive, states, value, write_file, write_log};
 
 #[test]
 fn a_batch_over_the_limit_is_not_corruption() {
@@ -63,7 +63,7 @@ fn a_batch_over_the_limit_is_not_corruption() {
 #[test]
 fn recovery_keeps_a_batch_over_the_default_limit() {
     let root = tempfile::tempdir().unwrap();
-    let mut log = batches(&[(b"a", Some(value(EMPTY))), (b"b", Some(value(EMPTY)))]);
+    let mut log = states(&[("a", EMPTY), ("b", EMPTY)]);
     // Concatenated frames that decompress to 257 MiB.
     log[0].codec = Codec::Zstd;
     log[0].payload = Some(Codec::Zstd.compress(&vec![0; 1 << 20]).repeat(257));
@@ -77,7 +77,7 @@ fn recovery_keeps_a_batch_over_the_default_limit() {
 fn an_input_over_a_limit_is_refused_with_that_limit() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("server.properties");
-    fs::write(&path, format!("log.dirs=data\n{}", "#\n".repeat(1 << 20))).unwrap();
+    write_file(&path, format!("log.dirs=data\n{}", "#\n".repeat(1 << 20)));
     let path = path.to_str().unwrap();
     redrive(["replay", path]).expect(3).warns("more than the limit of 1048576");
     redrive(["replay", path, "--partition=0-200000"]).expect(2).warns("at most 100000 partitions");

@@ -6,18 +6,14 @@ use std::process::Stdio;
 
 use redrive::replay::CpuPath;
 use redrive_tests::corpus;
-use redrive_tests::logs::{TopicPartitions, TransactionValue};
+use redrive_tests::logs::TransactionValue;
 use redrive_tests::scale::scaled;
 use redrive_tools::internals::{Row, write_line};
 
 use crate::common::{
     COMPLETE_ABORT, COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, batches, command, hold,
-    redrive, value, write_log,
+    redrive, states, topic_partitions, value, write_file, write_log,
 };
-
-fn topic(name: &[u8], ids: &[i32]) -> TopicPartitions {
-    TopicPartitions { topic: name.to_vec(), partition_ids: ids.to_vec(), tags: Vec::new() }
-}
 
 /// Combines edge cases of each field, which cycle with different periods.
 fn record(n: usize) -> (Vec<u8>, TransactionValue) {
@@ -30,7 +26,7 @@ fn record(n: usize) -> (Vec<u8>, TransactionValue) {
     let topics = (0..n % 5).map(|index| {
         let name = names[(n / names.len() + index % 3) % names.len()];
         let partitions = (n / 5 + index) % (partition_ids.len() + 1);
-        topic(name, &partition_ids[..partitions])
+        topic_partitions(name, partition_ids[..partitions].to_vec())
     });
 
     // Up to three tags: the previous and next producer ids, and for one record in 13 an unknown tag.
@@ -38,7 +34,7 @@ fn record(n: usize) -> (Vec<u8>, TransactionValue) {
     let tags =
         [0, 1, 9].into_iter().take(tag_count).map(|tag| (tag, number(3 + tag as usize).to_be_bytes().into()));
 
-    let states = [EMPTY, ONGOING, PREPARE_COMMIT, PREPARE_ABORT, COMPLETE_COMMIT, COMPLETE_ABORT];
+    let statuses = [EMPTY, ONGOING, PREPARE_COMMIT, PREPARE_ABORT, COMPLETE_COMMIT, COMPLETE_ABORT];
     let value = TransactionValue {
         producer_id: number(1),
         producer_epoch: number(2) as i16,
@@ -46,7 +42,7 @@ fn record(n: usize) -> (Vec<u8>, TransactionValue) {
         last_update_timestamp_ms: number(6),
         partitions: Some(topics.collect()),
         tags: tags.collect(),
-        ..value(states[n % states.len()])
+        ..value(statuses[n % statuses.len()])
     };
 
     // `n` makes the id unique. The last byte cycles through ASCII, including the control characters.
@@ -102,13 +98,10 @@ fn rows_match_serde_json_across_pages_threads_and_limits() {
 #[test]
 fn a_printed_range_of_partitions_is_a_filter() {
     let root = tempfile::tempdir().unwrap();
-    let on = |name, ids| Some(TransactionValue { partitions: Some(vec![topic(name, ids)]), ..value(1) });
-    let records = [
-        (&b"a"[..], on(b"t", &[1])),
-        (b"b", on(b"t", &[4])),
-        (b"c", on(b"t", &[7])),
-        (b"d", on(b"t-1", &[5])),
-    ];
+    let on = |name, id| {
+        Some(TransactionValue { partitions: Some(vec![topic_partitions(name, [id])]), ..value(ONGOING) })
+    };
+    let records = [(&b"a"[..], on(b"t", 1)), (b"b", on(b"t", 4)), (b"c", on(b"t", 7)), (b"d", on(b"t-1", 5))];
     write_log(root.path(), 0, &batches(&records));
 
     // The expected ids are one letter each. `t-1-5` is partition 5 of the topic `t-1`.
@@ -156,7 +149,7 @@ fn a_partition_that_is_compacted_during_the_output_is_loaded_again() {
         0,
         &batches(&ids.iter().map(|id| (id.as_bytes(), Some(value(COMPLETE_COMMIT)))).collect::<Vec<_>>()),
     );
-    let log = batches(&[(b"last", Some(value(ONGOING))), (b"last", Some(value(COMPLETE_COMMIT)))]);
+    let log = states(&[("last", ONGOING), ("last", COMPLETE_COMMIT)]);
     let segment = write_log(root.path(), 1, &log);
     let _lock = hold(root.path());
 
@@ -166,7 +159,7 @@ fn a_partition_that_is_compacted_during_the_output_is_loaded_again() {
 
     // The full pipe now blocks the command in partition 0.
     lines.next();
-    fs::write(segment.with_extension("log.cleaned"), log[1].encode()).unwrap();
+    write_file(segment.with_extension("log.cleaned"), log[1].encode());
     fs::rename(segment.with_extension("log.cleaned"), &segment).unwrap();
     let last = lines.last().unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(0));

@@ -10,7 +10,8 @@ use redrive_tests::logs::{BatchSpec, TransactionValue};
 use serde_json::{Value, json};
 
 use crate::common::{
-    COMMIT, PREPARE_ABORT, PREPARE_COMMIT, batches, data, listing, redrive, write_log, write_topic,
+    COMMIT, PREPARE_ABORT, PREPARE_COMMIT, batches, data, listing, mark_clean_shutdown, redrive, write_file,
+    write_log, write_topic,
 };
 use crate::find_hanging::transaction;
 
@@ -218,9 +219,9 @@ fn markers_of_other_transactions_do_not_count() {
     };
 
     let snapshot = ProducerSnapshot { entries: vec![producer] };
-    fs::write(log.with_file_name("00000000000000000010.snapshot"), snapshot.encode().unwrap()).unwrap();
+    write_file(log.with_file_name("00000000000000000010.snapshot"), snapshot.encode().unwrap());
     fs::rename(&log, log.with_file_name("00000000000000000009.log")).unwrap();
-    fs::write(root.path().join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":1}").unwrap();
+    mark_clean_shutdown(root.path());
     assert_eq!(decided(PREPARE_COMMIT, TIME), "orders-0  written, then removed by compaction or retention");
 }
 

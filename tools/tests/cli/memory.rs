@@ -6,9 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use redrive::io::{FileSystem, Storage};
-use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TRANSACTIONAL, TopicPartitions, TransactionValue};
+use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TRANSACTIONAL, TransactionValue};
 
-use crate::common::{ONGOING, Run, batches, command, data, redrive, value, write_log, write_topic};
+use crate::common::{
+    ONGOING, Run, batches, command, data, redrive, states, topic_partitions, value, write_log, write_topic,
+};
 use crate::offsets_log::OffsetsLog;
 
 const MEMORY: &str = "--memory=6M";
@@ -68,9 +70,8 @@ fn assert_refused(run: Run) {
 
 /// Writes 2,000 ids with 32 kB each: ten times the limit.
 fn write_wide_log(root: &Path) {
-    let topic =
-        TopicPartitions { topic: b"orders".to_vec(), partition_ids: (0..8000).collect(), tags: Vec::new() };
-    let wide = TransactionValue { partitions: Some(vec![topic]), ..value(1) }.encode();
+    let topic = topic_partitions(b"orders", 0..8000);
+    let wide = TransactionValue { partitions: Some(vec![topic]), ..value(ONGOING) }.encode();
     let ids: Vec<_> = (0..2000).map(|number| format!("id-{number}")).collect();
     let mut log = batches(&Vec::from_iter(ids.iter().map(|id| (id.as_bytes(), None))));
     for batch in &mut log {
@@ -153,7 +154,7 @@ fn latest_values_are_read_within_the_bound_or_refused() {
 fn a_map_that_does_not_fit_exits_with_3_and_names_the_option() {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("logs");
-    write_log(&root, 0, &batches(&[(b"a", Some(value(ONGOING)))]));
+    write_log(&root, 0, &states(&[("a", ONGOING)]));
     OffsetsLog::at(0).commit("billing", 1, 7).write(&root, 0);
     for line in [
         "replay logs",
@@ -176,7 +177,7 @@ fn a_map_that_does_not_fit_exits_with_3_and_names_the_option() {
 #[test]
 fn a_profile_that_lacks_memory_does_not_blame_the_log() {
     let dir = tempfile::tempdir().unwrap();
-    write_log(&dir.path().join("logs"), 0, &batches(&[(b"a", Some(value(ONGOING)))]));
+    write_log(&dir.path().join("logs"), 0, &states(&[("a", ONGOING)]));
     let profile = |code| {
         let line = "profile logs --memory=1 --io=pread --metrics-file=out.prom --format=json";
         let verdict = unchecked(dir.path(), line).expect(code).json()["verdict"].to_string();

@@ -7,7 +7,7 @@ use std::path::Path;
 use redrive_tests::corpus::offsets_cases;
 use serde_json::{Value, json};
 
-use crate::common::{Run, assert_lacks, command, finish};
+use crate::common::{Run, assert_lacks, command, finish, write_identity};
 use crate::offsets_log::{HOUR_MS, OffsetsLog, key};
 
 fn offsets(dir: &Path, args: &[&str]) -> Run {
@@ -152,11 +152,7 @@ fn of_two_replicas_the_longer_is_read() {
     log.commit("billing", 1, 7).write(&dir.path().join("a"), 0);
     log.commit("billing", 1, 8).write(&dir.path().join("b"), 0);
     for (name, node) in [("a", 1), ("b", 2)] {
-        fs::write(
-            dir.path().join(name).join("meta.properties"),
-            format!("version=1\ncluster.id=c\nnode.id={node}\n"),
-        )
-        .unwrap();
+        write_identity(&dir.path().join(name), node);
     }
     assert_eq!(offsets(dir.path(), &["--format=csv"]).expect(0).text(), "billing,orders,0,8\n");
 }

@@ -8,7 +8,7 @@ use redrive_tests::logs::{BatchSpec, Rng};
 use redrive_tests::scale::scaled;
 use serde_json::{Value, json};
 
-use crate::common::{Run, assert_contains, command, finish};
+use crate::common::{Run, assert_contains, command, finish, write_file};
 use crate::offsets_log::{HOUR_MS, ORDERS_ID, OffsetsLog, key};
 use crate::offsets_topic_ids::write_replica;
 
@@ -296,11 +296,10 @@ fn damage_matters_only_if_it_is_before_the_time() {
 fn a_lost_last_segment_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = incidents();
-    fs::write(
+    write_file(
         dir.path().join("recovery-point-offset-checkpoint"),
         format!("0\n1\n__consumer_offsets 0 {}\n", log.end),
-    )
-    .unwrap();
+    );
     log.segments.pop();
     log.write(dir.path(), 0);
     let run = finish(command().args(["offsets", "--as-of=45000", "--format=csv"]).arg(dir.path())).expect(1);

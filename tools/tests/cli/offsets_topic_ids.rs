@@ -1,11 +1,10 @@
 //! `redrive offsets` after a topic was deleted and created again.
 
-use std::fs;
 use std::path::Path;
 
 use redrive::Uuid;
 
-use crate::common::{Run, command, finish, write_topic};
+use crate::common::{Run, command, finish, write_file, write_topic};
 use crate::offsets_log::OffsetsLog;
 
 const OLD: Option<Uuid> = Some(Uuid([1; 16]));
@@ -20,7 +19,7 @@ fn commit(log: &mut OffsetsLog, offset: i64, topic_id: Option<Uuid>) {
 
 pub(crate) fn write_replica(root: &Path, topic_id: Uuid) {
     let path = write_topic(root, "orders-0", &[]).with_file_name("partition.metadata");
-    fs::write(path, format!("version: 0\ntopic_id: {topic_id}")).unwrap();
+    write_file(path, format!("version: 0\ntopic_id: {topic_id}"));
 }
 
 fn offsets(root: &Path, options: &str) -> Run {

@@ -20,9 +20,7 @@ use redrive_tests::harness::log::{NOW, batches_from, cleanable_from, lead, log_n
 use redrive_tests::logs::BatchSpec;
 use redrive_tests::scale::scratch_dir;
 
-use crate::common::command;
-
-type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
+use crate::common::{TestResult, command};
 
 const OPENERS: [&str; 4] = ["store", "replica", "logs", "manager"];
 
@@ -62,7 +60,7 @@ fn config() -> LogConfig {
 }
 
 impl Handle {
-    fn open(opener: &str, root: &Path, accepts_loss: bool) -> Outcome<Self> {
+    fn open(opener: &str, root: &Path, accepts_loss: bool) -> TestResult<Self> {
         let store = Store::options().set("log.cleaner.threads", 0).set("log.index.size.max.bytes", 1024);
         let store = if accepts_loss { store.accept_data_loss() } else { store };
         let logs = LogsOptions::new(config()).cleaner(LogCleanerConfig { threads: 0, ..Default::default() });
@@ -81,7 +79,7 @@ impl Handle {
         })
     }
 
-    fn log(&self) -> Outcome<Arc<Log>> {
+    fn log(&self) -> TestResult<Arc<Log>> {
         Ok(match self {
             Self::Store(store) => {
                 Arc::clone(store.topic("t", TopicConfig::partitions(1).compacted())?.partition(0)?.log())
@@ -91,7 +89,7 @@ impl Handle {
         })
     }
 
-    fn append_up_to(&self, opener: &str, end: i64) -> Outcome {
+    fn append_up_to(&self, opener: &str, end: i64) -> TestResult {
         let log = self.log()?;
         for offset in log.log_end_offset().0..end {
             let batch = BatchSpec::single(0, offset.to_be_bytes().to_vec(), Some(vec![7; 100]));
@@ -112,7 +110,7 @@ impl Handle {
         Ok(())
     }
 
-    fn work(&self, step: &str) -> Outcome {
+    fn work(&self, step: &str) -> TestResult {
         let log = self.log()?;
         let topic = if let Self::Store(store) = self { store.get_topic("t") } else { None };
         match (step.split_once(' ').unwrap_or((step, "")), topic) {
@@ -131,7 +129,7 @@ impl Handle {
     }
 
     /// Reads the log, and closes the directory.
-    fn read_and_close(self) -> Outcome<String> {
+    fn read_and_close(self) -> TestResult<String> {
         let log = self.log()?;
         let batches = batches_from(&log, log.log_start_offset().0);
         // A salvage fills a gap with a batch that has no records.
@@ -151,7 +149,7 @@ impl Handle {
 }
 
 /// Writes the directories `older`, `closed` and `killed`.
-fn write(opener: &str, work: &str, dir: &Path) -> Outcome {
+fn write(opener: &str, work: &str, dir: &Path) -> TestResult {
     let closed = dir.join("closed");
     let handle = Handle::open(opener, &closed, false)?;
     handle.append_up_to(opener, 28)?;
@@ -169,7 +167,7 @@ fn write(opener: &str, work: &str, dir: &Path) -> Outcome {
     handle.read_and_close().map(drop)
 }
 
-fn damage(step: &str, log: &Path, older: &Path) -> Outcome {
+fn damage(step: &str, log: &Path, older: &Path) -> TestResult {
     let (verb, object) = step.split_once(' ').unwrap_or_default();
     let segment = log.join(log_name(object.parse().unwrap_or(0)));
     let remove =
@@ -197,12 +195,12 @@ fn damage(step: &str, log: &Path, older: &Path) -> Outcome {
     Ok(())
 }
 
-fn redrive_on(root: &Path, line: &str) -> Outcome<Option<i32>> {
+fn redrive_on(root: &Path, line: &str) -> TestResult<Option<i32>> {
     Ok(command().args(line.split(' ')).arg(root).output()?.status.code())
 }
 
 /// Follows each remedy of a refusal on a copy of the directory, and describes the results.
-fn follow_remedies(opener: &str, root: &Path, refusal: &str) -> Outcome<String> {
+fn follow_remedies(opener: &str, root: &Path, refusal: &str) -> TestResult<String> {
     let mut results = Vec::new();
     for (phrase, name) in [
         ("`redrive recover --in-place --accept-data-loss`", "recover"),
@@ -234,7 +232,7 @@ fn follow_remedies(opener: &str, root: &Path, refusal: &str) -> Outcome<String> 
     Ok(results.join(", "))
 }
 
-fn result_of(opener: &str, root: &Path) -> Outcome<String> {
+fn result_of(opener: &str, root: &Path) -> TestResult<String> {
     let segments = || {
         root.join("t-0").exists().then(|| {
             Vec::from_iter(files_in(&root.join("t-0"), "log").iter().map(|path| fs::read(path).ok()))
@@ -258,7 +256,7 @@ fn result_of(opener: &str, root: &Path) -> Outcome<String> {
 }
 
 #[test]
-fn each_opener_refuses_or_reports_each_loss_and_each_remedy_works() -> Outcome {
+fn each_opener_refuses_or_reports_each_loss_and_each_remedy_works() -> TestResult {
     let mut wrong = Vec::new();
     for (work, steps, results) in TABLE {
         for (number, opener) in OPENERS.into_iter().enumerate() {
@@ -282,7 +280,7 @@ fn each_opener_refuses_or_reports_each_loss_and_each_remedy_works() -> Outcome {
 }
 
 #[test]
-fn verify_reports_a_damaged_manifest_until_an_open_has_written_it_again() -> Outcome {
+fn verify_reports_a_damaged_manifest_until_an_open_has_written_it_again() -> TestResult {
     let dir = scratch_dir()?;
     let root = dir.path().join("closed");
     write("logs", "", dir.path())?;

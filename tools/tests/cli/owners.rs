@@ -7,22 +7,20 @@ use redrive::log::LogConfig;
 use redrive::{Logs, Store, TopicConfig};
 use redrive_tests::scale::scratch_dir;
 
-use crate::common::{Run, command, finish};
-
-type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
+use crate::common::{Run, TestResult, command, finish};
 
 fn run(name: &str, path: &Path, options: &[&str]) -> Run {
     finish(command().arg(name).arg(path).args(options))
 }
 
-fn create_replica(root: &Path) -> Outcome {
+fn create_replica(root: &Path) -> TestResult {
     let store = Store::options().replicated().open(root)?;
     store.topic("orders", TopicConfig::partitions(2))?;
     Ok(store.close()?)
 }
 
 #[test]
-fn no_command_takes_the_guard_for_a_brokers_file_or_changes_the_owner() -> Outcome {
+fn no_command_takes_the_guard_for_a_brokers_file_or_changes_the_owner() -> TestResult {
     let dir = scratch_dir()?;
     let [store, replica, logs] = ["store", "replica", "logs"].map(|name| dir.path().join(name));
     Store::open(&store)?.close()?;
@@ -47,7 +45,7 @@ fn no_command_takes_the_guard_for_a_brokers_file_or_changes_the_owner() -> Outco
 }
 
 #[test]
-fn a_guarded_replica_that_lacks_a_partition_is_refused() -> Outcome {
+fn a_guarded_replica_that_lacks_a_partition_is_refused() -> TestResult {
     let dir = scratch_dir()?;
     create_replica(dir.path())?;
 

@@ -15,7 +15,8 @@ use redrive_tests::corpus;
 use serde_json::json;
 
 use crate::common::{
-    ONGOING, batches, command, finish, handles_interrupt, hold, plain, redrive, value, wait_for, write_log,
+    ONGOING, batches, command, copy_of, finish, handles_interrupt, hold, plain, redrive, send_signal, states,
+    value, wait_for, write_log,
 };
 
 #[test]
@@ -64,10 +65,10 @@ fn a_closed_pipe_ends_quietly() {
 #[test]
 fn a_closed_pipe_does_not_hide_a_refused_partition() {
     let root = tempfile::tempdir().unwrap();
-    let mut damaged = batches(&[(b"a", Some(value(ONGOING))), (b"b", Some(value(ONGOING)))]);
+    let mut damaged = states(&[("a", ONGOING), ("b", ONGOING)]);
     damaged[0].crc_flip = 1;
     write_log(root.path(), 0, &damaged);
-    write_log(root.path(), 1, &batches(&[(b"c", Some(value(ONGOING)))]));
+    write_log(root.path(), 1, &states(&[("c", ONGOING)]));
     let args = ["list", "--format", "ndjson", root.path().to_str().unwrap()];
     let mut child = command().args(args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     drop(child.stdout.take());
@@ -141,7 +142,7 @@ fn ctrl_c_cancels_a_load_and_progress_shows_unless_quiet() {
         .spawn()
         .unwrap();
     wait_for("a handler for interrupts", || handles_interrupt(child.id()));
-    kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGINT).unwrap();
+    send_signal(&child, Signal::SIGINT);
     wait_for("the end", || child.try_wait().unwrap().is_some());
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(130));
@@ -233,7 +234,7 @@ fn colours_appear_only_on_terminals_without_no_color() {
 #[test]
 fn a_running_brokers_directory_is_reported_as_not_a_consistent_snapshot() {
     let root = tempfile::tempdir().unwrap();
-    write_log(root.path(), 0, &batches(&[(b"a", Some(value(ONGOING)))]));
+    write_log(root.path(), 0, &states(&[("a", ONGOING)]));
     File::create(root.path().join(".lock")).unwrap();
     let dir = root.path().to_str().unwrap();
     for (choice, used) in [("pread", "pread"), ("mmap", "mmap")] {
@@ -254,8 +255,7 @@ fn a_running_brokers_directory_is_reported_as_not_a_consistent_snapshot() {
 
 #[test]
 fn a_segment_that_shrinks_under_a_read_is_named_and_exits_with_3() {
-    let dir = tempfile::tempdir().unwrap();
-    let root = corpus::case("data-large-batch").copy_to(dir.path()).unwrap().remove(0);
+    let (_dir, root) = copy_of("data-large-batch");
     let args = ["read", "--format", "ndjson", root.to_str().unwrap(), "big-0"];
     let mut child = command().args(args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut output = child.stdout.take().unwrap();
@@ -282,7 +282,7 @@ fn a_segment_that_shrinks_under_a_read_is_named_and_exits_with_3() {
 #[test]
 fn the_io_mode_and_page_cache_state_are_reported() {
     let root = tempfile::tempdir().unwrap();
-    write_log(root.path(), 0, &batches(&[(b"a", Some(value(ONGOING)))]));
+    write_log(root.path(), 0, &states(&[("a", ONGOING)]));
     let dir = root.path().to_str().unwrap();
 
     // A mapping fills the page cache even where reads and writes bypass it, as on ZFS.

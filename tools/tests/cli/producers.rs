@@ -1,12 +1,10 @@
 //! `redrive describe-producers`, checked against real brokers' responses.
 
-use std::fs;
-
 use redrive_tests::corpus;
 use redrive_tests::logs::BatchSpec;
 use serde_json::{Value, json};
 
-use crate::common::{COMMIT, data, redrive, write_topic};
+use crate::common::{COMMIT, data, redrive, write_file, write_topic};
 
 /// Converts the Java client's output, which omits −1, to the fields of the broker's response.
 fn expected(producer: &Value) -> Value {
@@ -80,7 +78,7 @@ fn the_table_is_filtered_and_invalid_producer_state_is_refused() {
     let outside = BatchSpec { attributes: 0, base_sequence: 1, ..data(4, 8, &["d"]) };
     let bytes =
         [batches.as_slice(), &[outside]].concat().iter().flat_map(BatchSpec::encode).collect::<Vec<u8>>();
-    fs::write(&log, bytes).unwrap();
+    write_file(&log, bytes);
     let run = redrive(["describe-producers", dir]).expect(1);
     assert!(run.stdout.is_empty() && run.stderr.contains("at offset 4, byte "), "{}", run.stderr);
 }

@@ -13,8 +13,8 @@ use redrive_tests::logs::{BatchSpec, TransactionValue};
 use serde_json::{Value, json};
 
 use crate::common::{
-    COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, batches, hold, listing, redrive, value,
-    write_log,
+    COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, batches, hold, listing, redrive, states,
+    value, write_file, write_log,
 };
 use crate::offsets_log::OffsetsLog;
 
@@ -42,7 +42,7 @@ fn write_two_partitions(root: &Path) -> [Size; 2] {
         (b"a", Some(value(COMPLETE_COMMIT))),
     ];
     let first = batches(&records);
-    let second = batches(&[(b"other", Some(value(PREPARE_ABORT)))]);
+    let second = states(&[("other", PREPARE_ABORT)]);
     write_log(root, 0, &first);
     write_log(root, 7, &second);
     [
@@ -188,7 +188,7 @@ fn nothing_is_written_into_a_log_directory_or_over_a_file() {
     write_two_partitions(&logs);
     let broker = root.path().join("broker");
     fs::create_dir(&broker).unwrap();
-    fs::write(broker.join("meta.properties"), "").unwrap();
+    write_file(broker.join("meta.properties"), "");
     let link = root.path().join("link");
     symlink(&logs, &link).unwrap();
     let nowhere = root.path().join("nowhere");
@@ -236,14 +236,14 @@ fn nothing_is_written_into_a_log_directory_or_over_a_file() {
 #[test]
 fn damage_is_in_the_exit_status() {
     let root = tempfile::tempdir().unwrap();
-    let log = write_log(root.path(), 3, &batches(&[(b"x", Some(value(EMPTY))), (b"y", Some(value(EMPTY)))]));
-    write_log(root.path(), 4, &batches(&[(b"z", Some(value(EMPTY)))]));
+    let log = write_log(root.path(), 3, &states(&[("x", EMPTY), ("y", EMPTY)]));
+    write_log(root.path(), 4, &states(&[("z", EMPTY)]));
 
     // Byte 70 is in the record of the first batch, so its CRC fails.
     let mut bytes = fs::read(&log).unwrap();
     let whole = bytes.clone();
     bytes[70] ^= 1;
-    fs::write(&log, &bytes).unwrap();
+    write_file(&log, &bytes);
 
     let path = root.path().to_str().unwrap();
     let args = ["profile", path, "--runs", "0", "--format", "json"];
@@ -265,7 +265,7 @@ fn damage_is_in_the_exit_status() {
     // The ids before a torn tail are still counted.
     let mut torn = whole;
     torn.truncate(torn.len() - 1);
-    fs::write(&log, &torn).unwrap();
+    write_file(&log, &torn);
     let found = redrive(args).expect(0).json();
     let partition = &found["partitions"][0];
     assert_eq!(partition["damaged"], true);

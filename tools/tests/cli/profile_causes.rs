@@ -1,6 +1,5 @@
 //! `redrive profile`: the order of the causes, the evidence in broker logs, calibration, and the first screen.
 
-use std::fs;
 use std::path::Path;
 
 use redrive_tests::logs::{BatchSpec, encode_key};
@@ -8,8 +7,8 @@ use redrive_tests::scale::scratch_dir;
 use serde_json::{Value, json};
 
 use crate::common::{
-    COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_COMMIT, assert_contains, batches, command, finish, value,
-    write_log,
+    COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_COMMIT, assert_contains, batches, command, finish, states,
+    value, write_file, write_log,
 };
 use crate::offsets_log::{HOUR_MS, OffsetsLog};
 use crate::profile_kafka::{column, profile};
@@ -51,7 +50,7 @@ fn group_report(dir: &Path, options: &str) -> Value {
 /// Writes entries with their minutes after 11:00.
 fn write_broker_log(path: &Path, entries: &[(u32, &str)]) {
     let line = |(minute, message): &(u32, &str)| format!("[2026-11-30 11:{minute:02}:00,000] {message}\n");
-    fs::write(path, entries.iter().map(line).collect::<String>()).unwrap();
+    write_file(path, entries.iter().map(line).collect::<String>());
 }
 
 #[test]
@@ -229,7 +228,7 @@ fn a_load_calibrates_only_if_the_log_cannot_have_been_very_different() {
 fn the_default_output_fits_one_screen_and_has_the_first_cause_and_its_command() {
     let blocked = scratch_dir().unwrap();
     write_blocked_streams_log(blocked.path());
-    write_log(blocked.path(), 0, &batches(&[(b"a", Some(value(COMPLETE_COMMIT)))]));
+    write_log(blocked.path(), 0, &states(&[("a", COMPLETE_COMMIT)]));
     let many_ids = redrive_tests::corpus::fixtures().join("txn-state-50");
     for (dir, cause, first_command) in [
         (

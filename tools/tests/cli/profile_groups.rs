@@ -7,7 +7,7 @@ use redrive_tests::corpus::offsets_cases;
 use redrive_tests::logs::Rng;
 use serde_json::{Value, json};
 
-use crate::common::{COMPLETE_COMMIT, batches, command, finish, value, write_log};
+use crate::common::{COMPLETE_COMMIT, command, finish, states, write_file, write_log};
 use crate::offsets_log::{HOUR_MS, OffsetsLog, key};
 use crate::profile_kafka::{column, profile};
 
@@ -30,7 +30,7 @@ fn causes(report: &Value) -> Vec<&str> {
 
 /// Writes a tiny transaction log, and an offsets log that takes longer to load.
 fn write_both(dir: &Path) -> OffsetsLog {
-    write_log(&dir.join("data"), 0, &batches(&[(b"a", Some(value(COMPLETE_COMMIT)))]));
+    write_log(&dir.join("data"), 0, &states(&[("a", COMPLETE_COMMIT)]));
     let mut log = OffsetsLog::at(START_MS);
     log.commit_often("<b>app", 4000, 5000).write(&dir.join("data"), 0);
     log
@@ -143,7 +143,7 @@ fn a_load_that_failed_in_a_full_heap_is_not_blamed_on_damage() {
     ];
     let line =
         |message| format!("[2026-11-30 19:30:01,000] INFO [GroupCoordinator id=1] {message} (kafka)\n");
-    fs::write(dir.path().join("server.log"), messages.map(line).concat()).unwrap();
+    write_file(dir.path().join("server.log"), messages.map(line).concat());
     let screen = |heap: &str| {
         let args = ["profile", "data", "--broker-log=server.log", "--broker-heap", heap];
         finish(command().current_dir(dir.path()).args(args)).text().to_owned()

@@ -4,13 +4,12 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use redrive_tests::logs::{
-    BatchSpec, SegmentFile, TopicPartitions, TransactionValue, encode_key, write_partition,
-};
+use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key, write_partition};
 use serde_json::{Value, json};
 
 use crate::common::{
-    COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT, Run, assert_contains, command, finish, value, write_log,
+    COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT, Run, assert_contains, command, finish, topic_partitions, value,
+    write_file, write_identity, write_log,
 };
 
 /// The time of every record.
@@ -85,7 +84,7 @@ fn a_cleaner_is_stalled_only_when_compaction_is_overdue() {
     );
 
     // With 200 of the 300 closed records clean, the dirty ratio is below the cleaner's threshold.
-    fs::write(dir.path().join("cleaner-offset-checkpoint"), "0\n1\n__transaction_state 0 200\n").unwrap();
+    write_file(dir.path().join("cleaner-offset-checkpoint"), "0\n1\n__transaction_state 0 200\n");
     assert_causes(dir.path(), 5, &["cleanerLagging"], "min.cleanable.dirty.ratio");
 }
 
@@ -99,9 +98,12 @@ fn each_cause_is_found_in_its_own_log() {
     write(dir, 0, &[&commits(1200, 1200)]);
     assert_causes(dir, 0, &["idExplosion"], "sink-* (1,200 ids)");
 
-    let topic =
-        TopicPartitions { topic: b"t".to_vec(), partition_ids: (0..50_000).collect(), tags: Vec::new() };
-    write(dir, 0, &[&[("fan-out".into(), TransactionValue { partitions: Some(vec![topic]), ..value(1) })]]);
+    let topic = topic_partitions(b"t", 0..50_000);
+    write(
+        dir,
+        0,
+        &[&[("fan-out".into(), TransactionValue { partitions: Some(vec![topic]), ..value(ONGOING) })]],
+    );
     assert_causes(dir, 0, &["wideTransactions"], "lists 50,000 and belongs to fan-out");
 
     // By default, ids expire after seven days, unless their transaction is open.
@@ -207,8 +209,7 @@ fn each_broker_queues_its_own_partitions() {
         let root = dir.path().join(name);
         let records = [("id".into(), value(ONGOING)), ("id".into(), value(PREPARE_COMMIT))];
         partitions.iter().for_each(|partition| write(&root, *partition, &[&records]));
-        let meta = format!("version=1\nnode.id={node}\ncluster.id=AAAAAAAAAAAAAAAAAAAAAQ\n");
-        fs::write(root.join("meta.properties"), meta).unwrap();
+        write_identity(&root, node);
     }
 
     let found = profile(dir.path(), &format!("a b c --format=json --now={}", NOW + HOUR)).expect(0).json();
@@ -250,7 +251,7 @@ fn calibration_reproduces_the_last_observed_window() {
         );
     }
 
-    fs::write(dir.path().join("server.log"), log).unwrap();
+    write_file(dir.path().join("server.log"), log);
     let found = profile(dir.path(), ". --broker-log=server.log --format=json").expect(0).json();
     assert_eq!(column(&found["observedWindows"], "seconds"), json!([1.8, 0.6]));
     assert!((found["kafka"]["seconds"].as_f64().unwrap() - 0.6).abs() < 1e-9, "{}", found["kafka"]);
@@ -290,7 +291,7 @@ fn the_report_fits_narrow_and_wide_browsers() {
     let html = report_with_awkward_ids().replace('&', "&amp;").replace('"', "&quot;");
     let frame = |width| format!("<iframe width={width} onload=\"{MEASURE}\" srcdoc=\"{html}\"></iframe>");
     let page = dir.path().join("frames.html");
-    fs::write(&page, format!("<meta charset=utf-8>{}", [360, 760, 1400].map(frame).concat())).unwrap();
+    write_file(&page, format!("<meta charset=utf-8>{}", [360, 760, 1400].map(frame).concat()));
     let mut chromium = Command::new("chromium");
     chromium
         .args([

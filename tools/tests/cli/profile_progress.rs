@@ -8,7 +8,8 @@ use redrive_tools::text::utc;
 use serde_json::{Value, json};
 
 use crate::common::{
-    COMPLETE_COMMIT, Run, assert_contains, assert_lacks, batches, command, finish, hold, value, write_log,
+    COMPLETE_COMMIT, Run, assert_contains, assert_lacks, batches, command, finish, hold, states, value,
+    write_file, write_identity, write_log,
 };
 
 /// The election, at 2026-11-30 19:30:00 UTC.
@@ -52,7 +53,7 @@ fn startup() -> String {
 
 /// Profiles a broker log `after_ms` after the election, on a machine in the time zone `zone`.
 fn profile_in(zone: &str, dir: &Path, log: &str, after_ms: i64, args: &str) -> Run {
-    fs::write(dir.join("server.log"), log).unwrap();
+    write_file(dir.join("server.log"), log);
     let args = format!("profile --broker-log=server.log --now={} {args}", START_MS + after_ms);
     finish(command().current_dir(dir).env("TZ", zone).args(args.split_whitespace()))
 }
@@ -65,7 +66,7 @@ fn profile(dir: &Path, log: &str, after_ms: i64, args: &str) -> Run {
 fn progress(loads_ms: &[i64], after_ms: i64) -> Value {
     let dir = scratch_dir().unwrap();
     for number in 0..loads_ms.len() as i32 {
-        write_log(&dir.path().join("data"), number, &batches(&[(b"a", Some(value(COMPLETE_COMMIT)))]));
+        write_log(&dir.path().join("data"), number, &states(&[("a", COMPLETE_COMMIT)]));
     }
     let run =
         profile(dir.path(), &broker_log(loads_ms, 1, after_ms), after_ms, "data --format=json --runs=0");
@@ -80,7 +81,7 @@ pub(crate) fn ends(range: &Value) -> (f64, f64) {
 /// Writes ten partitions with one id each to `data`.
 fn write_partitions(dir: &Path) {
     for number in 0..10 {
-        write_log(&dir.join("data"), number, &batches(&[(b"a", Some(value(COMPLETE_COMMIT)))]));
+        write_log(&dir.join("data"), number, &states(&[("a", COMPLETE_COMMIT)]));
     }
 }
 
@@ -154,8 +155,7 @@ fn an_unfinished_load_is_in_progress_only_with_recent_lines_or_a_running_broker(
     }
 
     // The directory is that of the log's broker, and no process holds it.
-    let identity = "version=1\nnode.id=1\ncluster.id=AAAAAAAAAAAAAAAAAAAAAQ\n";
-    fs::write(dir.join("data/meta.properties"), identity).unwrap();
+    write_identity(&dir.join("data"), 1);
     let text = profile(dir, &log, 60_000, "data").expect(0).unwrapped();
     assert!(!text.contains(LOADING) && text.contains(CUT_OFF), "{text}");
 }

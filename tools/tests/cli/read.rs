@@ -8,7 +8,9 @@ use redrive_tests::corpus::{self, Case};
 use redrive_tests::logs::{BatchSpec, RecordSpec, SegmentFile, write_partition};
 use serde_json::{Value, json};
 
-use crate::common::{ABORT, COMMIT, Run, data, listing, redrive, write_topic};
+use crate::common::{
+    ABORT, COMMIT, Run, data, listing, mark_clean_shutdown, redrive, write_file, write_topic,
+};
 
 pub(crate) fn read(dir: &Path, args: &[&str]) -> Run {
     redrive(["read", dir.to_str().expect("text")].iter().chain(args))
@@ -250,7 +252,7 @@ fn a_partition_is_selected_by_name_or_by_path() {
         assert!(run.stdout.is_empty());
     }
 
-    fs::write(root.path().join("log-start-offset-checkpoint"), "0\n1\nmy-orders 12 3\n").unwrap();
+    write_file(root.path().join("log-start-offset-checkpoint"), "0\n1\nmy-orders 12 3\n");
     let run = read(root.path(), &["my-orders-12", "--from", "0", "--format", "ndjson"]).expect(0);
     assert_eq!(offsets(&run), [3, 5, 6, 7]);
     assert!(
@@ -296,7 +298,7 @@ fn aborted_records_stay_hidden_if_the_transaction_index_is_missing_or_wrong() {
     // The index keeps only its first entry.
     const ENTRY_BYTES: usize = 34;
     let whole = fs::read(&index).unwrap();
-    fs::write(&index, &whole[..ENTRY_BYTES]).unwrap();
+    write_file(&index, &whole[..ENTRY_BYTES]);
     let run = read(&root, &args).expect(1);
     assert_eq!(difference(&run.lines(), &consumed), None);
 
@@ -333,15 +335,15 @@ fn a_corrupt_batch_ends_the_output_with_an_error() {
 
     // With indexes and a clean shutdown, recovery does not scan the first segment.
     for segment in &segments {
-        fs::write(dir.join(segment.file_name()).with_extension("index"), "").unwrap();
-        fs::write(dir.join(segment.file_name()).with_extension("timeindex"), "").unwrap();
+        write_file(dir.join(segment.file_name()).with_extension("index"), "");
+        write_file(dir.join(segment.file_name()).with_extension("timeindex"), "");
     }
 
     // An entry of version 0: producer id, first offset, last offset and last stable offset.
     let abort: Vec<u8> = [8_i64, 3, 4, 5].iter().flat_map(|field| field.to_be_bytes()).collect();
     let index = dir.join(segments[0].file_name()).with_extension("txnindex");
-    fs::write(index, [&[0; 2][..], &abort].concat()).unwrap();
-    fs::write(root.path().join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":1}").unwrap();
+    write_file(index, [&[0; 2][..], &abort].concat());
+    mark_clean_shutdown(root.path());
 
     let location = format!("{:020}.log at offset 3, byte {corrupt_position}: CRC does not match: ", 0);
     for isolation in ["read-uncommitted", "read-committed"] {
@@ -389,7 +391,7 @@ fn records_that_recovery_would_truncate_are_omitted() {
 
     // A torn tail is not an error.
     let whole: Vec<u8> = small().iter().flat_map(BatchSpec::encode).collect();
-    fs::write(&log, &whole[..whole.len() - 5]).unwrap();
+    write_file(&log, &whole[..whole.len() - 5]);
     let run = read(root.path(), &["orders-0", "--format", "ndjson"]).expect(0);
     assert_eq!(offsets(&run), [0, 1, 3, 5, 6]);
     run.warns("the file ends 5 bytes before the batch does");

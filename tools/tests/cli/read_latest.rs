@@ -16,7 +16,7 @@ use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, SegmentFile, TRANSACTION
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::{ABORT, COMMIT, Run, hold, listing, redrive, write_topic};
+use crate::common::{ABORT, COMMIT, Run, hold, listing, redrive, write_file, write_topic};
 use crate::read::{consumed, difference, offsets, read};
 
 /// Runs `redrive read` with options that are separated by spaces.
@@ -186,7 +186,7 @@ fn the_isolation_level_and_the_log_start_offset_decide_which_records_count() {
     assert_eq!(offsets(&lines(&format!("{COMMITTED} --max-records 1"))), [2]);
     assert!(lines("--latest --max-records 0").stdout.is_empty());
 
-    fs::write(root.path().join("log-start-offset-checkpoint"), "0\n1\norders 0 3\n").unwrap();
+    write_file(root.path().join("log-start-offset-checkpoint"), "0\n1\norders 0 3\n");
     assert_eq!(offsets(&lines(COMMITTED)), [4]);
 }
 
@@ -298,7 +298,7 @@ fn missing_partitions_are_named_and_the_others_are_printed() {
 
     // The directory has the partitions 0, 1 and 4, and a checkpoint names partition 6.
     write_topic(root.path(), "orders-4", &[batch(0, None, "y=1")]);
-    fs::write(root.path().join("recovery-point-offset-checkpoint"), "0\n1\norders 6 10\n").unwrap();
+    write_file(root.path().join("recovery-point-offset-checkpoint"), "0\n1\norders 6 10\n");
     let all = run(root.path(), "--topic orders --latest --format json").expect(3);
     assert_eq!(all.json()["missingPartitions"], json!([2, 3, 5, 6]));
     assert_eq!(all.json()["partitions"].as_array().unwrap().len(), 3);
@@ -313,7 +313,7 @@ fn missing_partitions_are_named_and_the_others_are_printed() {
 
     for (partition, id) in [("orders-0", "AAAAAAAAAAAAAAAAAAAAAg"), ("orders-1", "AAAAAAAAAAAAAAAAAAAAAw")] {
         let metadata = format!("version: 0\ntopic_id: {id}");
-        fs::write(root.path().join(partition).join("partition.metadata"), metadata).unwrap();
+        write_file(root.path().join(partition).join("partition.metadata"), metadata);
     }
     let mixed = run(root.path(), "--topic orders --latest").expect(3);
     assert!(mixed.stdout.is_empty() && mixed.stderr.contains("different topic ids"), "{}", mixed.stderr);
@@ -346,7 +346,7 @@ fn a_corrupt_partition_is_refused_whole_and_the_others_are_printed() {
 
     // With indexes, recovery does not look at the first segment.
     for (segment, extension) in segments.iter().flat_map(|one| [(one, "index"), (one, "timeindex")]) {
-        fs::write(dir.join(segment.file_name()).with_extension(extension), "").unwrap();
+        write_file(dir.join(segment.file_name()).with_extension(extension), "");
     }
 
     for (options, code) in

@@ -16,7 +16,9 @@ use redrive_tests::scale::{scaled, scratch_dir};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::common::{self, assert_contains, command, data, finish, write_topic};
+use crate::common::{
+    self, assert_contains, command, copy_of, data, finish, write_file, write_identity, write_topic,
+};
 
 /// The output and exit status of `redrive recover`, as text that a failed assertion can print.
 #[derive(Debug)]
@@ -105,13 +107,6 @@ fn recover_in_every_format(
         .all(|partition| partition["outcome"] == "recovered" && partition["lostRecords"] == false);
     assert_eq!(real.status, i32::from(!is_fine));
     (report, dir, root)
-}
-
-fn copy_of(case: &str) -> (TempDir, PathBuf) {
-    let dir = scratch_dir().expect("a directory");
-    let roots = corpus::case(case).copy_to(dir.path()).expect("a copy");
-    let root = roots[0].canonicalize().expect("a directory");
-    (dir, root)
 }
 
 fn partition<'v>(report: &'v Value, topic: &str, number: i64) -> &'v Value {
@@ -241,7 +236,7 @@ fn segments_after_a_truncation_are_deleted() {
         let mut bytes = fs::read(damaged).expect("a log");
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
-        fs::write(damaged, bytes).expect("written");
+        write_file(damaged, bytes);
         (dir, root)
     };
 
@@ -302,10 +297,10 @@ fn only_a_torn_tail_is_removed_without_consent() {
             write_topic(dir.path(), "other-0", &batches);
             let mut log = fs::read(&segment).unwrap();
             damage(&mut log, batches[0].encode().len());
-            fs::write(&segment, &log).unwrap();
+            write_file(&segment, &log);
             if let Some(offset) = recovery_point {
                 let checkpoint = format!("0\n1\norders 0 {offset}\n");
-                fs::write(dir.path().join("recovery-point-offset-checkpoint"), checkpoint).unwrap();
+                write_file(dir.path().join("recovery-point-offset-checkpoint"), checkpoint);
             }
 
             let before = common::files(dir.path());
@@ -342,7 +337,7 @@ fn only_a_torn_tail_is_removed_without_consent() {
 fn a_log_that_ends_below_its_start_is_emptied_only_with_reset() {
     let make = || {
         let (dir, root) = copy_of("unclean-torn-data");
-        fs::write(root.join("log-start-offset-checkpoint"), "0\n1\norders 0 1000\n").expect("written");
+        write_file(root.join("log-start-offset-checkpoint"), "0\n1\norders 0 1000\n");
         (dir, root)
     };
     let (report, _dir, root) = recover_in_every_format(&make, &[]);
@@ -377,9 +372,9 @@ fn leftover_files_and_a_corrupt_snapshot_are_cleaned_up_without_loss() {
         let events = root.join("events-0");
         let base = base_offset(files_in(&events, "log").last().expect("segments"));
         for (offset, suffix) in [(99, "log.deleted"), (98, "index.deleted"), (97, "log.cleaned")] {
-            fs::write(events.join(format!("{offset:020}.{suffix}")), "old").expect("written");
+            write_file(events.join(format!("{offset:020}.{suffix}")), "old");
         }
-        fs::write(events.join(format!("{base:020}.snapshot")), "no snapshot").expect("written");
+        write_file(events.join(format!("{base:020}.snapshot")), "no snapshot");
         (dir, root)
     };
 
@@ -439,7 +434,7 @@ fn a_torn_tail_after_a_clean_shutdown_is_truncated_and_clears_the_broker_epoch()
         let log = longest_active_segment(&root);
         let bytes = fs::read(&log).expect("a log");
         // The tail is the beginning of a batch, above the recovery point.
-        fs::write(&log, [&bytes[..], &bytes[..70]].concat()).expect("written");
+        write_file(&log, [&bytes[..], &bytes[..70]].concat());
         (dir, root)
     };
 
@@ -722,7 +717,7 @@ fn a_leader_epoch_without_records_is_not_called_a_repair() {
     assert_eq!(run(dir.path(), &["--in-place"]).status, 0);
 
     // Epoch 2 starts at offset 1, which is the log end offset.
-    fs::write(dir.path().join("orders-0/leader-epoch-checkpoint"), "0\n2\n0 0\n2 1\n").expect("written");
+    write_file(dir.path().join("orders-0/leader-epoch-checkpoint"), "0\n2\n0 0\n2 1\n");
     let predicted = dry_run(dir.path(), &[]);
     assert!(predicted.status == 0 && !predicted.out.contains("repair"), "{predicted:?}");
     assert!(predicted.out.contains("modified in orders-0: leader-epoch-checkpoint"), "{predicted:?}");
@@ -732,11 +727,7 @@ fn a_leader_epoch_without_records_is_not_called_a_repair() {
 fn a_node_with_only_a_metadata_log_is_told_that_it_has_nothing_to_recover() {
     let dir = scratch_dir().unwrap();
     write_topic(dir.path(), "__cluster_metadata-0", &[data(0, 1, &["a"])]);
-    fs::write(
-        dir.path().join("meta.properties"),
-        "version=1\nnode.id=1\ncluster.id=AAAAAAAAAAAAAAAAAAAAAQ\n",
-    )
-    .unwrap();
+    write_identity(dir.path(), 1);
     let before = files(dir.path());
 
     for mode in ["--dry-run", "--in-place"] {

@@ -17,9 +17,7 @@ use redrive_tests::harness::hooked::hooked;
 use redrive_tests::logs::BatchSpec;
 use redrive_tests::scale::scratch_dir;
 
-use crate::common::{Run, command, files, finish, write_topic};
-
-type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
+use crate::common::{Run, TestResult, command, edit_file, files, finish, write_topic};
 
 const SEGMENT: &str = "00000000000000000000.log";
 /// The id whose last byte is 1.
@@ -53,7 +51,7 @@ fn recover_listing_files(root: &Path, options: &[&str], code: i32) -> serde_json
 /// Opens a store that can be killed, and returns it with a function that arms the kill.
 ///
 /// Once armed, the first storage call that `is_fatal` selects fails, and so does every later one.
-fn open_killable(root: &Path, is_fatal: fn(&str, &Path) -> bool) -> Outcome<(Store, impl Fn() + use<>)> {
+fn open_killable(root: &Path, is_fatal: fn(&str, &Path) -> bool) -> TestResult<(Store, impl Fn() + use<>)> {
     let is_armed = Arc::new(AtomicBool::new(false));
     let armed = Arc::clone(&is_armed);
     let is_dead = AtomicBool::new(false);
@@ -65,7 +63,7 @@ fn open_killable(root: &Path, is_fatal: fn(&str, &Path) -> bool) -> Outcome<(Sto
 }
 
 /// Leaves a killed store whose topic `orders` has three records of `value_bytes` each.
-fn write_killed(root: &Path, value_bytes: usize) -> Outcome {
+fn write_killed(root: &Path, value_bytes: usize) -> TestResult {
     let (store, arm) = open_killable(root, |_, _| true)?;
     let orders = store.topic("orders", TopicConfig::partitions(1))?;
     for key in ["a", "b", "c"] {
@@ -77,28 +75,24 @@ fn write_killed(root: &Path, value_bytes: usize) -> Outcome {
     Ok(())
 }
 
-fn offsets(topic: &Topic) -> Outcome<Vec<i64>> {
+fn offsets(topic: &Topic) -> TestResult<Vec<i64>> {
     let records = topic.read_committed(0, ..)?;
     Ok(records.map(|record| Ok(record?.offset())).collect::<redrive::Result<_>>()?)
 }
 
-fn offsets_of_orders(root: &Path) -> Outcome<Vec<i64>> {
+fn offsets_of_orders(root: &Path) -> TestResult<Vec<i64>> {
     offsets(&Store::open(root)?.get_topic("orders").ok_or("no topic")?)
 }
 
-fn change(path: PathBuf, change: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
-    let mut bytes = fs::read(&path)?;
-    change(&mut bytes);
-    fs::write(path, bytes)
-}
-
 #[test]
-fn a_last_segment_that_ends_in_zeros_is_recovered_and_salvaged() -> Outcome {
+fn a_last_segment_that_ends_in_zeros_is_recovered_and_salvaged() -> TestResult {
     for zeros in [100, 1 << 20] {
         for options in [&[][..], &["--accept-data-loss"]] {
             let dir = scratch_dir()?;
             write_killed(dir.path(), 10)?;
-            change(dir.path().join("orders-0").join(SEGMENT), |bytes| bytes.resize(bytes.len() + zeros, 0))?;
+            edit_file(dir.path().join("orders-0").join(SEGMENT), |bytes| {
+                bytes.resize(bytes.len() + zeros, 0)
+            });
             recover_listing_files(dir.path(), options, 0);
             assert_eq!(offsets_of_orders(dir.path())?, [0, 1, 2]);
         }
@@ -107,15 +101,15 @@ fn a_last_segment_that_ends_in_zeros_is_recovered_and_salvaged() -> Outcome {
 }
 
 #[test]
-fn a_damaged_store_whose_last_segment_ends_in_zeros_is_salvaged() -> Outcome {
+fn a_damaged_store_whose_last_segment_ends_in_zeros_is_salvaged() -> TestResult {
     let dir = scratch_dir()?;
     // Such batches bypass the journal, which then cannot restore them.
     write_killed(dir.path(), 100_000)?;
-    change(dir.path().join("orders-0").join(SEGMENT), |bytes| {
+    edit_file(dir.path().join("orders-0").join(SEGMENT), |bytes| {
         // The middle of the second batch.
         bytes[150_000] ^= 1;
         bytes.resize(2 << 20, 0);
-    })?;
+    });
     recover(dir.path(), &["--in-place"]).expect(3).warns("offset 1 is damaged");
     recover_listing_files(dir.path(), &["--accept-data-loss"], 1);
     assert_eq!(offsets_of_orders(dir.path())?, [0, 2]);
@@ -123,7 +117,7 @@ fn a_damaged_store_whose_last_segment_ends_in_zeros_is_salvaged() -> Outcome {
 }
 
 #[test]
-fn a_store_opens_after_a_salvage_although_the_affected_producer_has_expired() -> Outcome {
+fn a_store_opens_after_a_salvage_although_the_affected_producer_has_expired() -> TestResult {
     let dir = scratch_dir()?;
     let two_days_ago = SystemClock.now_ms() - 2 * 86_400_000;
     let store = Store::options().clock(Arc::new(ManualClock::new(two_days_ago))).open(&dir)?;
@@ -135,9 +129,9 @@ fn a_store_opens_after_a_salvage_although_the_affected_producer_has_expired() ->
         transaction.commit()?;
     }
     store.close()?;
-    change(dir.path().join("__transaction_state-0").join(SEGMENT), |bytes| {
+    edit_file(dir.path().join("__transaction_state-0").join(SEGMENT), |bytes| {
         bytes.truncate(bytes.len() - 500)
-    })?;
+    });
 
     recover(dir.path(), &["--in-place", "--accept-data-loss"]).expect(1);
     // The first salvage has appended to the coordinator's log, so the second rebuilds that log's indexes differently.
@@ -152,7 +146,7 @@ fn a_store_opens_after_a_salvage_although_the_affected_producer_has_expired() ->
 }
 
 #[test]
-fn a_deletion_of_a_topic_that_a_kill_has_interrupted_is_completed() -> Outcome {
+fn a_deletion_of_a_topic_that_a_kill_has_interrupted_is_completed() -> TestResult {
     let first_partition = |call: &str, path: &Path| call == "rename" && path.ends_with("orders-1");
     let second_partition = |call: &str, path: &Path| call == "rename" && path.ends_with("orders-0");
     for is_fatal in [first_partition, second_partition] {
@@ -173,7 +167,7 @@ fn a_deletion_of_a_topic_that_a_kill_has_interrupted_is_completed() -> Outcome {
 }
 
 #[test]
-fn a_deletion_of_records_that_a_kill_has_interrupted_leaves_the_old_log_start() -> Outcome {
+fn a_deletion_of_records_that_a_kill_has_interrupted_leaves_the_old_log_start() -> TestResult {
     let dir = scratch_dir()?;
     let writes_journal =
         |call: &str, path: &Path| call == "write_at" && path.to_string_lossy().contains("redrive-journal");
@@ -192,7 +186,7 @@ fn a_deletion_of_records_that_a_kill_has_interrupted_leaves_the_old_log_start() 
 }
 
 /// Leaves a client's transaction open in partition 0.
-fn begin_client_transaction(store: &Store, topic: &Topic) -> Outcome {
+fn begin_client_transaction(store: &Store, topic: &Topic) -> TestResult {
     let broker = store.broker().with_abortable_transactions();
     let producer = block_on(broker.init_producer_id(Some(b"client"), &InitProducerIdRequest::new(600_000)))?;
     let mut batch = transactional_batch(producer, 0, SystemClock.now_ms(), &["open"], "v");
@@ -202,7 +196,7 @@ fn begin_client_transaction(store: &Store, topic: &Topic) -> Outcome {
 }
 
 #[test]
-fn an_open_transaction_and_records_beyond_their_retention_are_kept() -> Outcome {
+fn an_open_transaction_and_records_beyond_their_retention_are_kept() -> TestResult {
     let dir = scratch_dir()?;
     let (store, arm) = open_killable(dir.path(), |_, _| true)?;
     let orders = store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 200))?;
@@ -222,7 +216,7 @@ fn an_open_transaction_and_records_beyond_their_retention_are_kept() -> Outcome 
 }
 
 /// A closed store in which `orders-0` has [`OTHER_ID`].
-fn write_with_other_id(root: &Path) -> Outcome<PathBuf> {
+fn write_with_other_id(root: &Path) -> TestResult<PathBuf> {
     let store = Store::open(root)?;
     store.topic("orders", TopicConfig::partitions(1))?.append(0, "key", "value")?;
     store.close()?;
@@ -232,7 +226,7 @@ fn write_with_other_id(root: &Path) -> Outcome<PathBuf> {
 }
 
 #[test]
-fn a_topic_id_that_is_restored_is_reported_with_both_ids() -> Outcome {
+fn a_topic_id_that_is_restored_is_reported_with_both_ids() -> TestResult {
     let dir = scratch_dir()?;
     let path = write_with_other_id(dir.path())?;
     finish(command().arg("verify").arg(dir.path())).expect(1).says(OTHER_ID).says("move the topic to Kafka");
@@ -251,7 +245,7 @@ fn a_topic_id_that_is_restored_is_reported_with_both_ids() -> Outcome {
 }
 
 #[test]
-fn a_topic_id_that_the_metadata_log_assigns_is_kept() -> Outcome {
+fn a_topic_id_that_the_metadata_log_assigns_is_kept() -> TestResult {
     let dir = scratch_dir()?;
     let path = write_with_other_id(dir.path())?;
 
@@ -266,7 +260,7 @@ fn a_topic_id_that_the_metadata_log_assigns_is_kept() -> Outcome {
 }
 
 #[test]
-fn the_output_of_compact_swaps_in_whatever_the_active_segment_holds() -> Outcome {
+fn the_output_of_compact_swaps_in_whatever_the_active_segment_holds() -> TestResult {
     #[derive(Debug)]
     enum ActiveSegment {
         Empty,
@@ -321,7 +315,7 @@ fn the_output_of_compact_swaps_in_whatever_the_active_segment_holds() -> Outcome
 }
 
 #[test]
-fn verify_reports_the_refusal_of_an_open() -> Outcome {
+fn verify_reports_the_refusal_of_an_open() -> TestResult {
     let dir = scratch_dir()?;
     Store::open(&dir)?.close()?;
     fs::write(dir.path().join("redrive-producer-ids"), "damaged")?;
@@ -331,7 +325,7 @@ fn verify_reports_the_refusal_of_an_open() -> Outcome {
 }
 
 #[test]
-fn the_stores_of_every_release_are_recovered_without_a_loss_or_a_repair() -> Outcome {
+fn the_stores_of_every_release_are_recovered_without_a_loss_or_a_repair() -> TestResult {
     let mut stores = 0;
     for release in fs::read_dir(redrive_tests::corpus::fixtures())? {
         let release = release?.path();
@@ -352,14 +346,14 @@ fn the_stores_of_every_release_are_recovered_without_a_loss_or_a_repair() -> Out
 }
 
 /// Leaves a closed store whose topic `orders` has two partitions, and a record in the first.
-fn write_closed(root: &Path) -> Outcome {
+fn write_closed(root: &Path) -> TestResult {
     let store = Store::open(root)?;
     store.topic("orders", TopicConfig::partitions(2))?.append(0, "key", "value")?;
     Ok(store.close()?)
 }
 
 #[test]
-fn a_missing_partition_of_a_store_without_a_journal_is_reported() -> Outcome {
+fn a_missing_partition_of_a_store_without_a_journal_is_reported() -> TestResult {
     let dir = scratch_dir()?;
     let root = dir.path().join("store");
     let backup = redrive_tests::corpus::fixtures().join("released-8f83a6d/backup");
@@ -374,7 +368,7 @@ fn a_missing_partition_of_a_store_without_a_journal_is_reported() -> Outcome {
 }
 
 #[test]
-fn a_copy_over_an_older_copy_is_refused_with_the_files_and_the_remedy() -> Outcome {
+fn a_copy_over_an_older_copy_is_refused_with_the_files_and_the_remedy() -> TestResult {
     let dir = scratch_dir()?;
     write_closed(dir.path())?;
     let mut older = files(dir.path());
@@ -396,7 +390,7 @@ fn a_copy_over_an_older_copy_is_refused_with_the_files_and_the_remedy() -> Outco
 }
 
 #[test]
-fn ndjson_names_the_changes_outside_the_partitions_on_stderr() -> Outcome {
+fn ndjson_names_the_changes_outside_the_partitions_on_stderr() -> TestResult {
     let dir = scratch_dir()?;
     write_closed(dir.path())?;
     fs::write(dir.path().join("log-start-offset-checkpoint"), "damaged")?;
@@ -406,14 +400,14 @@ fn ndjson_names_the_changes_outside_the_partitions_on_stderr() -> Outcome {
 }
 
 #[test]
-fn a_torn_write_and_a_refused_partition_exit_with_1() -> Outcome {
+fn a_torn_write_and_a_refused_partition_exit_with_1() -> TestResult {
     for is_torn in [true, false] {
         let dir = scratch_dir()?;
         write_closed(dir.path())?;
-        change(dir.path().join("orders-0").join(SEGMENT), |bytes| {
+        edit_file(dir.path().join("orders-0").join(SEGMENT), |bytes| {
             let tail = if is_torn { bytes[..30].to_vec() } else { vec![0; 100] };
             bytes.extend(tail);
-        })?;
+        });
         recover(dir.path(), &["--dry-run"]).expect(1).prints("orders-0");
     }
     Ok(())

@@ -1,12 +1,14 @@
 //! A refusal says what a broker would do with the partition, in every output format.
 
-use std::fs;
 use std::path::Path;
 
 use redrive::error::BrokerView;
 use redrive_tests::logs::BatchSpec;
 
-use crate::common::{COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT, batches, redrive, value, write_log};
+use crate::common::{
+    COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT, edit_file, mark_clean_shutdown, redrive, states, write_file,
+    write_log,
+};
 
 /// Asserts that the log is refused, and that every format says what a broker would do.
 fn assert_broker_action(root: &Path, view: BrokerView) {
@@ -28,21 +30,7 @@ fn assert_broker_action(root: &Path, view: BrokerView) {
 }
 
 fn three_batches() -> Vec<BatchSpec> {
-    batches(&[
-        (b"a", Some(value(ONGOING))),
-        (b"b", Some(value(PREPARE_COMMIT))),
-        (b"c", Some(value(COMPLETE_COMMIT))),
-    ])
-}
-
-/// Marks the directory as cleanly shut down.
-fn mark_clean_shutdown(log: &Path) {
-    fs::write(log.with_extension("index"), "").unwrap();
-    fs::write(
-        log.parent().unwrap().with_file_name(".kafka_cleanshutdown"),
-        "{\"version\":0,\"brokerEpoch\":1}",
-    )
-    .unwrap();
+    states(&[("a", ONGOING), ("b", PREPARE_COMMIT), ("c", COMPLETE_COMMIT)])
 }
 
 #[test]
@@ -53,7 +41,8 @@ fn a_broker_would_truncate_at_a_bad_crc_unless_the_shutdown_was_clean() {
     let log = write_log(root.path(), 0, &batches);
     let bytes = batches[1..].iter().map(|batch| batch.encode().len() as u64).sum();
     assert_broker_action(root.path(), BrokerView::Cuts { bytes, later_segments: 0, later_bytes: 0 });
-    mark_clean_shutdown(&log);
+    write_file(log.with_extension("index"), "");
+    mark_clean_shutdown(root.path());
     assert_broker_action(root.path(), BrokerView::Serves);
 }
 
@@ -61,13 +50,12 @@ fn a_broker_would_truncate_at_a_bad_crc_unless_the_shutdown_was_clean() {
 fn a_broker_would_not_load_a_clean_log_with_an_invalid_length() {
     let root = tempfile::tempdir().unwrap();
     let log = write_log(root.path(), 0, &three_batches());
-    mark_clean_shutdown(&log);
-    let mut bytes = fs::read(&log).unwrap();
+    write_file(log.with_extension("index"), "");
+    mark_clean_shutdown(root.path());
 
     // The length field of the second batch becomes 3, which is less than a header.
     let at = three_batches()[0].encode().len();
-    bytes[at + 8..at + 12].copy_from_slice(&3_i32.to_be_bytes());
-    fs::write(&log, bytes).unwrap();
+    edit_file(&log, |bytes| bytes[at + 8..at + 12].copy_from_slice(&3_i32.to_be_bytes()));
     assert_broker_action(root.path(), BrokerView::RefusesToLoad);
 }
 
@@ -93,6 +81,6 @@ fn a_broker_would_not_detect_an_undecodable_value() {
 fn a_broker_would_empty_a_log_that_ends_below_its_start() {
     let root = tempfile::tempdir().unwrap();
     write_log(root.path(), 0, &three_batches());
-    fs::write(root.path().join("log-start-offset-checkpoint"), "0\n1\n__transaction_state 0 9\n").unwrap();
+    write_file(root.path().join("log-start-offset-checkpoint"), "0\n1\n__transaction_state 0 9\n");
     assert_broker_action(root.path(), BrokerView::DropsLog);
 }

@@ -7,7 +7,7 @@ use redrive_tests::files::files_in;
 use redrive_tests::logs::{BatchSpec, SegmentFile, write_partition};
 use serde_json::{Value, json};
 
-use crate::common::{COMPLETE_COMMIT, Run, batches, redrive, value, write_log};
+use crate::common::{COMPLETE_COMMIT, Run, batches, redrive, value, write_identity, write_log};
 use crate::startup::node::{METADATA_LOG, Node, compact, metadata_batch, metadata_record, segment};
 use crate::startup::records::commit;
 
@@ -252,8 +252,7 @@ fn each_broker_is_charged_for_its_own_replica_and_an_all_clear_says_what_it_lack
     write_partition(&roots[0].join("__transaction_state-0"), &[compacted]).unwrap();
     write_log(&roots[1], 0, &log[..20_000]);
     for (root, id) in roots.iter().zip(1..) {
-        let identity = format!("version=1\nnode.id={id}\ncluster.id=AAAAAAAAAAAAAAAAAAAAAQ\n");
-        fs::write(root.join("meta.properties"), identity).unwrap();
+        write_identity(root, id);
     }
 
     let [first, second] = roots.each_ref().map(|root| root.to_str().unwrap());

@@ -5,18 +5,13 @@ use std::io::Read;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use redrive_tests::corpus;
 
-use crate::common::{command, handles_interrupt, redrive, wait_for};
+use crate::common::{command, handles_interrupt, redrive, send_signal, wait_for};
 
 /// The arguments of a command that runs long enough to be signalled. The output path follows.
 const ENDLESS: [&str; 4] = ["generate", "streams", "--bytes=20G", "--out"];
-
-fn send(child: &Child, signal: Signal) {
-    kill(Pid::from_raw(child.id().cast_signed()), signal).unwrap();
-}
 
 fn exit_code(child: &mut Child) -> Option<i32> {
     wait_for("the exit", || child.try_wait().unwrap().is_some());
@@ -48,7 +43,7 @@ fn any_signal_once_or_twice_leaves_a_volume_ready_for_a_retry() {
         });
 
         for signal in signals {
-            send(&child, *signal);
+            send_signal(&child, *signal);
         }
         assert_eq!(exit_code(&mut child), Some(130), "{signals:?}");
         assert_eq!(entries(volume.path()), 1, "{signals:?}");
@@ -74,7 +69,7 @@ fn one_sigterm_ends_a_command_whose_output_is_blocked() {
         let mut child =
             command.args([name, "--format=ndjson"]).arg(input).stdout(Stdio::piped()).spawn().unwrap();
         child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-        send(&child, Signal::SIGTERM);
+        send_signal(&child, Signal::SIGTERM);
         assert_eq!(exit_code(&mut child), Some(130), "{name}");
     }
 }
@@ -88,7 +83,7 @@ fn sighup_stays_ignored_under_nohup() {
     wait_for("unfinished output", || entries(dir.path()) > 0 && handles_interrupt(child.id()));
 
     let handles_hangup = handled_signals(&child) & 1 != 0;
-    send(&child, Signal::SIGTERM);
+    send_signal(&child, Signal::SIGTERM);
     assert_eq!(exit_code(&mut child), Some(130));
     assert!(!handles_hangup);
     assert_eq!(entries(dir.path()), 0);

@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
-use redrive_tests::logs::{BatchSpec, TopicPartitions, TransactionValue, encode_key};
+use redrive_tests::logs::{BatchSpec, TransactionValue, encode_key};
 use serde_json::{Value, json};
 
 use crate::common::{
-    EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, Run, batches, data, redrive, value, write_log, write_topic,
+    EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, Run, batches, data, redrive, topic_partitions, value,
+    write_log, write_topic,
 };
 use crate::offsets_log::{HOUR_MS, OffsetsLog};
 
@@ -73,11 +74,7 @@ fn a_transaction_is_late_by_its_own_timeout() {
 #[test]
 fn a_long_transaction_is_shown_with_its_id_its_deadline_and_both_ways_to_end_it() {
     let dir = tempfile::tempdir().unwrap();
-    let topics = ["__consumer_offsets", "orders"].map(|topic| TopicPartitions {
-        topic: topic.into(),
-        partition_ids: vec![0],
-        tags: Vec::new(),
-    });
+    let topics = ["__consumer_offsets", "orders"].map(|topic| topic_partitions(topic.as_bytes(), [0]));
     write_history(
         dir.path(),
         &[TransactionValue { partitions: Some(topics.into()), ..state(ONGOING, 0, 0, DAY_MS) }],
@@ -207,8 +204,7 @@ fn an_id_is_not_called_expired_if_its_partition_was_refused() {
 #[test]
 fn a_transaction_in_many_partitions_is_counted_and_explained_once() {
     let dir = tempfile::tempdir().unwrap();
-    let orders =
-        TopicPartitions { topic: "orders".into(), partition_ids: (0..12).collect(), tags: Vec::new() };
+    let orders = topic_partitions(b"orders", 0..12);
     for number in 0..12 {
         write_topic(dir.path(), &format!("orders-{number}"), &[data(0, 1000, &["pending"])]);
     }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::common::{EMPTY, batches, listing, redrive, value, write_log};
+use crate::common::{EMPTY, listing, redrive, states, write_file, write_log};
 use redrive_tests::corpus;
 
 #[test]
@@ -43,7 +43,7 @@ fn damage_is_reported_in_every_format() {
 
     // The last byte of the first entry's position.
     index[7] ^= 1;
-    fs::write(&path, index).expect("a file");
+    write_file(&path, index);
     let root = root.to_str().expect("text");
 
     let lines = redrive(["verify", root, "--format", "ndjson"]).expect(1).lines();
@@ -72,8 +72,8 @@ fn damage_is_reported_in_every_format() {
 #[test]
 fn escape_sequences_in_file_names_are_not_printed() {
     let dir = tempfile::tempdir().unwrap();
-    let log = write_log(dir.path(), 0, &batches(&[(b"a", Some(value(EMPTY)))]));
-    fs::write(log.with_file_name("\u{1b}[31mred"), b"x").expect("a file");
+    let log = write_log(dir.path(), 0, &states(&[("a", EMPTY)]));
+    write_file(log.with_file_name("\u{1b}[31mred"), b"x");
     let root = dir.path().to_str().expect("text");
     let run = redrive(["verify", root]).expect(0);
     assert!(run.text().contains("foreign-name") && !run.text().contains('\u{1b}'));

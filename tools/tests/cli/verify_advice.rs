@@ -11,7 +11,8 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::common::{
-    COMMIT, COMPLETE_ABORT, assert_contains, assert_lacks, batches, data, redrive, write_log, write_topic,
+    COMMIT, COMPLETE_ABORT, assert_contains, assert_lacks, batches, data, mark_clean_shutdown, redrive,
+    write_file, write_log, write_topic,
 };
 use crate::find_hanging::{late_data, transaction};
 
@@ -36,8 +37,7 @@ fn broker(node: i32, replicas: &[i32], orders: &[BatchSpec], stopped_ms: i64) ->
     write_log(root, 0, &batches(&[(b"a", Some(transaction(COMPLETE_ABORT, KNOWN_PRODUCER, None)))]));
     let mut records = Vec::new();
     for (name, last_byte, id) in TOPICS {
-        fs::write(root.join(format!("{name}-0/partition.metadata")), format!("version: 0\ntopic_id: {id}"))
-            .unwrap();
+        write_file(root.join(format!("{name}-0/partition.metadata")), format!("version: 0\ntopic_id: {id}"));
 
         let id = u128::from(last_byte).to_be_bytes();
         let brokers = replicas.iter().flat_map(|id| id.to_be_bytes());
@@ -53,8 +53,8 @@ fn broker(node: i32, replicas: &[i32], orders: &[BatchSpec], stopped_ms: i64) ->
         ..BatchSpec::single(offset, vec![], Some(value))
     };
     write_topic(root, "__cluster_metadata-0", &records.into_iter().zip(0..).map(batch).collect::<Vec<_>>());
-    fs::write(root.join("meta.properties"), format!("version=1\nnode.id={node}\ncluster.id=one\n")).unwrap();
-    fs::write(root.join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":1}").unwrap();
+    write_file(root.join("meta.properties"), format!("version=1\nnode.id={node}\ncluster.id=one\n"));
+    mark_clean_shutdown(root);
     dir
 }
 
@@ -97,7 +97,7 @@ fn the_all_clear_needs_a_clean_shutdown_and_matching_cluster_metadata() {
     fs::remove_file(dir.path().join(".kafka_cleanshutdown")).unwrap();
     verify(&[&dir], "text").expect(0).prints("all the data that reached the disk");
 
-    fs::write(dir.path().join("orders-0/leader-epoch-checkpoint"), "0\n2\n0 0\n1 9\n").unwrap();
+    write_file(dir.path().join("orders-0/leader-epoch-checkpoint"), "0\n2\n0 0\n1 9\n");
     assert_unknown(&dir, "the last records of orders-0 were lost");
 
     // Broker 3 is not a replica of either partition.
@@ -105,8 +105,10 @@ fn the_all_clear_needs_a_clean_shutdown_and_matching_cluster_metadata() {
 
     // The partition has another topic id than in the metadata log.
     let dir = healthy(1, &[1]);
-    fs::write(dir.path().join("orders-0/partition.metadata"), "version: 0\ntopic_id: AAAAAAAAAAAAAAAAAAAABA")
-        .unwrap();
+    write_file(
+        dir.path().join("orders-0/partition.metadata"),
+        "version: 0\ntopic_id: AAAAAAAAAAAAAAAAAAAABA",
+    );
     assert_unknown(&dir, "-stray (1 in total, such as orders-0)");
 
     fs::remove_dir_all(dir.path().join("orders-0")).unwrap();
@@ -128,7 +130,7 @@ fn a_directory_of_a_store_server_or_mirror_gets_no_all_clear() {
         ("redrive-mirror.json", MANIFEST.into(), "is a mirror"),
     ] {
         let dir = healthy(1, &[1]);
-        fs::write(dir.path().join(file), content).unwrap();
+        write_file(dir.path().join(file), content);
         assert_unknown(&dir, reason);
     }
 }
@@ -156,7 +158,7 @@ fn a_recent_open_transaction_on_one_of_several_replicas_is_undecided() {
 #[test]
 fn an_open_transaction_is_undecided_while_a_server_installs_a_snapshot() {
     let dir = broker(1, &[1], &late_data(KNOWN_PRODUCER), TIME);
-    fs::write(dir.path().join("redrive-raft-snapshot"), "").unwrap();
+    write_file(dir.path().join("redrive-raft-snapshot"), "");
     assert_eq!(verify(&[&dir], "json").expect(0).json()["undecidedTransactions"], 1);
     assert_eq!(find_hanging(&dir).expect(3).lines()[0]["kind"], "undecided-transaction");
 }
@@ -166,8 +168,8 @@ fn server_node(state_file: &[u8], producer_id: i64) -> TempDir {
     let dir = scratch_dir().unwrap();
     write_topic(dir.path(), "orders-0", &late_data(producer_id));
     write_log(dir.path(), 0, &batches(&[(b"a", Some(transaction(COMPLETE_ABORT, KNOWN_PRODUCER, None)))]));
-    fs::write(dir.path().join(".kafka_cleanshutdown"), "{\"version\":0,\"brokerEpoch\":1}").unwrap();
-    fs::write(dir.path().join("redrive-raft-state"), state_file).unwrap();
+    mark_clean_shutdown(dir.path());
+    write_file(dir.path().join("redrive-raft-state"), state_file);
     dir
 }
 
@@ -276,7 +278,7 @@ fn a_corrupt_replica_is_fetched_again_only_if_another_may_be_intact() {
     assert!(!is_refetched(&[&one, &two]) && !is_refetched(&[&only]));
     assert!(commands(&[&only]).contains("redrive dump --print-data-log"));
 
-    fs::write(one.path().join("redrive-mirror.json"), MANIFEST).unwrap();
+    write_file(one.path().join("redrive-mirror.json"), MANIFEST);
     assert!(commands(&[&one]).starts_with("redrive mirror"));
 }
 
@@ -291,16 +293,15 @@ fn the_uncommitted_tail_of_a_former_leader_is_only_a_note() {
 
     let old = broker(1, &[1, 2], &[plain(0), plain(1)], TIME);
     let new = broker(2, &[1, 2], &[plain(0)], TIME);
-    fs::write(old.path().join("orders-0/leader-epoch-checkpoint"), "0\n1\n0 0\n").unwrap();
-    fs::write(new.path().join("orders-0/leader-epoch-checkpoint"), "0\n2\n0 0\n1 1\n").unwrap();
+    write_file(old.path().join("orders-0/leader-epoch-checkpoint"), "0\n1\n0 0\n");
+    write_file(new.path().join("orders-0/leader-epoch-checkpoint"), "0\n2\n0 0\n1 1\n");
 
     // The replicas diverge at offset 1. That is an error only below the high watermark.
     for (high_watermark, severity) in [(1, "note"), (2, "error")] {
-        fs::write(
+        write_file(
             old.path().join("replication-offset-checkpoint"),
             format!("0\n1\norders 0 {high_watermark}\n"),
-        )
-        .unwrap();
+        );
         let mut findings = verify(&[&old, &new], "ndjson").lines().into_iter();
         let finding = findings.find(|finding| finding["kind"] == "replica-diverges").unwrap_or(Value::Null);
         assert_eq!(finding["severity"], severity);
@@ -310,8 +311,10 @@ fn the_uncommitted_tail_of_a_former_leader_is_only_a_note() {
 #[test]
 fn replicas_of_a_recreated_topic_get_no_advice_to_delete_either() {
     let [one, two] = [1, 2].map(|node| healthy(node, &[1, 2]));
-    fs::write(one.path().join("orders-0/partition.metadata"), "version: 0\ntopic_id: AAAAAAAAAAAAAAAAAAAABA")
-        .unwrap();
+    write_file(
+        one.path().join("orders-0/partition.metadata"),
+        "version: 0\ntopic_id: AAAAAAAAAAAAAAAAAAAABA",
+    );
     assert_eq!(
         commands(&[&one, &two]),
         "kafka-topics.sh --bootstrap-server HOST:PORT --describe --topic orders"

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::common::{
     COMMIT, COMPLETE_COMMIT, LOG_OVERHEAD, ONGOING, PREPARE_COMMIT, Run, batches, data, hold, redrive,
-    write_log, write_topic,
+    write_file, write_log, write_topic,
 };
 use crate::find_hanging::transaction;
 
@@ -127,7 +127,7 @@ fn a_lost_marker_leaves_its_transaction_hanging() {
     logs.retain(|path| path.extension().is_some_and(|suffix| suffix == "log"));
     let last = logs.iter().max().unwrap();
     let bytes = fs::read(last).unwrap();
-    fs::write(last, &bytes[..last_marker_position(&bytes)]).unwrap();
+    write_file(last, &bytes[..last_marker_position(&bytes)]);
 
     let run = verify(&[root], &[]).expect(1);
     assert_eq!(kinds(&run), ["error hanging-transaction"], "{}", run.text());

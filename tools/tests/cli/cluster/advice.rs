@@ -14,16 +14,14 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use std::{fs, thread};
 
 use redrive_kafka::{Cluster, Controllers, Kafka, output};
-use redrive_tests::logs::{
-    BatchSpec, SegmentFile, TopicPartitions, TransactionValue, encode_key, write_partition,
-};
+use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key, write_partition};
 use redrive_wire::{Client, Producer, Protocol};
 use serde_json::Value;
 
 use super::protocol::COMPLETE_COMMIT;
 use super::session::Session;
 use super::session::addresses;
-use crate::common::value;
+use crate::common::{topic_partitions, value};
 
 const HOUR_MS: i64 = 3_600_000;
 const LIMIT: Duration = Duration::from_secs(180);
@@ -96,11 +94,7 @@ fn write(dir: &Path, partition: usize, segments: &[Segment]) {
         for Record { id, written: HoursAgo(hours), width } in records {
             let time = now_ms - hours * HOUR_MS;
             let value = width.map(|width| {
-                let topic = TopicPartitions {
-                    topic: b"wide".to_vec(),
-                    partition_ids: (0..width).collect(),
-                    tags: Vec::new(),
-                };
+                let topic = topic_partitions(b"wide", 0..width);
                 let partitions = Some(Vec::from_iter((width > 0).then_some(topic)));
                 TransactionValue { partitions, last_update_timestamp_ms: time, ..value(COMPLETE_COMMIT) }
                     .encode()
@@ -163,7 +157,7 @@ impl Trial {
     fn shell(&mut self, command: &str) -> String {
         let log = self.cluster.broker(1).log().unwrap();
         for name in ["server.log", "log-cleaner.log"] {
-            fs::write(self.session.path(name), &log).unwrap();
+            self.session.write(name, &log);
         }
 
         let java = format!(

@@ -16,6 +16,7 @@ use rustls::{RootCertStore, ServerConfig};
 use super::mock::{Mock, Tamper};
 use super::protocol::{NO_ERROR, NO_LEADER, TOPIC_AUTHORIZATION_FAILED, UNKNOWN_TOPIC_OR_PARTITION};
 use super::session::{SECRET, Session, jaas};
+use crate::common::write_file;
 
 const MIRROR: &str = "mirror @ --out copy -vvv";
 const SASL: &str = "security.protocol=sasl_plaintext";
@@ -181,12 +182,12 @@ fn each_properties_syntax_sends_the_password_that_its_own_client_sends() {
         // librdkafka takes the value as it is.
         (librdkafka.into(), "\0a\0ä\\n\"#=\\"),
     ] {
-        std::fs::write(session.path("client.properties"), file).unwrap();
+        session.write("client.properties", file);
         mock.state().credentials = sent.as_bytes();
         assert_eq!(session.run("mirror @ --out copy").expect(0).stderr, "");
     }
 
-    std::fs::write(session.path("client.properties"), java("ö".as_bytes())).unwrap();
+    session.write("client.properties", java("ö".as_bytes()));
     session.says("mirror @ --out copy", 3, "the file is read as ISO-8859-1");
 }
 
@@ -302,7 +303,7 @@ fn kafka_completes_handshakes_with_every_kind_of_certificate() {
         let key = if session.path(&format!("{kind}.key")).exists() { kind } else { "node" };
         let pem = session.read(&format!("{key}.key")) + &session.read(&format!("{kind}.pem"));
         let store = path(&format!("{kind}.store"));
-        std::fs::write(&store, pem).unwrap();
+        write_file(&store, pem);
         let password = format!("-passout pass:{SECRET}");
         session.tool(&format!("openssl pkcs12 -export -in {kind}.store -out {kind}.store.p12 {password}"));
         settings.push(format!("listener.name.l{port}.ssl.keystore.location={store}.p12"));

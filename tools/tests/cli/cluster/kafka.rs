@@ -181,7 +181,7 @@ impl Live {
         let mut sample: Vec<_> = rows.iter().step_by(10).collect();
         sample.sort_by_key(|row| text(&row["transactionalId"]));
         let ids: Vec<_> = sample.iter().map(|row| text(&row["transactionalId"])).collect();
-        fs::write(self.session.path("ids"), ids.join("\n")).unwrap();
+        self.session.write("ids", ids.join("\n"));
         let args = [
             "TransactionDriver",
             &self.cluster.bootstrap(),

@@ -1,6 +1,5 @@
 //! `profile` and `probe` while a coordinator is loading.
 
-use std::fs;
 use std::time::Duration;
 
 use kafka_protocol::messages::ApiKey;
@@ -198,7 +197,7 @@ fn a_real_load_is_reported_while_it_runs_and_ends_within_the_range() {
         let now_ms = start_ms + (end_ms - start_ms) * percent / 100;
         let written =
             log.split_inclusive('\n').take_while(|line| time_ms(line).is_none_or(|ms| ms <= now_ms));
-        fs::write(session.path("cut.log"), written.collect::<String>()).unwrap();
+        session.write("cut.log", written.collect::<String>());
         let found = session
             .run(&format!(
                 "profile {} cut.log --now {now_ms} --runs 0 --format json",

@@ -1,6 +1,5 @@
 //! OAuth and MSK IAM against mocks. Every token and key contains the secret that `Session::run` looks for in the output.
 
-use std::fs;
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -43,11 +42,6 @@ fn configure_client_credentials(session: &Session, issuer: &Issuer) {
     session.configure(&[SASL, OAUTH, KAFKA, &url(issuer), &jaas("clientId=ops clientSecret=hunter2")]);
 }
 
-fn write(session: &Session, name: &str, text: &str) {
-    fs::create_dir_all(session.path(name).parent().unwrap()).unwrap();
-    fs::write(session.path(name), text).unwrap();
-}
-
 fn last_login(mock: &Mock) -> String {
     mock.state().logins.last().unwrap().clone()
 }
@@ -64,7 +58,7 @@ fn each_client_file_sends_its_own_clients_request() {
     let url = &url(&issuer);
     let strimzi =
         |options| jaas(&format!("oauth.token.endpoint.uri='{}' oauth.client.id=ops {options}", issuer.url));
-    write(&session, "assertion", "hunter2.a\n");
+    session.write("assertion", "hunter2.a\n");
     let client_assertion = " grant_type=client_credentials&client_id=ops\
         &client_assertion_type=urn%3Aietf%3Aparams%3Aoauth%3Aclient-assertion-type%3Ajwt-bearer&client_assertion=hunter2.a";
     let new_keys = "sasl.oauthbearer.client.credentials.client.id=ops
@@ -222,7 +216,7 @@ fn strimzis_secret_is_sent_raw_only_after_the_encoded_one_is_rejected() {
 #[test]
 fn unused_jaas_options_are_named_without_their_values() {
     let (_mock, mut session) = Mock::start();
-    write(&session, "token.sh", "echo hunter2-a");
+    session.write("token.sh", "echo hunter2-a");
     session.env.push(("AWS_ACCESS_KEY_ID", "AKIDEXAMPLE".to_owned()));
     session.env.push(("AWS_SECRET_ACCESS_KEY", "hunter2".to_owned()));
     session.env.push(("AWS_REGION", "eu-west-1".to_owned()));
@@ -238,7 +232,7 @@ fn unused_jaas_options_are_named_without_their_values() {
 #[test]
 fn tokens_come_from_files_settings_and_commands() {
     let (mock, session) = Mock::start();
-    write(&session, "token", "hunter2-file\n");
+    session.write("token", "hunter2-file\n");
     let path = session.path("token").display().to_string();
     let rows: [(&[&str], &str); 4] = [
         (&[KAFKA, &format!("sasl.oauthbearer.token.endpoint.url=file://{path}")], "hunter2-file"),
@@ -263,7 +257,7 @@ fn tokens_come_from_files_settings_and_commands() {
     for script in
         ["echo hunter2-a; echo hunter2 >&2", r#"echo '{"access_token": "hunter2-a", "expires_in": 60}'"#]
     {
-        write(&session, "token.sh", script);
+        session.write("token.sh", script);
         session.run(WITH_COMMAND).expect(0);
         assert_eq!(last_login(&mock), bearer("hunter2-a", "a=b\x01"));
     }
@@ -276,7 +270,7 @@ fn tokens_come_from_files_settings_and_commands() {
         (&expired, "the token expired at 1970-01-02"),
         ("echo hunter2-rejected", "the broker rejected the token; check its issuer"),
     ] {
-        write(&session, "token.sh", script);
+        session.write("token.sh", script);
         session.says(WITH_COMMAND, 3, message);
     }
     session.says("mirror @ --out copy -vvv --token-command false;hunter2", 3, "--token-command failed");
@@ -299,7 +293,7 @@ fn a_printed_command_has_a_placeholder_for_the_token_command() {
 fn an_interrupt_ends_a_token_command_that_hangs() {
     let (_mock, session) = Mock::start();
     session.configure(&[SASL]);
-    write(&session, "token.sh", "touch started; while [ -e started ]; do sleep 0.1; done");
+    session.write("token.sh", "touch started; while [ -e started ]; do sleep 0.1; done");
     let probe = session.spawn("probe @ --token-command sh<token.sh");
     wait_for("the command", || session.path("started").exists());
     assert_eq!(probe.stop(Signal::SIGINT).code, Some(130));
@@ -454,11 +448,11 @@ fn a_probe_renews_its_token_and_counts_an_outage_of_the_issuer_as_unobserved() {
 #[test]
 fn a_following_mirror_replaces_a_revoked_token_from_its_file() {
     let (mock, session) = Mock::start();
-    write(&session, "token", "hunter2-old");
+    session.write("token", "hunter2-old");
     session.configure(&[SASL, OAUTH, STRIMZI, &jaas("oauth.access.token.location=token")]);
     let mirror = session.spawn("mirror @ --out copy --follow");
     mock.wait_for_requests(1, ApiKey::Fetch);
-    write(&session, "token", "hunter2-new");
+    session.write("token", "hunter2-new");
     mock.state().revoked = Some("hunter2-old");
     mock.state().closes_after = Some(ApiKey::Fetch);
     wait_for("the new token", || mock.state().logins.contains(&bearer("hunter2-new", "")));
@@ -478,15 +472,12 @@ fn iam_identity(mock: &Mock) -> (String, Value) {
 fn iam_credentials_are_taken_in_the_order_of_amazons_module() {
     let (mock, mut session) = Mock::start();
     let keys = |id| format!("aws_access_key_id = {id}\naws_secret_access_key = hunter2\n");
-    write(
-        &session,
+    session.write(
         ".aws/credentials",
-        &format!("[default]\n{}[ops]\n{}aws_session_token=hunter2-s", keys("DEFAULT"), keys("OPS")),
+        format!("[default]\n{}[ops]\n{}aws_session_token=hunter2-s", keys("DEFAULT"), keys("OPS")),
     );
-    write(
-        &session,
-        ".aws/config",
-        &format!(
+    session.write(".aws/config",
+        format!(
             "[default]\nregion=us-east-1\n{}[profile process]\nregion=eu-west-1\ncredential_process=cat keys.json\n\
              [profile sso]\nsso_account_id=1",
             keys("OVERRIDDEN")
@@ -496,7 +487,7 @@ fn iam_credentials_are_taken_in_the_order_of_amazons_module() {
         "Version": 1, "AccessKeyId": "PROCESS", "SecretAccessKey": SECRET, "SessionToken": "hunter2-p",
         "Expiration": "2100-01-01T00:00:00+00:00",
     });
-    write(&session, "keys.json", &process.to_string());
+    session.write("keys.json", process.to_string());
 
     // Each row has the JAAS options, the environment, and the two results of `iam_identity`.
     let exported =
@@ -518,7 +509,7 @@ fn iam_credentials_are_taken_in_the_order_of_amazons_module() {
         assert_eq!(iam_identity(&mock), (identity.to_owned(), session_token), "{options}");
     }
 
-    write(&session, "token.sh", &format!("echo '{}'", json!({"Credentials": process})));
+    session.write("token.sh", format!("echo '{}'", json!({"Credentials": process})));
     session.configure(&[SASL, IAM, &jaas("awsRoleArn='arn:a'")]);
     session.run(WITH_COMMAND).expect(0);
     assert_eq!(iam_identity(&mock).0, "PROCESS us-east-1");
@@ -545,8 +536,7 @@ fn iam_without_local_keys_prints_the_export_command_and_asks_no_metadata_service
         ("AWS_CONTAINER_CREDENTIALS_FULL_URI", address.clone()),
         ("AWS_EC2_METADATA_SERVICE_ENDPOINT", address),
     ];
-    write(
-        &session,
+    session.write(
         ".aws/config",
         "[profile role]\nrole_arn=arn:a\naws_access_key_id=A\naws_secret_access_key=hunter2",
     );
@@ -565,7 +555,7 @@ fn iam_without_local_keys_prints_the_export_command_and_asks_no_metadata_service
     }
 
     session.configure(&[SASL, IAM]);
-    write(&session, ".aws/credentials", "[default]\naws_access_key_id=A\naws_secret_access_key=hunter2");
+    session.write(".aws/credentials", "[default]\naws_access_key_id=A\naws_secret_access_key=hunter2");
     session.says(MIRROR, 3, "set AWS_REGION");
     session.env.push(("AWS_WEB_IDENTITY_TOKEN_FILE", "token".to_owned()));
     session.says(MIRROR, 3, "aws configure export-credentials");
@@ -577,7 +567,7 @@ fn iam_without_local_keys_prints_the_export_command_and_asks_no_metadata_service
             "expired at 2020",
         ),
     ] {
-        write(&session, "token.sh", script);
+        session.write("token.sh", script);
         session.says(WITH_COMMAND, 3, message);
     }
 
@@ -588,9 +578,7 @@ fn iam_without_local_keys_prints_the_export_command_and_asks_no_metadata_service
 #[test]
 fn an_unusable_aws_profile_never_falls_back_silently() {
     let (mock, mut session) = Mock::start();
-    write(
-        &session,
-        ".aws/config",
+    session.write(".aws/config",
         "[default]\nregion=us-east-1\naws_access_key_id=A\naws_secret_access_key=hunter2\n[profile sso]\nsso_account_id=1",
     );
     let exported = [("AWS_ACCESS_KEY_ID", "EXPORTED"), ("AWS_SECRET_ACCESS_KEY", SECRET)];
@@ -628,8 +616,7 @@ fn a_limit_on_the_login_rate_is_named_and_is_not_final() {
     }
 
     let (mock, mut session) = Mock::start();
-    write(
-        &session,
+    session.write(
         ".aws/config",
         "[default]\nregion=us-east-1\naws_access_key_id=A\naws_secret_access_key=hunter2",
     );

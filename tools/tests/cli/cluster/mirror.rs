@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 use super::mock::{Mock, Partition};
 use super::protocol::{COMPLETE_COMMIT, ONGOING};
 use super::session::{Session, jaas};
-use crate::common::{files, wait_for};
+use crate::common::{edit_file, files, wait_for, write_file};
 
 const MIRROR: &str = "mirror @ --out copy --format json";
 const SEGMENT: &str = "copy/__transaction_state-0/00000000000000000000.log";
@@ -360,14 +360,12 @@ fn other_directories_are_left_unchanged() {
 
     for name in ["redrive-store.conf", "redrive-raft-state", "meta.properties"] {
         let path = session.path("copy").join(name);
-        fs::write(&path, "version=1\nnode.id=1\ncluster.id=mock\n").unwrap();
+        write_file(&path, "version=1\nnode.id=1\ncluster.id=mock\n");
         refused(MIRROR, 3, "a server, store or broker has used copy");
         fs::remove_file(path).unwrap();
     }
 
-    let mut segment = fs::read(session.path(SEGMENT)).unwrap();
-    segment[500] ^= 1;
-    fs::write(session.path(SEGMENT), segment).unwrap();
+    edit_file(session.path(SEGMENT), |segment| segment[500] ^= 1);
     fs::remove_file(session.path(SEGMENT).with_extension("index")).unwrap();
     refused(MIRROR, 3, "has a corrupt batch");
     session.run("recover copy --in-place --accept-data-loss").expect(1);
@@ -381,14 +379,13 @@ fn other_directories_are_left_unchanged() {
     refused(MIRROR, 3, "cluster id mock, but the cluster has other\\u{1b}");
 
     let manifest = session.path("copy/redrive-mirror.json");
-    fs::write(&manifest, fs::read_to_string(&manifest).unwrap().replace("\"version\":1", "\"version\":2"))
-        .unwrap();
+    write_file(&manifest, fs::read_to_string(&manifest).unwrap().replace("\"version\":1", "\"version\":2"));
     refused(MIRROR, 3, "version 2 is not supported");
 
     fs::remove_file(manifest).unwrap();
     refused(MIRROR, 3, "not an empty directory");
 
-    fs::write(session.path("copy/meta.properties"), "").unwrap();
+    session.write("copy/meta.properties", "");
     refused("mirror @ --out copy/a/b", 2, "inside the log directory");
     refused("probe @ --out copy/a", 2, "inside the log directory");
 }

@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::mock::{Mock, Partition, Topic};
 use super::session::Session;
-use crate::common::{Run, files, wait_for};
+use crate::common::{Run, files, wait_for, write_file};
 
 const MIRROR: &str = "mirror @ --topic orders --out copy --format json";
 const MANIFEST: &str = "copy/redrive-mirror-topics.json";
@@ -139,12 +139,12 @@ fn a_second_read_of_a_mirror_scans_only_the_tail() {
     let mut bytes = fs::read(&checkpoint).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
-    fs::write(&checkpoint, bytes).unwrap();
+    write_file(&checkpoint, bytes);
     assert_eq!(latest(&session), "c=1 a=2");
 
     // With a broker's identity file, the directory is no longer ours to write to.
     fs::remove_file(&checkpoint).unwrap();
-    fs::write(session.path("copy/meta.properties"), "version=1\nnode.id=1\ncluster.id=mock\n").unwrap();
+    session.write("copy/meta.properties", "version=1\nnode.id=1\ncluster.id=mock\n");
     assert_eq!(latest(&session), "c=1 a=2");
     assert!(!checkpoint.exists());
 }
@@ -157,7 +157,7 @@ fn a_checkpoint_is_not_used_for_a_partition_that_was_copied_again() {
 
     // The new copy has the same size and the same last batch.
     mock.state().topics.insert("orders".to_owned(), topic(1, &["a=1", "a=2", "c=1"]));
-    fs::write(session.path("copy/orders-0/00000000000000000000.log"), "").unwrap();
+    session.write("copy/orders-0/00000000000000000000.log", "");
     session.says(MIRROR, 0, "the local copy has lost records");
     assert_eq!(latest(&session), "a=2 c=1");
 }
@@ -437,7 +437,7 @@ fn segments_that_the_topics_retention_has_expired_get_no_backup() {
         let (mock, session) = start(&["a=1", "b=1"]);
         session.run(MIRROR).expect(0);
         // Rolls the copy's log.
-        fs::write(session.path("copy/orders-0/00000000000000000002.log"), "").unwrap();
+        session.write("copy/orders-0/00000000000000000002.log", "");
         let names = ["cleanup.policy", "retention.ms", "retention.bytes"];
         mock.state().settings = names.into_iter().zip(settings.iter().copied()).collect();
         with_orders(&mock, |partitions| {
@@ -464,7 +464,7 @@ fn segments_below_the_log_start_offset_move_to_a_backup_and_old_ones_stay() {
     let segment = |offset: i64| session.path(&format!("copy/orders-0/{offset:020}.log"));
 
     // Rolls the copy's log.
-    fs::write(segment(2), "").unwrap();
+    write_file(segment(2), "");
     with_orders(&mock, |partitions| partitions[0].write("c=1"));
     session.run(MIRROR).expect(0);
     assert_eq!(committed(&session), "a=1 b=1 c=1");
@@ -578,7 +578,7 @@ fn invalid_names_and_manifests_are_refused_without_a_change() {
         ("not numbered from 0", manifest.replace("\"partition\":0", "\"partition\":-1")),
     ]);
     for (message, text) in edits {
-        fs::write(session.path(MANIFEST), text).unwrap();
+        session.write(MANIFEST, text);
         let before = files(&session.path(""));
         session.says(MIRROR, 3, message);
         session.says("read copy orders-0", 3, message);

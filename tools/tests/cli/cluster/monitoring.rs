@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::mock::Mock;
 use super::protocol::{COMPLETE_COMMIT, COORDINATOR_LOAD_IN_PROGRESS, NO_ERROR, ONGOING};
 use super::session::Session;
-use crate::common::{batches, value, wait_for, write_log};
+use crate::common::{batches, edit_file, value, wait_for, write_log};
 
 const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/monitoring");
 
@@ -47,9 +47,7 @@ fn a_profile_replaces_its_metrics_file_unless_it_fails() {
     assert!(sample(&session, "timestamp_seconds").unwrap() > 1.75e9, "--now does not set it");
 
     // A flipped bit in the first batch of another partition.
-    let mut bytes = fs::read(&segment).unwrap();
-    bytes[70] ^= 1;
-    fs::write(write_log(&session.path("logs"), 1, &[]), bytes).unwrap();
+    edit_file(&segment, |bytes| bytes[70] ^= 1);
     session.run(profile).expect(1);
     assert_eq!(sample(&session, "estimate_valid"), Some(0.0));
     assert_eq!(sample(&session, "max_window_seconds"), None);
@@ -144,14 +142,13 @@ fn prometheus_scrapes_both_commands_raises_alerts_and_answers_the_dashboard() {
     let targets = [probe_port, exporter_port].map(|port| format!("127.0.0.1:{port}"));
     // The test cannot wait for the minute that an outage must last.
     let rules = fs::read_to_string(format!("{DIR}/alerts.yml")).unwrap();
-    fs::write(session.path("alerts.yml"), rules.replace("offset 1m", "offset 3s").replace("[1m]", "[3s]"))
-        .unwrap();
+    session.write("alerts.yml", rules.replace("offset 1m", "offset 3s").replace("[1m]", "[3s]"));
     let config = json!({
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
         "rule_files": ["alerts.yml"],
         "scrape_configs": [{"job_name": "redrive", "static_configs": [{"targets": targets}]}],
     });
-    fs::write(session.path("prometheus.yml"), config.to_string()).unwrap();
+    session.write("prometheus.yml", config.to_string());
 
     let _exporter = spawn(
         &session,

@@ -11,7 +11,7 @@ use redrive_tests::files::copy_tree;
 
 use super::mock::Mock;
 use super::session::Session;
-use crate::common::{batches, files, listing, write_topic};
+use crate::common::{batches, edit_file, files, listing, write_topic};
 
 const SEGMENT: &str = "data/hang-0/00000000000000000000.log";
 const STATE_SEGMENT: &str = "data/__transaction_state-0/00000000000000000000.log";
@@ -69,9 +69,7 @@ fn lines_that(is_wanted: fn(Effect) -> bool) -> impl Iterator<Item = &'static st
 
 /// Changes a byte in the records of a segment's first batch, and makes recovery scan that segment.
 fn corrupt(segment: &Path) {
-    let mut bytes = fs::read(segment).unwrap();
-    bytes[65] ^= 1;
-    fs::write(segment, bytes).unwrap();
+    edit_file(segment, |bytes| bytes[65] ^= 1);
     fs::remove_file(segment.with_extension("index")).unwrap();
 }
 
@@ -172,7 +170,7 @@ fn output_is_never_inside_a_log_directory() {
     // A second disk of the broker, a store, and a partition that is linked from elsewhere.
     for file in ["disk/meta.properties", "store/redrive-store.conf", "moved/partition.metadata"] {
         fs::create_dir(session.path(file).parent().unwrap()).unwrap();
-        fs::write(session.path(file), "").unwrap();
+        session.write(file, "");
     }
     symlink("disk", session.path("link")).unwrap();
 

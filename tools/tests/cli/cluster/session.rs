@@ -5,11 +5,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use redrive_kafka::{Process, output};
 
-use crate::common::{Run, command, finish, wait_for};
+use crate::common::{Run, command, finish, send_signal, wait_for, write_file};
 
 /// Part of every password in these tests.
 pub(super) const SECRET: &str = "hunter2";
@@ -47,9 +46,13 @@ impl Session {
         fs::read_to_string(self.path(name)).unwrap()
     }
 
+    pub(super) fn write(&self, name: &str, bytes: impl AsRef<[u8]>) {
+        write_file(self.path(name), bytes);
+    }
+
     /// Sets the client properties of later commands.
     pub(super) fn configure(&self, lines: &[&str]) {
-        fs::write(self.path("client.properties"), lines.join("\n")).unwrap();
+        write_file(self.path("client.properties"), lines.join("\n"));
     }
 
     /// Runs a command line, in which `@` stands for the connection options.
@@ -121,7 +124,7 @@ impl Background {
     }
 
     pub(super) fn signal(&self, signal: Signal) {
-        kill(Pid::from_raw(self.process.0.id().cast_signed()), signal).unwrap();
+        send_signal(&self.process.0, signal);
     }
 
     pub(super) fn stop(self, signal: Signal) -> Run {

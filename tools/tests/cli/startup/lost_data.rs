@@ -3,11 +3,9 @@
 use std::fs::{self, File};
 use std::time::{Duration, SystemTime};
 
-use redrive_tests::corpus;
-
 use super::node::{Change, METADATA_LOG, Node, id, segment};
 use super::records::commit;
-use crate::common::{Run, assert_lacks, hold, redrive};
+use crate::common::{Run, assert_lacks, copy_of, hold, redrive, write_file};
 
 const PARTITION: &str = "disk2/__consumer_offsets-1";
 const LIVE_EXPORT: &str = "redrive offsets --bootstrap-server HOST:PORT --format csv > offsets.csv";
@@ -82,10 +80,9 @@ fn a_segment_that_is_shorter_than_its_index_fails_every_command_and_its_index_is
 
 #[test]
 fn an_uncompacted_segment_that_was_emptied_with_its_indexes_is_a_loss() {
-    let dir = tempfile::tempdir().unwrap();
-    let root = corpus::case("txn-state-expired-0-before").copy_to(dir.path()).unwrap().remove(0);
+    let (_dir, root) = copy_of("txn-state-expired-0-before");
     for suffix in ["log", "index", "timeindex"] {
-        fs::write(root.join(format!("__transaction_state-0/{:020}.{suffix}", 61)), []).unwrap();
+        write_file(root.join(format!("__transaction_state-0/{:020}.{suffix}", 61)), []);
     }
     redrive(["list".into(), root]).expect(1).says("from offset 61 up to 122 are missing");
 }

@@ -14,7 +14,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::records::{Record, commit};
-use crate::common::{Run, finish, redrive};
+use crate::common::{Run, finish, redrive, write_file};
 
 pub(crate) const METADATA_LOG: &str = "disk1/__cluster_metadata-0";
 /// The metadata log starts where this ends.
@@ -114,9 +114,7 @@ impl Node {
     }
 
     pub(crate) fn write(&self, name: &str, bytes: impl AsRef<[u8]>) {
-        let path = self.path(name);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(path, bytes).unwrap();
+        write_file(self.path(name), bytes);
     }
 
     /// Replaces text that a file must contain.

@@ -22,6 +22,7 @@ use super::node::{Node, new_errors, segment};
 use super::records::{draw_sequence, encode_word};
 use super::workload::PARTITIONS;
 use super::{broker, mutations, transactions};
+use crate::common::write_file;
 
 const SEQUENCES: usize = 400;
 /// After this mutation, a disk has an unknown directory id. Kafka then `serves` after some starts and `differs` after others.
@@ -54,7 +55,7 @@ impl Recording {
         }
         self.recorded.insert(name.to_owned(), answer.to_owned());
         let lines = self.recorded.iter().map(|(name, answer)| format!("{answer}\t{name}\n"));
-        fs::write(&self.path, lines.collect::<String>()).unwrap();
+        write_file(&self.path, lines.collect::<String>());
     }
 }
 

@@ -7,6 +7,7 @@ use kafka_protocol::messages::ApiKey;
 use super::{ClientCertificate, MIRROR, SASL, SSL, serve_tls};
 use crate::cluster::issuer::Issuer;
 use crate::cluster::mock::Mock;
+use crate::common::write_file;
 
 type Encode = fn(&str) -> Vec<u8>;
 
@@ -29,7 +30,7 @@ fn tokens_and_assertions_are_read_in_every_encoding() {
     let oauth = "sasl.mechanism=OAUTHBEARER";
     let url = format!("sasl.oauthbearer.token.endpoint.url={}", issuer.url);
     for encode in UTF_8.into_iter().chain(UTF_16) {
-        fs::write(session.path("token"), encode("hunter2.a \n")).unwrap();
+        session.write("token", encode("hunter2.a \n"));
         session.configure(&[SASL, oauth, "sasl.oauthbearer.token.endpoint.url=file:token"]);
         for option in ["", "--token-command cat<token"] {
             session.run(&format!("{MIRROR} {option}")).expect(0);
@@ -57,7 +58,7 @@ fn aws_profiles_and_process_output_are_read_in_every_encoding() {
             (".aws/credentials", "[ops]\ncredential_process = cat keys\n"),
             ("keys", r#"{"AccessKeyId": "OPS", "SecretAccessKey": "hunter2"}"#),
         ] {
-            fs::write(session.path(file), encode(text)).unwrap();
+            session.write(file, encode(text));
         }
         session.run(MIRROR).expect(0);
         let login = mock.state().logins.pop().unwrap();
@@ -74,7 +75,7 @@ fn pem_files_are_read_in_every_encoding() {
     session.env.push(("SSL_CERT_FILE", "saved/ca.pem".to_owned()));
     for encode in UTF_8.into_iter().chain(UTF_16) {
         for file in ["ca.pem", "node.pem", "node.key"] {
-            fs::write(session.path("saved").join(file), encode(&session.read(file))).unwrap();
+            write_file(session.path("saved").join(file), encode(&session.read(file)));
         }
         // In a directory of CAs, a file is named after the hash of its subject.
         fs::copy(session.path("saved/ca.pem"), session.path("saved/a6f51ff4.0")).unwrap();
@@ -102,7 +103,7 @@ fn properties_are_read_with_a_byte_order_mark_crlf_and_any_comment() {
             format!("  security.protocol = SASL_PLAINTEXT \n \n # Zürich\nsasl.mechanism = PLAIN\n{login}");
         let latin_1: Encode = |text| text.chars().map(|c| u8::try_from(c).unwrap()).collect();
         for encode in UTF_8.into_iter().chain([latin_1]) {
-            fs::write(session.path("client.properties"), encode(&text)).unwrap();
+            session.write("client.properties", encode(&text));
             let logins = mock.requests(1, ApiKey::SaslAuthenticate);
             assert_eq!(session.run("mirror @ --out copy").expect(0).stderr, "");
             assert!(mock.requests(1, ApiKey::SaslAuthenticate) > logins);
@@ -134,12 +135,12 @@ fn a_pasted_line_is_refused_instead_of_weakening_the_connection() {
     // The first line decides whether the file is Java's or librdkafka's.
     for first_line in ["ssl.keystore.type=PEM", "sasl.username=a"] {
         for (condition, line, message) in rows {
-            fs::write(session.path("client.properties"), format!("{first_line}\n{line}\n")).unwrap();
+            session.write("client.properties", format!("{first_line}\n{line}\n"));
             let stderr = session.run(MIRROR).expect(2).stderr;
             assert!(stderr.contains(message) && !stderr.contains("hunter2"), "{condition}: {stderr}");
         }
     }
 
-    fs::write(session.path("client.properties"), b"sasl.username=a\nsasl.password=\xe4\n").unwrap();
+    session.write("client.properties", b"sasl.username=a\nsasl.password=\xe4\n");
     session.says(MIRROR, 2, "line 2 is not in UTF-8");
 }

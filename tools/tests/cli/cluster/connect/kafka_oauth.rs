@@ -1,6 +1,5 @@
 //! A real broker that validates the JWTs of a mock issuer.
 
-use std::fs;
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -80,7 +79,7 @@ fn kafka_accepts_the_tokens_and_their_renewals() {
     session.create_certificates();
     let dir = session.path("").display().to_string();
     let dir = dir.trim_end_matches('/');
-    fs::write(session.path("keys.json"), key_set()).unwrap();
+    session.write("keys.json", key_set());
 
     let issuer = Issuer::start("https");
     issuer.respond_with(|_| token_response(&jwt("kafka", 3600), 3600));
@@ -135,7 +134,7 @@ fn kafka_accepts_the_tokens_and_their_renewals() {
     assert!(!followed.stderr.contains("warning"), "{}", followed.stderr);
     assert!(issuer.requests().len() - before >= 6, "each command needs at least three tokens");
 
-    fs::write(session.path("token"), jwt("kafka", 3600)).unwrap();
+    session.write("token", jwt("kafka", 3600));
     session.configure(&[&common]);
     session.run("probe @ --wait-for in-sync --stable-for 1s --token-command cat<token").expect(0);
 

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::Live;
 use crate::cluster::session::SECRET;
-use crate::common::{Run, finish, wait_for};
+use crate::common::{Run, finish, wait_for, write_file};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const USER_ID: u32 = 65_534;
@@ -116,8 +116,8 @@ impl Root {
     /// Connects by host name, in a container whose `nsswitch.conf` names a module.
     fn profile(&self, live: &Live) -> Value {
         fs::create_dir(self.dir.join("etc")).unwrap();
-        fs::write(self.dir.join("etc/hosts"), "127.0.0.1 localhost\n").unwrap();
-        fs::write(self.dir.join("etc/nsswitch.conf"), "hosts: myhostname\n").unwrap();
+        write_file(self.dir.join("etc/hosts"), "127.0.0.1 localhost\n");
+        write_file(self.dir.join("etc/nsswitch.conf"), "hosts: myhostname\n");
         self.copy(&live.session.path("client.properties"));
         self.copy(&live.session.path("ca.PKCS12"));
         let cluster =

@@ -187,6 +187,6 @@ fn move_group_to_new_id(kafka: &Kafka, session: &Session) {
         let (args, file) = line.split_once(" > ").unwrap_or((&line, "printed"));
         let run = session.run(args.strip_prefix("redrive ").unwrap()).expect(code);
         print!("{}{}", run.text(), run.stderr);
-        fs::write(session.path(file), run.stdout).unwrap();
+        session.write(file, run.stdout);
     }
 }

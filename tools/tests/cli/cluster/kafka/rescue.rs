@@ -17,7 +17,7 @@ use redrive_wire::{Client, Producer, Protocol};
 use super::groups::{commit_offsets, fetch_offsets};
 use crate::cluster::protocol::NO_ERROR;
 use crate::cluster::session::{Session, addresses};
-use crate::common::{Run, finish, wait_for};
+use crate::common::{Run, finish, wait_for, write_file};
 use crate::profile_kafka::column;
 use crate::startup::records::{Record, commit, encode_word, preview_share_group};
 
@@ -89,11 +89,10 @@ impl Operator {
             let java = kafka.java(&[]);
             let options: String = java.get_args().map(|arg| format!("'{}' ", arg.display())).collect();
             let path = session.path("bin").join(script);
-            fs::write(
+            write_file(
                 &path,
                 format!("#!/bin/sh\nexec java {options} org.apache.kafka.tools.{class} \"$@\"\n"),
-            )
-            .unwrap();
+            );
             fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
         }
         Self { variables: format!("BROKERS={}", session.bootstrap), cluster, session, broker: brokers as i32 }

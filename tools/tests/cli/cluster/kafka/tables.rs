@@ -17,6 +17,7 @@ use sha2::{Digest, Sha256};
 
 use super::LIMIT;
 use crate::cluster::session::Session;
+use crate::common::write_file;
 
 const COMMITTED: &str = "read_committed";
 const UNCOMMITTED: &str = "read_uncommitted";
@@ -338,7 +339,7 @@ fn a_mirror_stays_right_through_expired_tombstones_deleted_records_and_topic_cha
     let request =
         json!({ "version": 1, "partitions": [{ "topic": MIXED, "partition": 0, "offset": start }] });
     let file = live.session.path("delete.json");
-    fs::write(&file, request.to_string()).unwrap();
+    write_file(&file, request.to_string());
     live.tool("DeleteRecordsCommand", &format!("--offset-json-file {}", file.display()));
     live.tool("TopicCommand", &format!("--alter --topic {MIXED} --partitions 3"));
     let grown = live.drive("resume", MIXED);

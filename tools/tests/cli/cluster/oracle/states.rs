@@ -3,8 +3,8 @@
 //! Each state is a function that changes the cluster and calls [`Oracle::compare`]. The states of one test share its
 //! brokers, and each can also run alone.
 
+use std::env;
 use std::time::{Duration, Instant};
-use std::{env, fs};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -14,7 +14,7 @@ use serde_json::json;
 use super::admin::{self, GROUP, READ, TOPIC, TRANSACTIONAL_ID, WRITE};
 use super::comparison::{ATTEMPTS, ID, Oracle};
 use crate::cluster::issuer::{response, token_response};
-use crate::common::wait_for;
+use crate::common::{wait_for, write_file};
 
 const OAUTH: &str = "org.apache.kafka.common.security.oauthbearer";
 
@@ -178,7 +178,7 @@ fn tiered(fixture: &mut Fixture) {
     for (fault, failing, keys) in
         [("slow 50", &[][..], 5000), ("failing 50", &[], 5000), ("slow 100", &["topic"], 0)]
     {
-        fs::write(oracle.session.path("remote-fault"), fault).unwrap();
+        write_file(oracle.session.path("remote-fault"), fault);
         assert_eq!(oracle.compare("tiered", failing), keys);
     }
 }
