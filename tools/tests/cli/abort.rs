@@ -393,11 +393,7 @@ fn a_metadata_log_that_cannot_be_read_in_full_prevents_an_abort() {
         damage(&root.join("__cluster_metadata-0"));
         let before = files(&root);
         let run = abort(&root, &["hang-0", "--producer-id", "8", "--in-place"]).expect(3);
-        assert!(
-            run.stderr.contains("cannot tell whether hang-0 has other replicas"),
-            "{case}: {}",
-            run.stderr
-        );
+        assert!(run.stderr.contains("cannot tell whether hang-0 has other replicas"), "{case}: {run:?}");
         assert!(files(&root) == before, "{case}");
     }
 }

@@ -10,18 +10,18 @@ use std::io::{self, Read, Write};
 use std::net::TcpListener;
 use std::num::NonZero;
 use std::path::Path;
-use std::process::Command;
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::signal::Signal;
 use redrive::offsets_log::{OffsetCommit, OffsetKey};
 use redrive::transaction_log::partition_for;
+use redrive_tests::files::copy_tree;
 use redrive_tests::logs::BatchSpec;
 use redrive_tests::scale::scratch_dir;
 use tempfile::TempDir;
 
 use crate::common::{
-    ABORT, EMPTY, assert_contains, batches, command, edit_file, finish, handles_interrupt, hold, redrive,
+    ABORT, EMPTY, assert_contains, batches, command, edit_file, handles_interrupt, hold, redrive, redrive_in,
     send_signal, value, wait_for, write_file, write_log, write_topic,
 };
 use crate::offsets_log::OffsetsLog;
@@ -102,15 +102,7 @@ fn inputs() -> [(&'static str, TempDir); 4] {
 
     let store = scratch_dir().unwrap();
     let fixture = copy_of_journal_fixture(&["__transaction_state-0", "orders-0", "orders-1"]);
-    assert!(
-        Command::new("cp")
-            .arg("-r")
-            .arg(fixture.path())
-            .arg(store.path().join("data"))
-            .status()
-            .unwrap()
-            .success()
-    );
+    copy_tree(fixture.path(), &store.path().join("data")).unwrap();
     write_groups(&store.path().join("data"));
 
     let server = whole();
@@ -123,12 +115,6 @@ fn inputs() -> [(&'static str, TempDir); 4] {
         ("a crashed store", store),
         ("a crashed server", server),
     ]
-}
-
-fn command_in(dir: &TempDir, line: &str) -> Command {
-    let mut command = command();
-    command.args(line.split(' ')).current_dir(dir);
-    command
 }
 
 fn name_of(line: &str) -> &str {
@@ -160,7 +146,7 @@ fn a_command_succeeds_only_if_the_input_lacks_nothing_that_it_needs() {
     for (column, (input, dir)) in inputs().iter().enumerate() {
         for (line, statuses) in COMMANDS {
             let Some(statuses) = statuses else { continue };
-            let run = finish(&mut command_in(dir, line));
+            let run = redrive_in(dir, line);
 
             // A partial answer has what is known, and says what is not. The store's logs are still empty.
             let has_answer =
@@ -193,7 +179,7 @@ fn a_corrupt_length_before_intact_batches_is_no_torn_tail() {
             "compact data --topic=orders --dry-run",
             "verify data",
         ] {
-            let run = finish(&mut command_in(&dir, line));
+            let run = redrive_in(&dir, line);
             assert_eq!(run.code, Some(1), "{line}, {length}, {is_held}: {}{}", run.text(), run.stderr);
         }
     }
@@ -204,8 +190,7 @@ fn run_those_with(phrase: &str, dir: &TempDir, options: &str) -> Vec<crate::comm
     let mut seen = BTreeSet::new();
     let lines = COMMANDS.iter().map(|(line, _)| *line).filter(|line| seen.insert(name_of(line)));
     let offering = lines.filter(|line| redrive([name_of(line), "--help"]).text().contains(phrase));
-    let runs =
-        Vec::from_iter(offering.map(|line| finish(&mut command_in(dir, &format!("{line} {options}")))));
+    let runs = Vec::from_iter(offering.map(|line| redrive_in(dir, &format!("{line} {options}"))));
     assert!(!runs.is_empty(), "no help has {phrase}");
     runs
 }
@@ -261,7 +246,8 @@ fn sigbus_ends_every_command_with_a_message() {
         let capacity = fcntl(&writer, FcntlArg::F_GETPIPE_SZ).unwrap();
         writer.write_all(&vec![b' '; capacity as usize]).unwrap();
         let dir = whole();
-        let mut command = command_in(&dir, &line.replace('@', &cluster));
+        let mut command = command();
+        command.args(line.replace('@', &cluster).split(' ')).current_dir(&dir);
         let mut child = command.stdout(writer.try_clone().unwrap()).stderr(writer).spawn().unwrap();
         drop(command);
 

@@ -373,11 +373,7 @@ fn describe_shows_every_field_and_the_history() {
     assert_eq!(document["missing"], json!([{ "transactionalId": "b" }]));
 
     let run = redrive(["describe", dir, "b"]).expect(1);
-    assert!(
-        run.stderr.starts_with("redrive: there is no transactional id b: it never existed"),
-        "{}",
-        run.stderr
-    );
+    assert!(run.stderr.starts_with("redrive: there is no transactional id b: it never existed"), "{run:?}");
 
     let history =
         redrive(["describe", dir, "a", "gone", "--history", "--format", "ndjson"]).expect(0).lines();

@@ -13,7 +13,7 @@ use redrive::{Offset, Store, TopicConfig, TopicPartition};
 use redrive_tests::logs::{BatchSpec, DELETE_HORIZON, RecordSpec};
 use redrive_tests::scale::scratch_dir;
 
-use crate::common::{redrive, write_topic};
+use crate::common::{redrive, redrive_in, write_topic};
 
 const KEYS: usize = 400;
 
@@ -69,8 +69,7 @@ fn a_compacted_copy_keeps_only_the_tombstones_that_hide_a_value_in_another_parti
     let [root, copy] = ["store", "copy"].map(|name| dir.path().join(name));
     write_store(&root);
     let before = tombstones(&root);
-    let run =
-        redrive(["compact", root.to_str().unwrap(), "--topic", "users", "--out", copy.to_str().unwrap()]);
+    let run = redrive_in(&dir, "compact store --topic users --out copy");
 
     // All values are in partition 0, so only its own tombstones can be removed.
     let moved: usize = before[1..].iter().sum();
@@ -87,8 +86,7 @@ fn a_copy_keeps_the_expired_tombstones_if_a_partition_of_the_topic_is_elsewhere(
     write_store(&root);
     std::fs::rename(root.join("users-0"), &elsewhere).unwrap();
 
-    let run =
-        redrive(["compact", root.to_str().unwrap(), "--topic", "users", "--out", copy.to_str().unwrap()]);
+    let run = redrive_in(&dir, "compact store --topic users --out copy");
     run.expect(0).says("they may hide values in partitions that cannot be read in full here: 0");
     std::fs::rename(&elsewhere, copy.join("users-0")).unwrap();
     assert_eq!(live_keys(&copy), 0);
@@ -139,15 +137,7 @@ fn a_topic_that_is_too_large_to_check_is_compacted_and_keeps_its_expired_tombsto
     write_topic(&root, "users-0", &Vec::from_iter((0..120).map(expired)));
     write_topic(&root, "users-1", &[BatchSpec::single(0, b"key".to_vec(), Some(b"value".to_vec()))]);
 
-    let run = redrive([
-        "compact",
-        root.to_str().unwrap(),
-        "--topic=users",
-        "--memory=6M",
-        "--accept-data-loss",
-        "--out",
-        copy.to_str().unwrap(),
-    ]);
+    let run = redrive_in(&dir, "compact broker --topic=users --memory=6M --accept-data-loss --out copy");
     run.expect(0).says("checking them needs more --memory: 0");
 
     let segment = copy.join(format!("users-0/{:020}.log", 0));

@@ -26,11 +26,7 @@ fn a_missing_file_exits_with_3_under_any_name() {
         let path = root.path().join(name).to_str().unwrap().to_owned();
         for format in OWN_FORMATS {
             let run = dump(&path, format).expect(3);
-            assert!(
-                run.stderr.starts_with(&format!("{path}: cannot be read: No such file")),
-                "{}",
-                run.stderr
-            );
+            assert!(run.stderr.starts_with(&format!("{path}: cannot be read: No such file")), "{run:?}");
             assert_eq!(run.stderr.lines().count(), 1, "{}", run.stderr);
         }
     }

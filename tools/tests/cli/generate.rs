@@ -6,27 +6,15 @@ use std::process::Stdio;
 use nix::sys::signal::Signal;
 use redrive_tests::scale::scratch_dir;
 
-use crate::common::{command, redrive, send_signal, wait_for, write_file};
+use crate::common::{command, redrive, redrive_in, send_signal, wait_for, write_file};
 
 #[test]
 fn the_summary_equals_the_counts_of_a_replay() {
     let root = scratch_dir().unwrap();
     let out = root.path().join("out");
     let out = out.to_str().unwrap();
-    let args = [
-        "generate",
-        "update-heavy",
-        "--out",
-        out,
-        "--ids",
-        "300",
-        "--partitions",
-        "4",
-        "--now",
-        "1700000000000",
-    ];
-
-    let run = redrive(args.into_iter().chain(["--gaps", "0.2", "--format", "json"])).expect(0);
+    let shape = "--ids 300 --partitions 4 --now 1700000000000 --gaps 0.2";
+    let run = redrive_in(&root, &format!("generate update-heavy --out out {shape} --format json")).expect(0);
     let summary = run.json();
     let found = redrive(["replay", out, "--format", "json"]).expect(0).json();
     assert!(run.stderr.is_empty(), "{}", run.stderr);

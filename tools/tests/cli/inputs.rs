@@ -204,11 +204,7 @@ fn other_spellings_give_the_same_output() {
     ] {
         let expected = sandbox.run(&format!("{command} {usual}"));
         let run = sandbox.run(&format!("{command} {other}"));
-        assert!(
-            matches!(expected.code, Some(0 | 1)) && !expected.stdout.is_empty(),
-            "{usual}: {}",
-            expected.stderr
-        );
+        assert!(matches!(expected.code, Some(0 | 1)) && !expected.stdout.is_empty(), "{usual}: {expected:?}");
         assert_eq!((run.code, run.text()), (expected.code, expected.text()), "{other}: {}", run.stderr);
     }
 

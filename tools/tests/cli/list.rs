@@ -12,7 +12,7 @@ use redrive_tools::internals::{Row, write_line};
 
 use crate::common::{
     COMPLETE_ABORT, COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, batches, command, hold,
-    redrive, states, topic_partitions, value, write_file, write_log,
+    redrive, redrive_in, states, topic_partitions, value, write_file, write_log,
 };
 
 /// Combines edge cases of each field, which cycle with different periods.
@@ -75,16 +75,8 @@ fn rows_match_serde_json_across_pages_threads_and_limits() {
     for (threads, limit) in
         [("1", 10_200), ("3", 10_200), ("2", 1000), ("2", 1001), ("2", 0)].into_iter().skip(scaled(1, 0))
     {
-        let args = [
-            "list",
-            root.path().to_str().unwrap(),
-            "--threads",
-            threads,
-            "--limit",
-            &limit.to_string(),
-            "--format",
-        ];
-        let list = |format| redrive(args.into_iter().chain([format])).expect(0);
+        let line = format!("list . --threads {threads} --limit {limit}");
+        let list = |format| redrive_in(&root, &format!("{line} --format {format}")).expect(0);
         let lines = list("ndjson");
         assert_eq!(lines.text().lines().count(), limit);
         lines.text().lines().zip(&expected).for_each(|(line, expected)| assert_eq!(line, *expected));

@@ -165,12 +165,7 @@ fn a_map_that_does_not_fit_exits_with_3_and_names_the_option() {
         "checkpoint logs --out=c",
     ] {
         let run = unchecked(dir.path(), &format!("{line} --memory=1 --io=pread"));
-        assert!(
-            run.code == Some(3) && run.stderr.contains("--memory is 1 B"),
-            "{line}: {:?} {}",
-            run.code,
-            run.stderr
-        );
+        assert!(run.code == Some(3) && run.stderr.contains("--memory is 1 B"), "{line}: {run:?}");
     }
 }
 

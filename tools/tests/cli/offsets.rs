@@ -7,11 +7,11 @@ use std::path::Path;
 use redrive_tests::corpus::offsets_cases;
 use serde_json::{Value, json};
 
-use crate::common::{Run, assert_lacks, command, finish, write_identity};
+use crate::common::{Run, assert_lacks, redrive_on, write_identity};
 use crate::offsets_log::{HOUR_MS, OffsetsLog, key};
 
 fn offsets(dir: &Path, args: &[&str]) -> Run {
-    finish(command().arg("offsets").arg(dir).args(args))
+    redrive_on("offsets", dir, args)
 }
 
 /// Reduces each row to the given fields.

@@ -270,11 +270,7 @@ fn a_clock_that_went_back_is_reported() {
     log.then(2000).commit("billing", 1, 2);
 
     let run = csv(&log, 3000).expect(1);
-    assert!(
-        run.text() == "orders,0,1\n" && run.stderr.contains("left out 1 change dated before"),
-        "{}",
-        run.stderr
-    );
+    assert!(run.text() == "orders,0,1\n" && run.stderr.contains("left out 1 change dated before"), "{run:?}");
 }
 
 #[test]

@@ -7,11 +7,7 @@ use redrive::log::LogConfig;
 use redrive::{Logs, Store, TopicConfig};
 use redrive_tests::scale::scratch_dir;
 
-use crate::common::{Run, TestResult, command, finish};
-
-fn run(name: &str, path: &Path, options: &[&str]) -> Run {
-    finish(command().arg(name).arg(path).args(options))
-}
+use crate::common::{TestResult, redrive_on};
 
 fn create_replica(root: &Path) -> TestResult {
     let store = Store::options().replicated().open(root)?;
@@ -34,10 +30,10 @@ fn no_command_takes_the_guard_for_a_brokers_file_or_changes_the_owner() -> TestR
 
         // Such a directory stops only a broker.
         fs::create_dir(root.join("lost+found"))?;
-        let verified = run("verify", &root, &[]).expect(0);
+        let verified = redrive_on("verify", &root, &[]).expect(0);
         assert!(!verified.text().contains("meta.properties"), "{}", verified.text());
-        run("dump", &root.join("meta.properties"), &[]).expect(0);
-        run("recover", &root, &["--in-place"]).expect(0);
+        redrive_on("dump", &root.join("meta.properties"), &[]).expect(0);
+        redrive_on("recover", &root, &["--in-place"]).expect(0);
 
         assert_eq!(claim(), before);
     }
@@ -51,6 +47,6 @@ fn a_guarded_replica_that_lacks_a_partition_is_refused() -> TestResult {
 
     fs::remove_dir_all(dir.path().join("orders-1"))?;
 
-    run("recover", dir.path(), &["--dry-run"]).expect(3).warns("orders-1 is missing");
+    redrive_on("recover", dir.path(), &["--dry-run"]).expect(3).warns("orders-1 is missing");
     Ok(())
 }

@@ -8,8 +8,8 @@ use redrive_tools::text::utc;
 use serde_json::{Value, json};
 
 use crate::common::{
-    COMPLETE_COMMIT, Run, assert_contains, assert_lacks, batches, command, finish, hold, states, value,
-    write_file, write_identity, write_log,
+    COMPLETE_COMMIT, Run, assert_contains, assert_lacks, batches, command, finish, hold, redrive_in, states,
+    value, write_file, write_identity, write_log,
 };
 
 /// The election, at 2026-11-30 19:30:00 UTC.
@@ -215,7 +215,7 @@ fn one_slow_first_load_leaves_the_window_a_range_that_has_the_real_one() {
     let dir = scratch_dir().unwrap();
     let generate =
         format!("generate distinct --ids=20000 --gaps=0 --partitions=10 --now={START_MS} --out=data");
-    finish(command().current_dir(dir.path()).args(generate.split(' '))).expect(0);
+    redrive_in(dir.path(), &generate).expect(0);
     let window = |loads_ms: &[i64], after_ms| {
         let log = broker_log(loads_ms, 2000, after_ms);
         ends(&profile(dir.path(), &log, after_ms, "data --format=json --runs=0").expect(0).json()["kafka"])
@@ -236,7 +236,7 @@ fn the_first_screen_dates_each_fix_and_has_the_step_of_the_quickest() {
     let dir = dir.path();
     let generate =
         format!("generate flink --ids=3000 --partitions=10 --now={} --out=data", START_MS - HOUR_MS);
-    finish(command().current_dir(dir).args(generate.split(' '))).expect(0);
+    redrive_in(dir, &generate).expect(0);
 
     for after_ms in [500, 60_000] {
         let log = startup() + &broker_log(&[100; 10], 300, after_ms);
@@ -260,11 +260,7 @@ fn the_first_screen_dates_each_fix_and_has_the_step_of_the_quickest() {
     }
 
     let during_load = profile(dir, &broker_log(&[100; 10], 300, 500), 500, "data").expect(0);
-    assert!(
-        during_load.stderr.contains(LOADING),
-        "it is said before the logs are read: {}",
-        during_load.stderr
-    );
+    assert!(during_load.stderr.contains(LOADING), "it is said before the logs are read: {during_load:?}");
 
     let found = profile(dir, "", 0, "data --max-window=1ms --format=json --runs=0").expect(1).json();
     let steps = found["findings"][0]["steps"].as_array().unwrap();

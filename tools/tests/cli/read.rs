@@ -258,8 +258,7 @@ fn a_partition_is_selected_by_name_or_by_path() {
     assert!(
         run.stderr
             .starts_with("redrive: my-orders-12: the records before the log start offset, 3, were deleted\n"),
-        "{}",
-        run.stderr
+        "{run:?}"
     );
 }
 

@@ -430,10 +430,6 @@ fn options_that_do_not_apply_are_refused() {
         ("orders-2 --latest", 3, "no partition 2 of topic \"orders\" in "),
     ] {
         let refused = run(root.path(), options).expect(code);
-        assert!(
-            refused.stdout.is_empty() && refused.stderr.contains(message),
-            "{options}: {}",
-            refused.stderr
-        );
+        assert!(refused.stdout.is_empty() && refused.stderr.contains(message), "{options}: {refused:?}");
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use redrive::io::{FileSystem, Storage};
 use redrive_tests::corpus::{self, Case};
-use redrive_tests::files::{copy_tree, files_in, paths_below, read_tree};
+use redrive_tests::files::{copy_tree, files_in, paths_below, paths_in, read_tree};
 use redrive_tests::logs::{BatchSpec, CONTROL};
 use redrive_tests::scale::{scaled, scratch_dir};
 use serde_json::Value;
@@ -19,22 +19,10 @@ use tempfile::TempDir;
 use crate::common::{
     self, assert_contains, command, copy_of, data, finish, write_file, write_identity, write_topic,
 };
-
-/// The output and exit status of `redrive recover`, as text that a failed assertion can print.
-#[derive(Debug)]
-struct Run {
-    out: String,
-    err: String,
-    status: i32,
-}
+use crate::common::{Run, TestResult, redrive_on};
 
 fn run(root: &Path, options: &[&str]) -> Run {
-    let run = finish(command().arg("recover").arg(root).args(options));
-    Run { out: run.text().to_owned(), status: run.code.expect("an exit status"), err: run.stderr }
-}
-
-fn json(run: &Run) -> Value {
-    serde_json::from_str(&run.out).unwrap_or_else(|error| panic!("{error}: {run:?}"))
+    redrive_on("recover", root, options)
 }
 
 /// The bytes of files, by relative path.
@@ -79,33 +67,33 @@ fn recover_in_every_format(
 
         // Only the text format words a prediction differently.
         assert_eq!(
-            (&dry.out.replace("would be ", ""), dry.status),
-            (&real.out.replace("would be ", ""), real.status),
+            (&dry.text().replace("would be ", ""), dry.code),
+            (&real.text().replace("would be ", ""), real.code),
             "{real:?}"
         );
-        assert_eq!(dry.out != real.out, format == "text");
-        assert!(real.err.is_empty() || format == "ndjson", "{real:?}");
-        assert_eq!(dry.err.contains("nothing was changed"), format == "text");
+        assert_eq!(dry.text() != real.text(), format == "text");
+        assert!(real.stderr.is_empty() || format == "ndjson", "{real:?}");
+        assert_eq!(dry.stderr.contains("nothing was changed"), format == "text");
 
-        let has_refused = real.out.contains("refused:") || real.out.contains("\"outcome\":\"refused\"");
+        let has_refused = real.text().contains("refused:") || real.text().contains("\"outcome\":\"refused\"");
         if !has_refused {
             let again = dry_run(&root, &["--format", "json"]);
-            let report = json(&again);
-            assert_eq!((report["partitionsChanged"].as_u64(), again.status), (Some(0), 0), "{again:?}");
+            let report = again.json();
+            assert_eq!((report["partitionsChanged"].as_u64(), again.code), (Some(0), Some(0)), "{again:?}");
             assert_eq!(report["cleanShutdown"], true);
-            assert!(dry_run(&root, &[]).out.ends_with("\n  no repair was needed\n"));
+            assert!(dry_run(&root, &[]).text().ends_with("\n  no repair was needed\n"));
         }
 
         last = Some((real, dir, root));
     }
     let (real, dir, root) = last.expect("three forms");
-    let report = json(&real);
+    let report = real.json();
     let is_fine = report["partitions"]
         .as_array()
         .expect("partitions")
         .iter()
         .all(|partition| partition["outcome"] == "recovered" && partition["lostRecords"] == false);
-    assert_eq!(real.status, i32::from(!is_fine));
+    real.expect(i32::from(!is_fine));
     (report, dir, root)
 }
 
@@ -199,11 +187,11 @@ fn a_truncation_is_reported_with_its_offset_position_and_size() {
     let (_dir, root) = copy_of("unclean-torn-data");
     let text = dry_run(&root, &[]);
     let line = "    would be truncated: 00000000000000000000.log at offset 49, byte 289,966, 150,000 bytes: ";
-    assert_contains(&text.out, "orders-0  offsets 0 to 49\n");
-    assert_contains(&text.out, line);
-    assert!(text.out.ends_with("  1 segment would be truncated by 150,000 bytes\n"), "{}", text.out);
+    text.prints("orders-0  offsets 0 to 49\n");
+    text.prints(line);
+    assert!(text.text().ends_with("  1 segment would be truncated by 150,000 bytes\n"), "{}", text.text());
 
-    let report = json(&dry_run(&root, &["--format", "json"]));
+    let report = dry_run(&root, &["--format", "json"]).json();
     let segment = &partition(&report, "orders", 0)["segments"][0];
     assert_eq!(segment["why"], "unclean");
 
@@ -217,9 +205,7 @@ fn a_truncation_is_reported_with_its_offset_position_and_size() {
     assert_eq!(report["bytesCut"], 150_000);
 
     let lines = dry_run(&root, &["--format", "ndjson"]);
-    let lines: Vec<Value> =
-        lines.out.lines().map(|line| serde_json::from_str(line).expect("an object")).collect();
-    assert_eq!(Value::from(lines), report["partitions"]);
+    assert_eq!(Value::from(lines.lines()), report["partitions"]);
 }
 
 fn base_offset(path: &Path) -> i64 {
@@ -265,7 +251,7 @@ fn segments_after_a_truncation_are_deleted() {
     assert_eq!(last["cut"]["position"].as_u64(), Some(size));
 
     let (_dir, root) = make();
-    let text = dry_run(&root, &[]).out;
+    let text = dry_run(&root, &[]).text().to_owned();
     assert!(text.contains("    later segments would be deleted, by base offset: "), "{text}");
     assert_contains(&text, "1 segment would be truncated");
     assert_contains(&text, " · 2 segments would be deleted\n");
@@ -305,13 +291,13 @@ fn only_a_torn_tail_is_removed_without_consent() {
 
             let before = common::files(dir.path());
             assert_eq!(
-                dry_run(dir.path(), &[]).err.contains("--accept-data-loss"),
+                dry_run(dir.path(), &[]).stderr.contains("--accept-data-loss"),
                 !is_torn,
                 "{name}: {case}"
             );
             let plain = run(dir.path(), &["--in-place"]);
             assert_eq!(
-                plain.status == 3 && before == common::files(dir.path()),
+                plain.code == Some(3) && before == common::files(dir.path()),
                 !is_torn,
                 "{case}: {plain:?}"
             );
@@ -348,7 +334,7 @@ fn a_log_that_ends_below_its_start_is_emptied_only_with_reset() {
     assert_eq!(partition(&report, "__transaction_state", 0)["outcome"], "recovered");
     assert!(!root.join(".kafka_cleanshutdown").exists());
 
-    let text = dry_run(&root, &[]).out;
+    let text = dry_run(&root, &[]).text().to_owned();
     assert!(text.contains("orders-0  refused: ") && text.contains("--reset empties it"), "{text}");
 
     let (report, _dir, root) = recover_in_every_format(&make, &["--reset"]);
@@ -388,7 +374,7 @@ fn leftover_files_and_a_corrupt_snapshot_are_cleaned_up_without_loss() {
     assert_eq!(events["changed"], true);
 
     let (_dir, root) = make();
-    let text = dry_run(&root, &[]).out;
+    let text = dry_run(&root, &[]).text().to_owned();
     assert!(text.contains("    leftover files would be cleaned up: "), "{text}");
     assert!(text.ends_with("\n  would be recovered, no record lost\n"), "{text}");
 }
@@ -401,11 +387,10 @@ fn a_cleanly_closed_directory_is_unchanged_and_keeps_its_broker_epoch() {
     assert!(!String::from_utf8_lossy(mark).contains("-1"), "the epoch of a broker");
 
     let run = run(&root, &["--in-place"]);
-    assert_eq!((run.status, &run.err[..]), (0, ""));
+    assert_eq!((run.code, &run.stderr[..]), (Some(0), ""));
     assert!(
-        run.out.contains("was cleanly shut down") && run.out.ends_with("  no repair was needed\n"),
-        "{}",
-        run.out
+        run.text().contains("was cleanly shut down") && run.text().ends_with("  no repair was needed\n"),
+        "{run:?}"
     );
 
     let after = files(&root);
@@ -467,7 +452,7 @@ fn index_options_control_the_rebuilt_indexes() {
     const TIME_ENTRY_BYTES: u64 = 12;
 
     let (_dir, root) = copy_of("unclean-torn-data");
-    let report = json(&dry_run(&root, &["--format", "json"]));
+    let report = dry_run(&root, &["--format", "json"]).json();
     let batches = partition(&report, "orders", 0)["segments"][0]["batches"].as_u64().expect("a number");
 
     // Recovers a new copy, and counts the entries of its offset index and its time index.
@@ -497,26 +482,25 @@ fn locked_or_foreign_directories_and_bad_options_are_refused() {
     let before = (files(&root), times(&root));
     for mode in ["--in-place", "--dry-run"] {
         let held = run(&root, &[mode]);
-        assert_eq!((held.status, &held.out[..]), (3, ""), "{held:?}");
-        assert_contains(&held.err, "a running broker holds ");
+        assert_eq!((held.code, held.text()), (Some(3), ""), "{held:?}");
+        held.warns("a running broker holds ");
 
         let one = run(&root.join("orders-0"), &[mode]);
-        assert_eq!(one.status, 2, "{one:?}");
-        assert_contains(&one.err, "directory of one partition");
+        one.expect(2).warns("directory of one partition");
 
         let missing = dir.path().join("missing");
-        assert_eq!(run(&missing, &[mode]).status, 3);
+        run(&missing, &[mode]).expect(3);
         assert!(!missing.exists());
         let foreign = dir.path().join("foreign");
         fs::create_dir_all(foreign.join("pictures")).expect("made");
-        assert_eq!(run(&foreign, &[mode]).status, 3);
+        run(&foreign, &[mode]).expect(3);
         assert_eq!(fs::read_dir(&foreign).expect("a directory").count(), 1);
     }
     assert!(before == (files(&root), times(&root)));
 
     // Without the lock, the dry run gets as far as the torn tail.
     drop(lock);
-    assert_eq!(run(&root, &["--dry-run"]).status, 1);
+    run(&root, &["--dry-run"]).expect(1);
 
     for options in [
         &[][..],
@@ -525,7 +509,7 @@ fn locked_or_foreign_directories_and_bad_options_are_refused() {
         &["--dry-run", "--index-interval-bytes", "4294967295"],
         &["--dry-run", "--threads", "0"],
     ] {
-        assert_eq!(run(&root, options).status, 2, "{options:?}");
+        assert_eq!(run(&root, options).code, Some(2), "{options:?}");
     }
 }
 
@@ -533,10 +517,10 @@ fn locked_or_foreign_directories_and_bad_options_are_refused() {
 #[test]
 fn a_second_recovery_changes_nothing() {
     let (_dir, root) = copy_of("unclean-stop");
-    assert_eq!(run(&root, &["--in-place"]).status, 0);
+    run(&root, &["--in-place"]).expect(0);
     let recovered = files(&root);
     fs::remove_file(root.join(".kafka_cleanshutdown")).expect("it was there");
-    assert_eq!(run(&root, &["--in-place"]).status, 0);
+    run(&root, &["--in-place"]).expect(0);
     assert!(files(&root) == recovered);
 }
 
@@ -564,7 +548,7 @@ fn a_killed_recovery_can_be_rerun_with_the_same_result() {
 
     let (_whole, root) = copy_with_many_partitions();
     let begun = SystemTime::now();
-    assert_eq!(run(&root, &["--in-place", "--threads=1"]).status, 1);
+    run(&root, &["--in-place", "--threads=1"]).expect(1);
 
     let took = begun.elapsed().expect("a monotonic clock");
     let expected = files(&root);
@@ -598,8 +582,7 @@ fn a_killed_recovery_can_be_rerun_with_the_same_result() {
         interrupted += usize::from(is_begun && !is_closed);
 
         // The status is 1 if a torn partition was still to be truncated.
-        let status = run(&root, &["--in-place"]).status;
-        assert!(status <= 1);
+        assert!(matches!(run(&root, &["--in-place"]).code, Some(0 | 1)));
         let after = files(&root);
         for (name, bytes) in &expected {
             assert!(after.get(name) == Some(bytes), "round {round}: {name}");
@@ -616,12 +599,8 @@ pub(crate) fn copy_of_journal_fixture(partitions: &[&str]) -> TempDir {
     let fixture = corpus::fixtures().join("journal-v1");
     for name in [""].iter().chain(partitions) {
         fs::create_dir_all(dir.path().join(name)).expect("a directory");
-        for entry in fs::read_dir(fixture.join(name))
-            .expect("the fixture")
-            .flatten()
-            .filter(|entry| entry.path().is_file())
-        {
-            fs::copy(entry.path(), dir.path().join(name).join(entry.file_name())).expect("a copy");
+        for file in paths_in(&fixture.join(name)).into_iter().filter(|path| path.is_file()) {
+            fs::copy(&file, dir.path().join(name).join(file.file_name().unwrap())).expect("a copy");
         }
     }
     dir
@@ -640,7 +619,7 @@ fn records_that_are_only_in_a_stores_journal_are_reported_until_recovery_adds_th
     on("find-hanging", "").expect(3).prints("2 partitions not fully checked");
     on("verify", "").expect(1).prints("redrive recover");
 
-    assert_eq!(run(dir.path(), &["--in-place"]).status, 0);
+    run(dir.path(), &["--in-place"]).expect(0);
     let read = on("read", "orders-0").expect(0);
     assert!(!read.stderr.contains("journal") && read.text().matches("key").count() >= 3, "{}", read.text());
 }
@@ -649,9 +628,9 @@ fn records_that_are_only_in_a_stores_journal_are_reported_until_recovery_adds_th
 fn a_journal_with_records_of_a_missing_partition_needs_accept_data_loss() {
     let dir = copy_of_journal_fixture(&["orders-0", "orders-1"]);
     let refused = run(dir.path(), &["--in-place"]);
-    assert!(refused.status != 0 && refused.err.contains("--accept-data-loss"), "{refused:?}");
+    assert!(refused.code != Some(0) && refused.stderr.contains("--accept-data-loss"), "{refused:?}");
     run(dir.path(), &["--in-place", "--accept-data-loss"]);
-    assert_eq!(run(dir.path(), &["--in-place"]).status, 0);
+    run(dir.path(), &["--in-place"]).expect(0);
 }
 
 #[test]
@@ -671,8 +650,7 @@ fn a_partition_with_an_unknown_control_record_is_left_to_its_broker() {
 }
 
 #[test]
-fn a_damaged_store_is_refused_and_then_loses_only_the_batch_that_the_dry_run_lists()
--> Result<(), Box<dyn std::error::Error>> {
+fn a_damaged_store_is_refused_and_then_loses_only_the_batch_that_the_dry_run_lists() -> TestResult {
     let dir = scratch_dir()?;
     let store = redrive::Store::open(&dir)?;
     let orders = store.topic("orders", redrive::TopicConfig::partitions(1))?;
@@ -688,14 +666,13 @@ fn a_damaged_store_is_refused_and_then_loses_only_the_batch_that_the_dry_run_lis
     fs::write(&path, &segment)?;
     let before = common::files(dir.path());
 
-    let recover = |options: &[&str]| finish(command().arg("recover").arg(dir.path()).args(options));
-    recover(&["--in-place"]).expect(3).warns("--accept-data-loss");
+    run(dir.path(), &["--in-place"]).expect(3).warns("--accept-data-loss");
 
-    let predicted = recover(&["--dry-run", "--accept-data-loss"]).expect(1);
+    let predicted = run(dir.path(), &["--dry-run", "--accept-data-loss"]).expect(1);
     predicted.says("would be lost: offset 1").says("older values").says("a transaction may be incomplete");
     assert!(common::files(dir.path()) == before);
 
-    let report = json(&run(dir.path(), &["--in-place", "--accept-data-loss", "--format", "json"]));
+    let report = run(dir.path(), &["--in-place", "--accept-data-loss", "--format", "json"]).json();
     assert_eq!(
         report["partitions"][1]["salvage"]["lostOffsets"],
         serde_json::json!([{"start": 1, "end": 2}])
@@ -703,7 +680,7 @@ fn a_damaged_store_is_refused_and_then_loses_only_the_batch_that_the_dry_run_lis
 
     let saved = fs::read(dir.path().join("orders-0/redrive-removed-offsets-1-2"))?;
     assert_eq!(Some(&saved[..]), segment.chunks(segment.len() / 3).nth(1));
-    finish(command().arg("verify").arg(dir.path())).expect(0);
+    redrive_on("verify", dir.path(), &[]).expect(0);
     let store = redrive::Store::open(&dir)?;
     let records = store.get_topic("orders").ok_or("no topic")?.read_committed(0, ..)?;
     assert_eq!(records.map(|record| Ok(record?.offset())).collect::<redrive::Result<Vec<_>>>()?, [0, 2]);
@@ -714,13 +691,13 @@ fn a_damaged_store_is_refused_and_then_loses_only_the_batch_that_the_dry_run_lis
 fn a_leader_epoch_without_records_is_not_called_a_repair() {
     let dir = scratch_dir().expect("a directory");
     write_topic(dir.path(), "orders-0", &[data(0, 7, &["value"])]);
-    assert_eq!(run(dir.path(), &["--in-place"]).status, 0);
+    run(dir.path(), &["--in-place"]).expect(0);
 
     // Epoch 2 starts at offset 1, which is the log end offset.
     write_file(dir.path().join("orders-0/leader-epoch-checkpoint"), "0\n2\n0 0\n2 1\n");
     let predicted = dry_run(dir.path(), &[]);
-    assert!(predicted.status == 0 && !predicted.out.contains("repair"), "{predicted:?}");
-    assert!(predicted.out.contains("modified in orders-0: leader-epoch-checkpoint"), "{predicted:?}");
+    assert!(predicted.code == Some(0) && !predicted.text().contains("repair"), "{predicted:?}");
+    assert!(predicted.text().contains("modified in orders-0: leader-epoch-checkpoint"), "{predicted:?}");
 }
 
 #[test]
@@ -732,7 +709,7 @@ fn a_node_with_only_a_metadata_log_is_told_that_it_has_nothing_to_recover() {
 
     for mode in ["--dry-run", "--in-place"] {
         let run = run(dir.path(), &[mode]);
-        assert!(run.status == 3 && run.err.contains("has only KRaft's metadata log"), "{run:?}");
+        assert!(run.code == Some(3) && run.stderr.contains("has only KRaft's metadata log"), "{run:?}");
     }
     assert_eq!(files(dir.path()), before);
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
@@ -12,19 +11,20 @@ use redrive::testing::ManualClock;
 use redrive::{
     Clock, InitProducerIdRequest, Store, SystemClock, Topic, TopicConfig, TransactionVersion, block_on,
 };
+use redrive_tests::files::copy_tree;
 use redrive_tests::harness::client::transactional_batch;
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::logs::BatchSpec;
 use redrive_tests::scale::scratch_dir;
 
-use crate::common::{Run, TestResult, command, edit_file, files, finish, write_topic};
+use crate::common::{Run, TestResult, edit_file, files, redrive_in, redrive_on, write_topic};
 
 const SEGMENT: &str = "00000000000000000000.log";
 /// The id whose last byte is 1.
 const OTHER_ID: &str = "AAAAAAAAAAAAAAAAAAAAAQ";
 
 fn recover(root: &Path, options: &[&str]) -> Run {
-    finish(command().arg("recover").arg(root).args(options))
+    redrive_on("recover", root, options)
 }
 
 /// Recovers a store, and checks that the dry run and the real run list exactly the files that change.
@@ -229,7 +229,7 @@ fn write_with_other_id(root: &Path) -> TestResult<PathBuf> {
 fn a_topic_id_that_is_restored_is_reported_with_both_ids() -> TestResult {
     let dir = scratch_dir()?;
     let path = write_with_other_id(dir.path())?;
-    finish(command().arg("verify").arg(dir.path())).expect(1).says(OTHER_ID).says("move the topic to Kafka");
+    redrive_on("verify", dir.path(), &[]).expect(1).says(OTHER_ID).says("move the topic to Kafka");
 
     let predicted = recover(dir.path(), &["--dry-run"]).expect(0);
     predicted.says("would be repaired: orders-0/partition.metadata").says(OTHER_ID);
@@ -292,15 +292,7 @@ fn the_output_of_compact_swaps_in_whatever_the_active_segment_holds() -> TestRes
         // The first pass gives the tombstone its horizon, and the second removes it.
         // An open transaction splits the output, so the second pass then leaves two sealed segments and no new one.
         for expected in [&[0, 1][..], &[0]] {
-            let mut compact = command();
-            compact.arg("compact").arg(&root).args([
-                "--topic",
-                "orders",
-                "--delete-retention-ms",
-                "0",
-                "--out",
-            ]);
-            finish(compact.arg(&out)).expect(0);
+            redrive_in(&dir, "compact store --topic orders --delete-retention-ms 0 --out out").expect(0);
             fs::remove_dir_all(root.join("orders-0"))?;
             fs::rename(out.join("orders-0"), root.join("orders-0"))?;
             fs::remove_dir_all(&out)?;
@@ -320,7 +312,7 @@ fn verify_reports_the_refusal_of_an_open() -> TestResult {
     Store::open(&dir)?.close()?;
     fs::write(dir.path().join("redrive-producer-ids"), "damaged")?;
     assert!(Store::open(&dir).is_err());
-    finish(command().arg("verify").arg(dir.path())).expect(1).says("a store does not open");
+    redrive_on("verify", dir.path(), &[]).expect(1).says("a store does not open");
     Ok(())
 }
 
@@ -334,7 +326,7 @@ fn the_stores_of_every_release_are_recovered_without_a_loss_or_a_repair() -> Tes
         {
             let dir = scratch_dir()?;
             let root = dir.path().canonicalize()?.join("store");
-            assert!(Command::new("cp").arg("-r").arg(release.join(name)).arg(&root).status()?.success());
+            copy_tree(&release.join(name), &root)?;
             let report = recover_listing_files(&root, &[], 0);
             assert!(name == "store-killed" || !report.to_string().contains("\"reason\""), "{report}");
             Store::open(&root)?.close()?;
@@ -357,12 +349,12 @@ fn a_missing_partition_of_a_store_without_a_journal_is_reported() -> TestResult 
     let dir = scratch_dir()?;
     let root = dir.path().join("store");
     let backup = redrive_tests::corpus::fixtures().join("released-8f83a6d/backup");
-    assert!(Command::new("cp").arg("-r").arg(backup).arg(&root).status()?.success());
+    copy_tree(&backup, &root)?;
 
     fs::remove_dir_all(root.join("orders-1"))?;
 
     recover(&root, &["--in-place"]).expect(3).warns("orders-1 is missing");
-    finish(command().arg("verify").arg(&root)).expect(1).says("orders-1 is missing");
+    redrive_on("verify", &root, &[]).expect(1).says("orders-1 is missing");
     recover(&root, &["--in-place", "--accept-data-loss"]).expect(1).warns("orders-1 is missing");
     Ok(())
 }
@@ -383,7 +375,7 @@ fn a_copy_over_an_older_copy_is_refused_with_the_files_and_the_remedy() -> TestR
 
     let refused = recover(dir.path(), &["--in-place"]).expect(3).stderr;
     assert!(refused.contains("(redrive-journal-0, ") && refused.contains("rsync --delete"), "{refused}");
-    let verified = finish(command().arg("verify").arg(dir.path())).expect(1);
+    let verified = redrive_on("verify", dir.path(), &[]).expect(1);
     verified.says("copy the store again into an empty directory");
     assert!(!verified.text().contains("--in-place"), "{}", verified.text());
     Ok(())

@@ -3,7 +3,7 @@
 use redrive::{Store, TopicConfig};
 use redrive_tests::seccomp::as_system_service;
 
-use crate::common::{command, finish};
+use crate::common::redrive_in;
 
 #[test]
 fn the_commands_run_under_the_system_call_filter_of_a_service() {
@@ -31,7 +31,7 @@ fn the_commands_run_under_the_system_call_filter_of_a_service() {
         "recover logs --in-place",
         "generate distinct --out generated --ids 100",
     ] {
-        let run = as_system_service(|| finish(command().current_dir(&directory).args(arguments.split(' '))));
+        let run = as_system_service(|| redrive_in(&directory, arguments));
         assert_eq!(run.code, Some(0), "{arguments}: {}", run.stderr);
     }
 }

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use nix::sys::signal::Signal;
 use redrive_tests::corpus;
 
-use crate::common::{command, handles_interrupt, redrive, send_signal, wait_for};
+use crate::common::{command, finish, handles_interrupt, send_signal, wait_for};
 
 /// The arguments of a command that runs long enough to be signalled. The output path follows.
 const ENDLESS: [&str; 4] = ["generate", "streams", "--bytes=20G", "--out"];
@@ -48,15 +48,8 @@ fn any_signal_once_or_twice_leaves_a_volume_ready_for_a_retry() {
         assert_eq!(exit_code(&mut child), Some(130), "{signals:?}");
         assert_eq!(entries(volume.path()), 1, "{signals:?}");
 
-        redrive([
-            "generate",
-            "distinct",
-            "--ids=1",
-            "--partitions=1",
-            "--out",
-            volume.path().to_str().unwrap(),
-        ])
-        .expect(0);
+        let retry = ["generate", "distinct", "--ids=1", "--partitions=1", "--out"];
+        finish(command().args(retry).arg(volume.path())).expect(0);
     }
 }
 

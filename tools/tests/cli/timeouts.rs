@@ -6,7 +6,7 @@ use redrive_tests::logs::{BatchSpec, TransactionValue, encode_key};
 use serde_json::{Value, json};
 
 use crate::common::{
-    EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, Run, batches, data, redrive, topic_partitions, value,
+    EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, Run, batches, data, redrive_on, topic_partitions, value,
     write_log, write_topic,
 };
 use crate::offsets_log::{HOUR_MS, OffsetsLog};
@@ -36,10 +36,6 @@ fn write_history(root: &Path, values: &[TransactionValue]) {
     write_log(root, 0, &values.iter().zip(0..).map(batch).collect::<Vec<_>>());
 }
 
-fn run(command: &str, root: &Path, args: &[&str]) -> Run {
-    redrive([command, root.to_str().unwrap()].iter().chain(args))
-}
-
 #[test]
 fn a_transaction_is_late_by_its_own_timeout() {
     // The condition, the state, the timeout, the age, and the kind of finding.
@@ -59,7 +55,7 @@ fn a_transaction_is_late_by_its_own_timeout() {
         write_topic(dir.path(), "orders-0", &[data(0, 1000, &["pending"])]);
 
         let now = (START_MS + age_ms).to_string();
-        let found = run("find-hanging", dir.path(), &["--now", &now, "--format", "json"]);
+        let found = redrive_on("find-hanging", dir.path(), &["--now", &now, "--format", "json"]);
         let report = found.expect((kind == Some("late")).into()).json();
         let list = if kind == Some("long-running") { "longRunning" } else { "findings" };
         assert_eq!(
@@ -88,7 +84,7 @@ fn a_long_transaction_is_shown_with_its_id_its_deadline_and_both_ways_to_end_it(
     let deadline = "ends at 2023-11-15 22:13:20.000 UTC, in 21";
     let terminate = "kafka-transactions.sh --bootstrap-server HOST:PORT forceTerminateTransaction --transactionalId='my sink'";
     let restore = "restore it before the timeout ends";
-    let search = run("find-hanging", dir.path(), &["--now", &now]).expect(0);
+    let search = redrive_on("find-hanging", dir.path(), &["--now", &now]).expect(0);
     search
         .says("transactional id my sink is Ongoing")
         .says(deadline)
@@ -96,11 +92,11 @@ fn a_long_transaction_is_shown_with_its_id_its_deadline_and_both_ways_to_end_it(
         .says(terminate)
         .says("none hanging");
 
-    let report = run("find-hanging", dir.path(), &["--now", &now, "--format", "json"]).json();
+    let report = redrive_on("find-hanging", dir.path(), &["--now", &now, "--format", "json"]).json();
     assert_eq!(report["longRunning"][0]["deadlineMs"], START_MS + DAY_MS);
-    run("describe", dir.path(), &["my sink", "--now", &now]).expect(0).says(deadline);
+    redrive_on("describe", dir.path(), &["my sink", "--now", &now]).expect(0).says(deadline);
 
-    let profile = run("profile", dir.path(), &["--now", &now, "--details"]).expect(0);
+    let profile = redrive_on("profile", dir.path(), &["--now", &now, "--details"]).expect(0);
     profile
         .says("blocks compaction")
         .says("Its transactional id is my sink")
@@ -139,10 +135,11 @@ fn a_history_says_who_began_each_abort() {
         values.push(state(EMPTY, 2, HOUR_MS, 1000));
         write_history(dir.path(), &values);
 
-        let rows =
-            run("describe", dir.path(), &["my sink", "--history", "--format", "ndjson"]).expect(0).lines();
+        let rows = redrive_on("describe", dir.path(), &["my sink", "--history", "--format", "ndjson"])
+            .expect(0)
+            .lines();
         assert_eq!(rows[values.len() - 2]["abortCause"], cause);
-        run("describe", dir.path(), &["my sink", "--history"]).says(text);
+        redrive_on("describe", dir.path(), &["my sink", "--history"]).says(text);
     }
 }
 
@@ -160,11 +157,17 @@ fn an_expired_id_is_told_from_one_that_never_existed() {
     );
 
     let expiry = "expired at 2023-11-21 22:13:20.000 UTC, after 7";
-    run("describe", dir.path(), &["nightly"]).expect(1).says(expiry).says("InvalidPidMappingException");
-    run("describe", dir.path(), &["nightly", "--history"]).expect(0).says(expiry);
-    run("describe", dir.path(), &["typo"]).expect(1).says("no transactional id typo: it never existed");
+    redrive_on("describe", dir.path(), &["nightly"])
+        .expect(1)
+        .says(expiry)
+        .says("InvalidPidMappingException");
+    redrive_on("describe", dir.path(), &["nightly", "--history"]).expect(0).says(expiry);
+    redrive_on("describe", dir.path(), &["typo"])
+        .expect(1)
+        .says("no transactional id typo: it never existed");
 
-    let report = run("describe", dir.path(), &["nightly", "typo", "--format", "json"]).expect(1).json();
+    let report =
+        redrive_on("describe", dir.path(), &["nightly", "typo", "--format", "json"]).expect(1).json();
     let expired = json!([{
         "transactionalId": "nightly", "partition": 0, "offset": 1,
         "timestamp": START_MS + 7 * DAY_MS, "lastUsedTimestamp": START_MS,
@@ -184,7 +187,7 @@ fn describe_after_damage(options: &[&str]) -> Run {
     ]);
     log[2].crc_flip = 1;
     write_log(dir.path(), 0, &log);
-    run("describe", dir.path(), &[&["nightly"], options].concat())
+    redrive_on("describe", dir.path(), &[&["nightly"], options].concat())
 }
 
 #[test]
@@ -215,22 +218,22 @@ fn a_transaction_in_many_partitions_is_counted_and_explained_once() {
         &[TransactionValue { partitions: Some(vec![orders]), ..state(ONGOING, 0, 0, DAY_MS) }],
     );
 
-    let running = run("find-hanging", dir.path(), &["--now", &now]).expect(0);
+    let running = redrive_on("find-hanging", dir.path(), &["--now", &now]).expect(0);
     running
         .says("orders, partitions 0-11")
         .says("open in 12 partitions")
         .says("· 1 open transaction ·")
         .says("Kafka 4.1");
     assert_eq!(running.text().matches("forceTerminateTransaction").count(), 1);
-    run("verify", dir.path(), &[]).says(" 1 open transaction checked");
+    redrive_on("verify", dir.path(), &[]).says(" 1 open transaction checked");
 
-    let report = run("find-hanging", dir.path(), &["--now", &now, "--format", "json"]).json();
+    let report = redrive_on("find-hanging", dir.path(), &["--now", &now, "--format", "json"]).json();
     assert_eq!([&report["openTransactions"], &report["distinctTransactions"]], [12, 1]);
     assert_eq!(report["longRunning"].as_array().unwrap().len(), 12);
 
     // Each partition needs its own marker.
     write_history(dir.path(), &[state(EMPTY, 1, 2000 * DAY_MS, DAY_MS)]);
-    let hanging = run("find-hanging", dir.path(), &[]).expect(1);
+    let hanging = redrive_on("find-hanging", dir.path(), &[]).expect(1);
     hanging.says("· 1 open transaction · 1 hanging");
     assert_eq!(
         ["to unblock consumers", "abort --topic orders"].map(|text| hanging.text().matches(text).count()),

@@ -8,7 +8,7 @@ use nix::pty::{Winsize, openpty};
 use redrive_tests::corpus;
 use redrive_tests::scale::scratch_dir;
 
-use crate::common::{command, finish};
+use crate::common::{command, redrive_in};
 use crate::profile_causes::write_blocked_streams_log;
 
 const COLUMNS: u16 = 72;
@@ -60,7 +60,7 @@ fn sentences_are_wrapped_on_a_terminal_and_commands_are_not() {
         }
 
         // Some sentence was wrapped, but no command.
-        let piped = finish(command().current_dir(dir).args(args.split(' ')));
+        let piped = redrive_in(dir, args);
         assert!(
             output.lines().count() > piped.text().lines().count() + piped.stderr.lines().count(),
             "{args}"

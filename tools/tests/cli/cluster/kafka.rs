@@ -107,8 +107,7 @@ impl Live {
             let run = self.session.run("mirror @ --out copy -v --format json").expect(0);
             assert!(
                 run.json()["fetchedBytes"] == 0 && !run.stderr.contains("delete.retention.ms"),
-                "{}",
-                run.stderr
+                "{run:?}"
             );
         }
 

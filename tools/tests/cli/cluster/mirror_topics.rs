@@ -557,11 +557,7 @@ fn invalid_names_and_manifests_are_refused_without_a_change() {
     let (_mock, session) = start(&["a=1"]);
     for name in ["../x", "..", "a\x1b[2Jb", "é", "a,", &"t".repeat(250)] {
         let run = session.run(&format!("mirror @ --out copy --topic {name}")).expect(2);
-        assert!(
-            run.stderr.contains("1 to 249 ASCII letters") && !run.stderr.contains('\x1b'),
-            "{}",
-            run.stderr
-        );
+        assert!(run.stderr.contains("1 to 249 ASCII letters") && !run.stderr.contains('\x1b'), "{run:?}");
     }
 
     session.says("mirror @ --out copy --topic order", 3, "the cluster has no topic order; check the name");

@@ -68,12 +68,7 @@ impl Session {
         let is_live = line.contains('@') || line.contains("--bootstrap-server");
         let timeout = if is_live && code == 3 && !line.contains("--timeout") { "--timeout 0s" } else { "" };
         let run = self.run(&format!("{line} {timeout}"));
-        assert!(
-            run.code == Some(code) && run.stderr.contains(message),
-            "no {message:?} in {:?}: {}",
-            run.code,
-            run.stderr
-        );
+        assert!(run.code == Some(code) && run.stderr.contains(message), "no {message:?} in {run:?}");
     }
 
     /// Starts a command line. Its output goes to files named after its first five characters, such as `probe.out` and

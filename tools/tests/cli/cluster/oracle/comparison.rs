@@ -100,11 +100,7 @@ impl Oracle {
         // If the ACLs hide one coordinator, the verdict is about the other alone.
         let is_partial =
             gate.stderr.contains("left out the transaction coordinator: __transaction_state: error 29");
-        assert!(
-            !is_partial || gate.stderr.contains("the other coordinator was not checked"),
-            "{}",
-            gate.stderr
-        );
+        assert!(!is_partial || gate.stderr.contains("the other coordinator was not checked"), "{gate:?}");
 
         agree("the gate", gate, &[0], if is_partial { works("commit") } else { writes });
         agree("the gate on named ids", named_gate, &[0], writes);
