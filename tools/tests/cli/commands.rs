@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use crate::answers::command_names;
 use crate::common::{
     COMPLETE_ABORT, COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, batches, command, finish,
     listing, plain, redrive, states, value, write_file, write_log,
@@ -557,28 +558,9 @@ fn man_pages_are_generated_for_every_command() {
     assert!(run.stdout.is_empty());
 
     let names: Vec<_> = listing(&out).into_iter().map(|(path, ..)| path).collect();
-    let expected = [
-        "abort",
-        "checkpoint",
-        "compact",
-        "completions",
-        "describe-producers",
-        "describe",
-        "dump",
-        "find-hanging",
-        "generate",
-        "list",
-        "man",
-        "mirror",
-        "offsets",
-        "probe",
-        "profile",
-        "read",
-        "recover",
-        "replay",
-        "verify",
-    ];
-    let mut expected: Vec<_> = expected.iter().map(|name| out.join(format!("redrive-{name}.1"))).collect();
+    let pages = command_names().into_iter().map(|name| out.join(format!("redrive-{name}.1")));
+    let mut expected = Vec::from_iter(pages);
     expected.push(out.join("redrive.1"));
+    expected.sort();
     assert_eq!(names, expected);
 }

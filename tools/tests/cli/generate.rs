@@ -1,12 +1,10 @@
 //! `redrive generate` as a command: output, exit status, Ctrl-C.
 
 use std::fs;
-use std::process::Stdio;
 
-use nix::sys::signal::Signal;
 use redrive_tests::scale::scratch_dir;
 
-use crate::common::{command, redrive, redrive_in, send_signal, wait_for, write_file};
+use crate::common::{redrive, redrive_in, write_file};
 
 #[test]
 fn the_summary_equals_the_counts_of_a_replay() {
@@ -70,25 +68,6 @@ fn bad_usage_exits_with_2_and_an_unusable_directory_with_3() {
     write_file(root.path().join("x"), "x");
     let run = redrive(["generate", "streams", "--out", here]).expect(3);
     assert_eq!(run.stderr.lines().count(), 1, "{}", run.stderr);
-}
-
-#[test]
-fn an_interrupt_removes_the_partial_output() {
-    let root = scratch_dir().unwrap();
-    let out = root.path().join("out");
-    let mut child = command()
-        .args(["generate", "update-heavy", "--ids", "1000", "--transactions", "1000000", "--partitions", "1"])
-        .arg("--out")
-        .arg(&out)
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-
-    wait_for("work in progress", || fs::read_dir(root.path()).unwrap().count() > 0);
-    send_signal(&child, Signal::SIGINT);
-    assert_eq!(child.wait().unwrap().code(), Some(130));
-    assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
 }
 
 /// Runs `generate --coordinator group` at a fixed time, and returns its JSON.

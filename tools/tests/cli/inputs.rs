@@ -6,7 +6,7 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
 use redrive_tests::corpus;
-use redrive_tests::logs::{Codec, TransactionValue};
+use redrive_tests::logs::TransactionValue;
 
 use crate::common::{
     ONGOING, Run, batches, command, data, files, finish, hold, listing, states, value, write_file, write_log,
@@ -324,25 +324,6 @@ fn describe_loads_only_the_partition_of_the_id() {
 
     sandbox.log("d", 48, &["misplaced"]);
     assert_eq!(sandbox.ids("describe d a misplaced"), "a misplaced");
-}
-
-#[test]
-fn the_decompression_limit_is_configurable() {
-    let sandbox = Sandbox::new();
-    let id = "x".repeat(5000);
-    let mut log = batches(&[(id.as_bytes(), Some(value(ONGOING)))]);
-    log[0].codec = Codec::Gzip;
-    write_log(&sandbox.path("d"), 0, &log);
-
-    let describe = format!("describe d {id} --history");
-    for command in ["replay d", "list d", &describe, "profile d --runs 0", "read d __transaction_state-0"] {
-        sandbox.run(&format!("{command} --max-decompressed-message-bytes 1m")).expect(0);
-        sandbox.assert_says(
-            &format!("{command} --max-decompressed-message-bytes 1k"),
-            3,
-            "max.decompressed.message.bytes",
-        );
-    }
 }
 
 #[test]

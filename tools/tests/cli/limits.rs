@@ -29,7 +29,7 @@ fn a_batch_over_the_limit_is_not_corruption() {
         "dump --deep-iteration --format kafka",
     ] {
         // The large batch decompresses to a little over 2,000 bytes.
-        for (limit, is_over) in [("1K", true), ("4K", false)] {
+        for (limit, is_over) in [("1K", true), ("4k", false)] {
             let mut args = Vec::from_iter(command.split(' '));
             args.insert(1, root.path().to_str().unwrap());
             let run = redrive([&args[..], &["--max-decompressed-message-bytes", limit]].concat());

@@ -8,6 +8,7 @@ use std::time::Duration;
 use redrive::io::{FileSystem, Storage};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TRANSACTIONAL, TransactionValue};
 
+use crate::answers::command_names;
 use crate::common::{
     ONGOING, Run, batches, command, data, redrive, states, topic_partitions, value, write_log, write_topic,
 };
@@ -259,13 +260,10 @@ fn a_command_that_runs_out_of_memory_leaves_no_files() {
 
 #[test]
 fn every_command_with_a_log_has_the_option() {
-    let help = redrive(["--help"]).expect(0);
-    let lines = help.text().lines().skip_while(|line| *line != "Commands:").skip(1);
-    let rows = lines.take_while(|line| !line.is_empty()).filter(|line| !line.starts_with("   "));
-    let names: Vec<_> = rows.filter_map(|row| row.split_whitespace().next()).collect();
+    let names = command_names();
     assert!(names.len() > 15, "{names:?}");
 
-    for name in names.into_iter().filter(|name| !["completions", "man", "help"].contains(name)) {
+    for name in names.iter().map(String::as_str).filter(|name| !["completions", "man"].contains(name)) {
         assert!(redrive([name, "--help"]).expect(0).text().contains("--memory <SIZE>"), "{name}");
     }
 }

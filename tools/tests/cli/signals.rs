@@ -32,7 +32,7 @@ fn handled_signals(child: &Child) -> u64 {
 #[test]
 fn any_signal_once_or_twice_leaves_a_volume_ready_for_a_retry() {
     use Signal::{SIGHUP, SIGINT, SIGTERM};
-    for signals in [&[SIGTERM][..], &[SIGHUP], &[SIGTERM, SIGTERM], &[SIGHUP, SIGINT]] {
+    for signals in [&[SIGINT][..], &[SIGTERM], &[SIGHUP], &[SIGTERM, SIGTERM], &[SIGHUP, SIGINT]] {
         let volume = tempfile::tempdir().unwrap();
         // On a volume, the unfinished output is inside --out.
         fs::create_dir(volume.path().join("lost+found")).unwrap();
