@@ -151,42 +151,16 @@ fn assert_refused(root: &Path, args: &[&str], kind: &str, code: i32, part: &str)
 fn a_transaction_that_does_not_hang_is_refused() {
     let (_dir, root) = hanging();
     let ongoing = "is Ongoing since 2026-11-30 19:31:54.324 UTC, and has the partition";
-    assert_refused(&root, &["hang-0", "--producer-id", "9"], "coordinated", 1, ongoing);
-    assert_refused(
-        &root,
-        &["hang-0", "--start-offset", "34", "--even-if-undecided"],
-        "coordinated",
-        1,
-        ongoing,
-    );
-    assert_refused(
-        &root,
-        &["hang-0", "--producer-id", "7"],
-        "not-open",
-        1,
-        "8 since offset 33, 9 since offset 34",
-    );
-    assert_refused(
-        &root,
-        &["hang-0", "--start-offset", "32"],
-        "not-open",
-        1,
-        "that begins at offset 32; open transactions",
-    );
-    assert_refused(
-        &root,
-        &["hang-1", "--producer-id", "8"],
-        "not-open",
-        1,
-        "of producer 8; no transaction is open",
-    );
-    assert_refused(
-        &root,
-        &["__transaction_state-0", "--producer-id", "8"],
-        "not-open",
-        1,
-        "no transaction is open",
-    );
+    for (options, kind, part) in [
+        ("hang-0 --producer-id 9", "coordinated", ongoing),
+        ("hang-0 --start-offset 34 --even-if-undecided", "coordinated", ongoing),
+        ("hang-0 --producer-id 7", "not-open", "8 since offset 33, 9 since offset 34"),
+        ("hang-0 --start-offset 32", "not-open", "that begins at offset 32; open transactions"),
+        ("hang-1 --producer-id 8", "not-open", "of producer 8; no transaction is open"),
+        ("__transaction_state-0 --producer-id 8", "not-open", "no transaction is open"),
+    ] {
+        assert_refused(&root, &Vec::from_iter(options.split(' ')), kind, 1, part);
+    }
 }
 
 #[test]

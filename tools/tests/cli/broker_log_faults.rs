@@ -1,7 +1,5 @@
 //! The faults in a broker log: each is named until its own broker logs the end. The messages are those of Kafka 4.4.
 
-use std::fs;
-
 use redrive_tests::scale::scratch_dir;
 use serde_json::Value;
 
@@ -69,9 +67,7 @@ fn run(files: &[(&str, String)], options: &str) -> Run {
     let dir = scratch_dir().unwrap();
     let mut args = format!("--coordinator=group {options}").trim_end().to_owned();
     for (name, text) in files {
-        let path = dir.path().join(name);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        write_file(path, text);
+        write_file(dir.path().join(name), text);
         args += &format!(" --broker-log={name}");
     }
     profile(dir.path(), &args)

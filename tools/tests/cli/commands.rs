@@ -196,23 +196,21 @@ fn a_tolerated_torn_tail_is_reported_and_is_not_an_error() {
 }
 
 /// Three ids in partition 0; in partition 1 the second of three batches has a wrong CRC.
-/// Returns the byte position of that batch.
-fn write_damaged_log(root: &Path) -> u64 {
+/// Returns the segment and the byte position of that batch.
+fn write_damaged_log(root: &Path) -> (String, u64) {
     write_log(root, 0, &states(&[("a", ONGOING), ("b", PREPARE_COMMIT), ("c", COMPLETE_COMMIT)]));
     let mut second = states(&[("d", EMPTY), ("e", PREPARE_ABORT), ("f", COMPLETE_ABORT)]);
     let position = second[0].encode().len() as u64;
     second[1].crc_flip = 1;
-    write_log(root, 1, &second);
-    position
+    let segment = write_log(root, 1, &second).canonicalize().unwrap();
+    (segment.display().to_string(), position)
 }
 
 #[test]
 fn a_refused_partition_is_reported_with_its_offset_and_position() {
     let root = tempfile::tempdir().unwrap();
-    let position = write_damaged_log(root.path());
+    let (path, position) = write_damaged_log(root.path());
     let dir = root.path().to_str().unwrap();
-    let path = root.path().join("__transaction_state-1/00000000000000000000.log");
-    let path = fs::canonicalize(path).unwrap().to_str().unwrap().to_owned();
 
     let document = redrive(["replay", "--format", "json", dir]).expect(1).json();
     assert_eq!(document["partitionsLoaded"], 1);
@@ -243,10 +241,8 @@ fn a_refused_partition_is_reported_with_its_offset_and_position() {
 #[test]
 fn list_and_describe_report_a_refused_partition_and_show_the_others() {
     let root = tempfile::tempdir().unwrap();
-    let position = write_damaged_log(root.path());
+    let (path, position) = write_damaged_log(root.path());
     let dir = root.path().to_str().unwrap();
-    let path = root.path().join("__transaction_state-1/00000000000000000000.log");
-    let path = fs::canonicalize(path).unwrap().to_str().unwrap().to_owned();
 
     let list = redrive(["list", "--format", "ndjson", dir]).expect(1);
     assert_eq!(ids(&list.lines()), ["a", "b", "c"]);
@@ -269,7 +265,7 @@ fn list_and_describe_report_a_refused_partition_and_show_the_others() {
 #[test]
 fn a_lenient_replay_skips_only_the_corrupt_batch() {
     let root = tempfile::tempdir().unwrap();
-    let position = write_damaged_log(root.path());
+    let (_, position) = write_damaged_log(root.path());
     let dir = root.path().to_str().unwrap();
 
     let lenient = redrive(["replay", "--lenient", "--format", "json", dir]).expect(1).json();

@@ -14,10 +14,11 @@ use redrive_tests::scale::scratch_dir;
 use serde_json::{Value, json};
 
 use crate::common::{
-    EMPTY, ONGOING, batches, command, data, finish, hold, listing, mark_clean_shutdown, states,
-    topic_partitions, value, wait_for, write_file, write_log, write_topic,
+    EMPTY, ONGOING, batches, command, finish, hold, listing, mark_clean_shutdown, states, topic_partitions,
+    value, wait_for, write_file, write_log, write_topic,
 };
 use crate::compact::{compact, figures, state, text};
+use crate::read_latest::batch;
 
 /// Checks that a command fails with `code` and a message containing `part`, and changes nothing in `dir`.
 #[track_caller]
@@ -184,9 +185,8 @@ fn a_corrupt_keyless_or_oversized_partition_is_refused() {
 
     // A data topic with a record that has no key.
     let no_key = RecordSpec { key: None, value: Some(b"x".to_vec()), ..RecordSpec::default() };
-    let keyed = data(0, -1, &["x", "y"]);
+    let keyed = batch(0, None, "k=x k=y");
     let no_key = BatchSpec { base_offset: 2, records: vec![no_key], ..BatchSpec::default() };
-    let keyed = BatchSpec { attributes: 0, producer_epoch: -1, base_sequence: -1, ..keyed };
     write_topic(&root, "orders-0", &[keyed.clone(), no_key]);
     write_topic(&root, "orders-1", std::slice::from_ref(&keyed));
     uncleanable(dir.path(), &["--topic", "orders"], "corrupt", "record at offset 2 has no key");

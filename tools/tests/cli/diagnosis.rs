@@ -68,9 +68,8 @@ fn verify_predicts_startup() {
     for (name, bytes, kind, startup) in cases {
         let (_dir, root) = copy("data-mixed");
         let path = root.join(name);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
         match bytes {
-            Some(bytes) => fs::write(&path, bytes).unwrap(),
+            Some(bytes) => write_file(&path, bytes),
             None => fs::remove_file(&path).unwrap(),
         }
 

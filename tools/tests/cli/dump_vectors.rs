@@ -55,7 +55,6 @@ fn dump_as_kafka(path: &Path, options: &[&str]) -> Answer {
 
 fn write(dir: &Path, path: &str, bytes: &[u8]) -> PathBuf {
     let path = dir.join(path);
-    fs::create_dir_all(path.parent().expect("inside the directory")).expect("a writable directory");
     write_file(&path, bytes);
     path
 }

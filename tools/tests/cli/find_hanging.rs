@@ -10,6 +10,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use redrive_tests::corpus::{self, MapEntry};
+use redrive_tests::files::copy_tree;
 use redrive_tests::logs::{BatchSpec, TransactionValue};
 use serde_json::{Value, json};
 
@@ -335,10 +336,7 @@ fn an_incomplete_transaction_log_leaves_transactions_undecided() {
     fs::remove_dir_all(root.path().join("__transaction_state-2")).unwrap();
     let part = corpus::plain_data_dir().join("__transaction_state-0");
     let copy = root.path().join("__transaction_state-0");
-    fs::create_dir(&copy).unwrap();
-    for entry in fs::read_dir(part).unwrap().flatten() {
-        fs::copy(entry.path(), copy.join(entry.file_name())).unwrap();
-    }
+    copy_tree(&part, &copy).unwrap();
     undecided("is missing or was refused: 1-49").expect(3);
     fs::remove_dir_all(copy).unwrap();
 

@@ -17,6 +17,14 @@ const RECOVER: &str = "recover --in-place DIR";
 const ABORT: &str = "abort --in-place DIR hang-0 --producer-id 8 --accept-data-loss";
 const GENERATE: &str = "generate flink --ids 10 --accept-data-loss --into DIR";
 
+/// Each command that writes, with the case of the corpus that it runs on, and its exit status.
+const WRITERS: [(&str, &str, i32); 4] = [
+    ("unclean-torn-data", RECOVER, 1),
+    ("data-hanging", ABORT, 0),
+    ("data-hanging", GENERATE, 0),
+    ("data-hanging", "compact DIR --out DIR.compacted", 0),
+];
+
 // Arbitrary user and group ids.
 const OWNER: u32 = 4711;
 const GROUP: u32 = 4712;
@@ -41,12 +49,7 @@ fn owner_and_mode_are_preserved() {
         fs::metadata(path).map(|found| (found.uid(), found.gid(), found.mode() & 0o777)).unwrap()
     };
     let mode = |path: &Path| if path.is_dir() { 0o750 } else { 0o640 };
-    for (case, line, code) in [
-        ("unclean-torn-data", RECOVER, 1),
-        ("data-hanging", ABORT, 0),
-        ("data-hanging", GENERATE, 0),
-        ("data-hanging", "compact DIR --out DIR.compacted", 0),
-    ] {
+    for (case, line, code) in WRITERS {
         let (temp, root) = copy_of(case);
         for path in tree(temp.path()) {
             fs::set_permissions(&path, Permissions::from_mode(mode(&path))).unwrap();
@@ -98,12 +101,7 @@ fn only_the_owner_or_root_may_write() {
 
 #[test]
 fn a_brokers_directory_stays_kafkas() {
-    for (case, line, code) in [
-        ("unclean-torn-data", RECOVER, 1),
-        ("data-hanging", ABORT, 0),
-        ("data-hanging", GENERATE, 0),
-        ("data-hanging", "compact DIR --out DIR.compacted", 0),
-    ] {
+    for (case, line, code) in WRITERS {
         let (_temp, root) = copy_of(case);
         let identity = "version=1\nnode.id=1\ncluster.id=AAAAAAAAAAAAAAAAAAAAAQ\n";
         write_file(root.join("meta.properties"), identity);

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use redrive::io::{FileSystem, Storage};
-use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TRANSACTIONAL, TransactionValue};
+use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TransactionValue};
 
 use crate::answers::command_names;
 use crate::common::{
@@ -284,14 +284,7 @@ fn a_partition_that_needs_more_than_its_share_of_the_limit_is_checked_alone() {
     }
 
     // No id owns this open transaction, which only a load of every partition can show.
-    let record = BatchSpec::single(0, b"key".to_vec(), None);
-    let open = BatchSpec {
-        attributes: TRANSACTIONAL,
-        producer_id: 77,
-        producer_epoch: 0,
-        base_sequence: 0,
-        ..record
-    };
+    let open = data(0, 77, &["value"]);
 
     write_topic(&logs, "orders-0", &[open]);
     // With the lock of a running broker, the logs are not mapped.

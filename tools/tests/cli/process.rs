@@ -12,6 +12,7 @@ use nix::pty::{Winsize, openpty};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use redrive_tests::corpus;
+use redrive_tests::files::files_in;
 use serde_json::json;
 
 use crate::common::{
@@ -150,14 +151,13 @@ fn ctrl_c_cancels_a_load_and_progress_shows_unless_quiet() {
     assert!(output.stdout.is_empty(), "no partial result");
 
     // A terminal shows a progress bar.
-    let (slave, screen) = terminal();
-    let mut child = command()
-        .args(["replay", "--threads", "1", dir])
-        .env("TERM", "xterm")
-        .stdout(Stdio::null())
-        .stderr(slave)
-        .spawn()
-        .unwrap();
+    let on_terminal = |options: &[&str]| {
+        let (slave, screen) = terminal();
+        let mut command = command();
+        command.args(["replay", "--threads", "1", dir]).args(options).env("TERM", "xterm");
+        (command.stdout(Stdio::null()).stderr(slave).spawn().unwrap(), screen)
+    };
+    let (mut child, screen) = on_terminal(&[]);
     let mut seen = String::new();
     wait_for("progress", || {
         seen.extend(screen.try_iter().map(|piece| String::from_utf8_lossy(&piece).into_owned()));
@@ -168,14 +168,7 @@ fn ctrl_c_cancels_a_load_and_progress_shows_unless_quiet() {
     assert_eq!(interrupt(&mut child).code(), Some(130));
 
     // Not with --quiet.
-    let (slave, screen) = terminal();
-    let mut child = command()
-        .args(["replay", "--quiet", "--color", "never", "--threads", "1", dir])
-        .env("TERM", "xterm")
-        .stdout(Stdio::null())
-        .stderr(slave)
-        .spawn()
-        .unwrap();
+    let (mut child, screen) = on_terminal(&["--quiet", "--color", "never"]);
     wait_for("a handler for interrupts", || handles_interrupt(child.id()));
     std::thread::sleep(Duration::from_millis(500));
     assert_eq!(interrupt(&mut child).code(), Some(130));
@@ -262,8 +255,7 @@ fn a_segment_that_shrinks_under_a_read_is_named_and_exits_with_3() {
 
     // The first bytes show that the read has begun. Every segment is then emptied under it.
     output.read_exact(&mut [0; 100]).unwrap();
-    let logs = fs::read_dir(root.join("big-0")).unwrap().flatten().map(|entry| entry.path());
-    for log in logs.filter(|path| path.extension().is_some_and(|suffix| suffix == "log")) {
+    for log in files_in(&root.join("big-0"), "log") {
         File::options().write(true).open(log).unwrap().set_len(0).unwrap();
     }
 

@@ -13,8 +13,8 @@ use redrive_tests::logs::{BatchSpec, TransactionValue};
 use serde_json::{Value, json};
 
 use crate::common::{
-    COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, batches, hold, listing, redrive, states,
-    value, write_file, write_log,
+    COMPLETE_COMMIT, EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, batches, hold, listing, redrive,
+    redrive_on, states, value, write_file, write_log,
 };
 use crate::offsets_log::OffsetsLog;
 
@@ -55,7 +55,6 @@ fn write_two_partitions(root: &Path) -> [Size; 2] {
 fn figures_are_those_of_the_log() {
     let root = tempfile::tempdir().unwrap();
     let logs = root.path().join("logs");
-    fs::create_dir(&logs).unwrap();
     let [first, second] = write_two_partitions(&logs);
     let before = listing(&logs);
 
@@ -73,8 +72,7 @@ fn figures_are_those_of_the_log() {
     assert_eq!(found["supersededBytes"], json!(first.bytes - first.live_bytes));
     assert_eq!(found["pendingCompletion"], 2);
 
-    let replayed = redrive(["replay".as_ref(), logs.as_os_str(), "--format".as_ref(), "json".as_ref()]);
-    let replayed = replayed.expect(0).json();
+    let replayed = redrive_on("replay", &logs, &["--format", "json"]).expect(0).json();
     for field in ["topic", "records", "ids", "tombstones", "byState", "identity", "crc", "partitionsLoaded"] {
         assert_eq!(found[field], replayed[field], "{field}");
     }
@@ -184,10 +182,8 @@ fn lines_are_partitions_and_text_has_all_parts() {
 fn nothing_is_written_into_a_log_directory_or_over_a_file() {
     let root = tempfile::tempdir().unwrap();
     let logs = root.path().join("logs");
-    fs::create_dir(&logs).unwrap();
     write_two_partitions(&logs);
     let broker = root.path().join("broker");
-    fs::create_dir(&broker).unwrap();
     write_file(broker.join("meta.properties"), "");
     let link = root.path().join("link");
     symlink(&logs, &link).unwrap();

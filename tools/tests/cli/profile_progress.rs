@@ -65,9 +65,7 @@ fn profile(dir: &Path, log: &str, after_ms: i64, args: &str) -> Run {
 /// The only load in progress, from the broker log and a directory of equal partitions.
 fn progress(loads_ms: &[i64], after_ms: i64) -> Value {
     let dir = scratch_dir().unwrap();
-    for number in 0..loads_ms.len() as i32 {
-        write_log(&dir.path().join("data"), number, &states(&[("a", COMPLETE_COMMIT)]));
-    }
+    write_partitions(dir.path(), loads_ms.len() as i32);
     let run =
         profile(dir.path(), &broker_log(loads_ms, 1, after_ms), after_ms, "data --format=json --runs=0");
     run.expect(0).json()["loadsInProgress"][0].take()
@@ -78,9 +76,9 @@ pub(crate) fn ends(range: &Value) -> (f64, f64) {
     (range["lowSeconds"].as_f64().unwrap(), range["highSeconds"].as_f64().unwrap())
 }
 
-/// Writes ten partitions with one id each to `data`.
-fn write_partitions(dir: &Path) {
-    for number in 0..10 {
+/// Writes partitions with one id each to `data`.
+fn write_partitions(dir: &Path, count: i32) {
+    for number in 0..count {
         write_log(&dir.join("data"), number, &states(&[("a", COMPLETE_COMMIT)]));
     }
 }
@@ -89,7 +87,7 @@ fn write_partitions(dir: &Path) {
 fn a_load_in_progress_leads_every_output() {
     let dir = scratch_dir().unwrap();
     let dir = dir.path();
-    write_partitions(dir);
+    write_partitions(dir, 10);
     let log = broker_log(&[2000; 10], 1, 13_000);
 
     for args in ["", "data", "data --details --runs=0"] {
@@ -133,7 +131,7 @@ fn an_unfinished_load_is_in_progress_only_with_recent_lines_or_a_running_broker(
 
     let dir = scratch_dir().unwrap();
     let dir = dir.path();
-    write_partitions(dir);
+    write_partitions(dir, 10);
     let log = broker_log(&[2000; 10], 1, 5000);
     let crashed = log.clone() + &line(20_000, "Registered `kafka:type=kafka.Log4jController` MBean");
     let exited = log.clone() + &line(6000, "[BrokerServer id=1] shut down completed");
@@ -163,7 +161,7 @@ fn an_unfinished_load_is_in_progress_only_with_recent_lines_or_a_running_broker(
 #[test]
 fn a_running_brokers_directory_names_the_command_that_sees_an_open_window() {
     let dir = scratch_dir().unwrap();
-    write_partitions(dir.path());
+    write_partitions(dir.path(), 10);
     let run = |format| finish(command().current_dir(dir.path()).args(["profile", "data", format])).expect(0);
     assert!(!run("--format=text").text().contains("redrive probe"));
 
@@ -202,7 +200,7 @@ fn no_time_left_is_given_without_the_sizes_or_without_the_elections() {
     assert_contains(&text, "knows the sizes: redrive probe");
     assert_contains(&text, "window is at least 13 s");
 
-    write_partitions(dir.path());
+    write_partitions(dir.path(), 10);
     // The first ten lines are the elections.
     let tail: String = log.split_inclusive('\n').skip(10).collect();
     let text = profile(dir.path(), &tail, 13_000, "data").expect(0).unwrapped();
@@ -271,7 +269,7 @@ fn the_first_screen_dates_each_fix_and_has_the_step_of_the_quickest() {
 #[test]
 fn the_first_message_has_the_sizes_and_the_window_has_the_time_so_far() {
     let dir = scratch_dir().unwrap();
-    write_partitions(dir.path());
+    write_partitions(dir.path(), 10);
     write_log(&dir.path().join("data"), 7, &batches(&vec![(&b"a"[..], Some(value(COMPLETE_COMMIT))); 100]));
     let log = broker_log(&[1, 1, 1, 1, 1, 1, 1, 500_000, 1, 1], 1, 90_000);
 
@@ -320,7 +318,7 @@ fn after_a_load_the_first_line_says_when_it_ended_and_no_sentence_is_repeated() 
 #[test]
 fn a_fault_of_the_cleaner_is_named_once_with_any_other_input() {
     let dir = scratch_dir().unwrap();
-    write_partitions(dir.path());
+    write_partitions(dir.path(), 10);
     let loads = startup() + &group_load() + &broker_log(&[10; 10], 1, 1000);
     let given_up = |name| format!("Unexpected exception. Marking its partition ({name}) as uncleanable");
     for (message, expected) in [
@@ -345,7 +343,7 @@ fn a_fault_of_the_cleaner_is_named_once_with_any_other_input() {
 #[test]
 fn a_limit_between_the_estimate_and_its_upper_end_passes_with_a_warning() {
     let dir = scratch_dir().unwrap();
-    write_partitions(dir.path());
+    write_partitions(dir.path(), 10);
     // The window is about 35 ms, and at most 70 ms.
     for (limit, code, level) in [("20ms", 1, "bad"), ("50ms", 0, "warning"), ("100ms", 0, "good")] {
         let args = ["profile", "data", "--format=json", "--runs=0", "--max-window", limit];

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use redrive_tests::corpus::{self, Case};
+use redrive_tests::files::files_in;
 use redrive_tests::logs::{BatchSpec, RecordSpec, SegmentFile, write_partition};
 use serde_json::{Value, json};
 
@@ -287,9 +288,7 @@ fn aborted_records_stay_hidden_if_the_transaction_index_is_missing_or_wrong() {
     let dir = tempfile::tempdir().unwrap();
     let case = corpus::case("data-mixed");
     let root = case.copy_to(dir.path()).unwrap().remove(0);
-    let index = fs::read_dir(root.join("events-0")).unwrap().flatten().map(|entry| entry.path());
-    let index = index.filter(|path| path.extension().is_some_and(|suffix| suffix == "txnindex")).min();
-    let index = index.expect("an index");
+    let index = files_in(&root.join("events-0"), "txnindex").remove(0);
 
     let consumed = consumed(&case, "events-0", "read_committed").expect("records");
     let args = ["events-0", "--isolation", "read-committed", "--format", "ndjson"];

@@ -17,9 +17,9 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::common::{
-    self, assert_contains, command, copy_of, data, finish, write_file, write_identity, write_topic,
+    self, Run, TestResult, assert_contains, command, copy_of, data, finish, redrive_on, write_file,
+    write_identity, write_topic,
 };
-use crate::common::{Run, TestResult, redrive_on};
 
 fn run(root: &Path, options: &[&str]) -> Run {
     redrive_on("recover", root, options)

@@ -6,8 +6,8 @@ use redrive_tests::logs::{BatchSpec, TransactionValue, encode_key};
 use serde_json::{Value, json};
 
 use crate::common::{
-    EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, Run, batches, data, redrive_on, topic_partitions, value,
-    write_log, write_topic,
+    EMPTY, ONGOING, PREPARE_ABORT, PREPARE_COMMIT, assert_lacks, batches, data, redrive_on, topic_partitions,
+    value, write_log, write_topic,
 };
 use crate::offsets_log::{HOUR_MS, OffsetsLog};
 
@@ -176,8 +176,8 @@ fn an_expired_id_is_told_from_one_that_never_existed() {
     assert_eq!(report["missing"].as_array().unwrap().len(), 2);
 }
 
-/// Describes an id that expired, and that a batch with a bad CRC has created again.
-fn describe_after_damage(options: &[&str]) -> Run {
+#[test]
+fn an_id_is_not_called_expired_if_a_batch_with_a_bad_crc_has_created_it_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = batches(&[
         (b"nightly", Some(value(EMPTY))),
@@ -187,21 +187,15 @@ fn describe_after_damage(options: &[&str]) -> Run {
     ]);
     log[2].crc_flip = 1;
     write_log(dir.path(), 0, &log);
-    redrive_on("describe", dir.path(), &[&["nightly"], options].concat())
-}
 
-#[test]
-fn an_id_is_not_called_expired_if_damage_ends_its_history_after_the_tombstone() {
-    let run = describe_after_damage(&["--lenient"]).expect(1);
-    run.says("there is no transactional id nightly");
-    assert!(!run.stderr.contains("expired"), "{}", run.stderr);
-}
-
-#[test]
-fn an_id_is_not_called_expired_if_its_partition_was_refused() {
-    let run = describe_after_damage(&[]).expect(1);
-    run.says("was refused").says("there is no transactional id nightly");
-    assert!(!run.stderr.contains("expired"), "{}", run.stderr);
+    let refused = redrive_on("describe", dir.path(), &["nightly"]).expect(1);
+    refused.says("was refused");
+    // A lenient load ends the id's history at the damage, after the tombstone.
+    let lenient = redrive_on("describe", dir.path(), &["nightly", "--lenient"]).expect(1);
+    for run in [refused, lenient] {
+        run.says("there is no transactional id nightly");
+        assert_lacks(&run.stderr, "expired");
+    }
 }
 
 #[test]

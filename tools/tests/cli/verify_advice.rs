@@ -284,12 +284,7 @@ fn a_corrupt_replica_is_fetched_again_only_if_another_may_be_intact() {
 
 #[test]
 fn the_uncommitted_tail_of_a_former_leader_is_only_a_note() {
-    let plain = |offset| BatchSpec {
-        attributes: 0,
-        producer_epoch: -1,
-        base_sequence: -1,
-        ..data(offset, -1, &["x"])
-    };
+    let plain = |offset| BatchSpec::single(offset, b"k".to_vec(), Some(b"x".to_vec()));
 
     let old = broker(1, &[1, 2], &[plain(0), plain(1)], TIME);
     let new = broker(2, &[1, 2], &[plain(0)], TIME);

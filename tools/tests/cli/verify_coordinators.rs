@@ -5,12 +5,13 @@ use std::fs;
 use std::path::Path;
 
 use redrive_tests::corpus;
+use redrive_tests::files::{copy_tree, files_in};
 use redrive_tests::logs::{BatchSpec, CONTROL, TransactionValue};
 use serde_json::{Value, json};
 
 use crate::common::{
-    COMMIT, COMPLETE_COMMIT, LOG_OVERHEAD, ONGOING, PREPARE_COMMIT, Run, batches, data, hold, redrive,
-    write_file, write_log, write_topic,
+    COMMIT, COMPLETE_COMMIT, LOG_OVERHEAD, ONGOING, PREPARE_COMMIT, Run, batches, data, edit_file, hold,
+    redrive, write_log, write_topic,
 };
 use crate::find_hanging::transaction;
 
@@ -122,12 +123,8 @@ fn a_lost_marker_leaves_its_transaction_hanging() {
     let root = &corpus::case("unclean-stop").copy_to(dir.path()).unwrap()[0];
     assert_eq!(kinds(&verify(&[root], &[]).expect(0)), NO_FINDINGS);
 
-    let partition = root.join("events-0");
-    let mut logs: Vec<_> = fs::read_dir(&partition).unwrap().map(|file| file.unwrap().path()).collect();
-    logs.retain(|path| path.extension().is_some_and(|suffix| suffix == "log"));
-    let last = logs.iter().max().unwrap();
-    let bytes = fs::read(last).unwrap();
-    write_file(last, &bytes[..last_marker_position(&bytes)]);
+    let last = files_in(&root.join("events-0"), "log").pop().unwrap();
+    edit_file(last, |bytes| bytes.truncate(last_marker_position(bytes)));
 
     let run = verify(&[root], &[]).expect(1);
     assert_eq!(kinds(&run), ["error hanging-transaction"], "{}", run.text());
@@ -174,10 +171,7 @@ fn the_partition_count_of_a_partial_log_is_inferred_from_its_ids() {
     // The ids show that these are two of fifty partitions.
     let part = tempfile::tempdir().unwrap();
     for name in ["__transaction_state-3", "__transaction_state-17"] {
-        fs::create_dir(part.path().join(name)).unwrap();
-        for entry in fs::read_dir(corpus::plain_data_dir().join(name)).unwrap().flatten() {
-            fs::copy(entry.path(), part.path().join(name).join(entry.file_name())).unwrap();
-        }
+        copy_tree(&corpus::plain_data_dir().join(name), &part.path().join(name)).unwrap();
     }
     assert_eq!(kinds(&verify(&[part.path()], &[]).expect(0)), NO_FINDINGS);
     verify(&[part.path()], &["--transaction-partitions", "50"]).expect(0);

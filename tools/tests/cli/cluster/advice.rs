@@ -13,15 +13,14 @@ use std::process::Command;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 use std::{fs, thread};
 
-use redrive_kafka::{Cluster, Controllers, Kafka, output};
+use redrive_kafka::{Cluster, Kafka, output};
 use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key, write_partition};
 use redrive_wire::{Client, Producer, Protocol};
 use serde_json::Value;
 
-use super::protocol::COMPLETE_COMMIT;
 use super::session::Session;
 use super::session::addresses;
-use crate::common::{topic_partitions, value};
+use crate::common::{COMPLETE_COMMIT, topic_partitions, value};
 
 const HOUR_MS: i64 = 3_600_000;
 const LIMIT: Duration = Duration::from_secs(180);
@@ -85,6 +84,11 @@ fn records(prefix: &str, count: usize, Ids(ids): Ids, written: HoursAgo) -> Vec<
         .collect()
 }
 
+/// One partition whose large first segment is closed, so that the cleaner may compact it.
+fn with_closed_segment(written: HoursAgo) -> Vec<Partition> {
+    vec![vec![records("app", 100_000, Ids(900), written), records("app", 10, Ids(10), written)]]
+}
+
 fn write(dir: &Path, partition: usize, segments: &[Segment]) {
     let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
     let mut offset = 0;
@@ -134,11 +138,8 @@ impl Trial {
         let partitions = format!("transaction.state.log.num.partitions={}", log.len());
         let settings =
             |_| TIMERS.iter().chain(settings).chain([&&*partitions]).map(|line| line.to_string()).collect();
-        let cluster =
-            Cluster::start(&kafka, &session.path("."), brokers as usize, Controllers::First, settings)
-                .unwrap();
+        let cluster = session.start_cluster(&kafka, ".", brokers as usize, settings);
         cluster.create_transaction_log(Some(&session.path("log"))).unwrap();
-        session.bootstrap = cluster.bootstrap();
         Self { cluster, kafka, session, brokers, has_groups: false, arguments: arguments.to_owned() }
     }
 
@@ -289,9 +290,7 @@ impl Trial {
 #[test]
 #[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn a_lagging_cleaner_catches_up() {
-    let log = || {
-        vec![vec![records("app", 100_000, Ids(900), HoursAgo(0)), records("app", 10, Ids(10), HoursAgo(0))]]
-    };
+    let log = || with_closed_segment(HoursAgo(0));
     let trial = Trial::start(1, &[UNTUNED], log, DIRECTORY);
     trial.follow("cleanerLagging", Pace::AsPrinted);
 }
@@ -300,12 +299,7 @@ fn a_lagging_cleaner_catches_up() {
 #[ignore = "is slow and needs Java; run by .ci/deep cluster"]
 fn a_stalled_cleaner_runs_again() {
     for input in [DIRECTORY, LIVE] {
-        let log = || {
-            vec![vec![
-                records("app", 100_000, Ids(900), HoursAgo(5)),
-                records("app", 10, Ids(10), HoursAgo(5)),
-            ]]
-        };
+        let log = || with_closed_segment(HoursAgo(5));
         let settings = ["log.cleaner.enable=false", "transaction.state.log.segment.bytes=2000000"];
         let trial = Trial::start(1, &settings, log, input);
         trial.follow("cleanerStalled", Pace::AsPrinted);
@@ -323,12 +317,7 @@ fn a_cleaner_that_a_setting_holds_back_catches_up() {
             DIRECTORY,
         ),
     ] {
-        let log = || {
-            vec![vec![
-                records("app", 100_000, Ids(900), HoursAgo(5)),
-                records("app", 10, Ids(10), HoursAgo(5)),
-            ]]
-        };
+        let log = || with_closed_segment(HoursAgo(5));
         let mut trial = Trial::start(1, &[UNTUNED], log, input);
         trial.shell(&format!("kafka-configs.sh --bootstrap-server HOST:PORT --alter {restriction}"));
         assert_eq!(trial.profile()["findings"][0]["cause"], "cleanerRestricted", "{restriction}");

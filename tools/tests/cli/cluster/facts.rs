@@ -5,10 +5,9 @@ use redrive_tests::logs::BatchSpec;
 use serde_json::json;
 
 use super::mock::{Mock, Partition};
-use super::protocol::{
-    COMPLETE_COMMIT, NO_ERROR, NOT_LEADER_OR_FOLLOWER, TOPIC_AUTHORIZATION_FAILED, UNKNOWN_SERVER_ERROR,
-};
+use super::protocol::{NO_ERROR, NOT_LEADER_OR_FOLLOWER, TOPIC_AUTHORIZATION_FAILED, UNKNOWN_SERVER_ERROR};
 use super::session::Session;
+use crate::common::COMPLETE_COMMIT;
 use crate::startup::records::commit;
 
 const GATE: &str = "probe @ --wait-for in-sync --stable-for 0s --interval 10ms";

@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 
 use super::mock::{Mock, Partition, Topic};
 use super::protocol::{
-    COMPLETE_COMMIT, COORDINATOR_LOAD_IN_PROGRESS, GROUP_AUTHORIZATION_FAILED, NO_ERROR, NO_LEADER,
-    NOT_COORDINATOR, TOPIC_AUTHORIZATION_FAILED,
+    COORDINATOR_LOAD_IN_PROGRESS, GROUP_AUTHORIZATION_FAILED, NO_ERROR, NO_LEADER, NOT_COORDINATOR,
+    TOPIC_AUTHORIZATION_FAILED,
 };
 use super::session::Session;
-use crate::common::{assert_contains, assert_lacks};
+use crate::common::{COMPLETE_COMMIT, assert_contains, assert_lacks};
 use crate::offsets_log::{ORDERS_ID, OffsetsLog};
 use crate::profile_kafka::column;
 

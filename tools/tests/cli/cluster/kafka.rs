@@ -18,9 +18,8 @@ use redrive_tests::logs::{BatchSpec, encode_key};
 use serde_json::{Value, json};
 
 pub(super) use self::groups::{commit_offsets, fetch_offsets};
-use super::protocol::ONGOING;
 use super::session::{SECRET, Session, jaas};
-use crate::common::{value, wait_for};
+use crate::common::{ONGOING, value, wait_for};
 
 const PARTITIONS: usize = 6;
 /// The node id of the broker that is killed.
@@ -144,14 +143,9 @@ impl Live {
         });
     }
 
-    /// Gives the copy a record that the leader lacks, as an unclean election does.
     fn a_diverged_copy_is_replaced(&self) {
         let json = self.session.run("mirror @ --out copy --format json").expect(0).json();
-        let end = json["partitions"][0]["endOffset"].as_i64().unwrap();
-        let batch = BatchSpec::single(end, encode_key(0, b"lost"), Some(value(ONGOING).encode()));
-        let segment = self.session.path("copy/__transaction_state-0/00000000000000000000.log");
-        fs::File::options().append(true).open(segment).unwrap().write_all(&batch.encode()).unwrap();
-        self.session.says("mirror @ --out copy", 0, "the leader's log was truncated");
+        assert_divergence_is_replaced(&self.session, &json, 0);
     }
 
     /// Compares every id with Kafka's list, and every tenth with its description. Returns the number of ids.
@@ -247,6 +241,15 @@ impl Live {
         let line = format!("--bootstrap-server {} {args}", self.cluster.bootstrap());
         self.kafka.tool(class, &line.split(' ').collect::<Vec<_>>()).unwrap()
     }
+}
+
+/// Gives a partition of `copy` a record that its leader lacks, as an unclean election does. `report` is the last mirror's.
+fn assert_divergence_is_replaced(session: &Session, report: &Value, partition: usize) {
+    let end = report["partitions"][partition]["endOffset"].as_i64().unwrap();
+    let batch = BatchSpec::single(end, encode_key(0, b"lost"), Some(value(ONGOING).encode()));
+    let segment = session.path(&format!("copy/__transaction_state-{partition}/{:020}.log", 0));
+    fs::File::options().append(true).open(segment).unwrap().write_all(&batch.encode()).unwrap();
+    session.says("mirror @ --out copy", 0, "the leader's log was truncated");
 }
 
 /// Compares the probe's window after the kill with the load in the log of the new coordinator.

@@ -7,8 +7,8 @@ use kafka_protocol::messages::ApiKey;
 use serde_json::{Value, json};
 
 use super::mock::Mock;
-use super::protocol::{NO_LEADER, ONGOING};
-use crate::common::finish;
+use super::protocol::NO_LEADER;
+use crate::common::{ONGOING, finish};
 
 #[test]
 fn live_queries_equal_those_of_a_mirror_and_leave_no_files() {

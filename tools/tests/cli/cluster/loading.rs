@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kafka_protocol::messages::ApiKey;
 use nix::sys::signal::Signal;
-use redrive_kafka::{Cluster, Controllers, Jvm, Kafka, QUIET};
+use redrive_kafka::{Jvm, Kafka, QUIET};
 use serde_json::json;
 
 use super::mock::{Mock, Partition};
@@ -153,9 +153,8 @@ fn a_real_load_is_reported_while_it_runs_and_ends_within_the_range() {
     let mut session = Session::without_cluster();
     let settings =
         |_| QUIET.into_iter().chain(["transaction.state.log.num.partitions=50"]).map(str::to_owned).collect();
-    let mut cluster = Cluster::start(&kafka, &session.path("."), 1, Controllers::First, settings).unwrap();
+    let mut cluster = session.start_cluster(&kafka, ".", 1, settings);
     cluster.create_transaction_log(None).unwrap();
-    session.bootstrap = cluster.bootstrap();
 
     let broker = cluster.broker(1);
     broker.stop().unwrap();

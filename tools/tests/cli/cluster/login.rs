@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 
 use super::issuer::{Issuer, response, token_response};
 use super::mock::Mock;
-use super::protocol::{COMPLETE_COMMIT, SASL_AUTHENTICATION_FAILED};
+use super::protocol::SASL_AUTHENTICATION_FAILED;
 use super::session::{SECRET, Session};
-use crate::common::{files, wait_for};
+use crate::common::{COMPLETE_COMMIT, files, wait_for};
 
 const MIRROR: &str = "mirror @ --out copy -vvv";
 const WITHOUT_RETRY: &str = "mirror @ --out copy -vvv --timeout 0s";

@@ -8,9 +8,8 @@ use kafka_protocol::messages::ApiKey;
 use nix::sys::signal::Signal;
 
 use super::mock::{Mock, Partition};
-use super::protocol::{COMPLETE_COMMIT, ONGOING};
 use super::session::{Session, jaas};
-use crate::common::{edit_file, files, wait_for, write_file};
+use crate::common::{COMPLETE_COMMIT, ONGOING, edit_file, files, wait_for, write_file};
 
 const MIRROR: &str = "mirror @ --out copy --format json";
 const SEGMENT: &str = "copy/__transaction_state-0/00000000000000000000.log";

@@ -7,13 +7,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kafka_protocol::messages::ApiKey;
 use nix::sys::signal::Signal;
-use redrive_tests::logs::{BatchSpec, RecordSpec, TRANSACTIONAL};
+use redrive_tests::logs::BatchSpec;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::mock::{Mock, Partition, Topic};
 use super::session::Session;
-use crate::common::{Run, files, wait_for, write_file};
+use crate::common::{ABORT, COMMIT, Run, files, wait_for, write_file};
+use crate::read_latest::batch;
 
 const MIRROR: &str = "mirror @ --topic orders --out copy --format json";
 const MANIFEST: &str = "copy/redrive-mirror-topics.json";
@@ -21,42 +22,24 @@ const MANIFEST: &str = "copy/redrive-mirror-topics.json";
 impl Partition {
     /// Appends one batch, in which `a=1` is a record and `a` a tombstone.
     fn write(&mut self, records: &str) {
-        self.write_batch(BatchSpec::default(), records);
+        self.push(batch(self.end, None, records));
     }
 
     fn write_in_transaction(&mut self, producer_id: i64, records: &str) {
-        let header = BatchSpec {
-            attributes: TRANSACTIONAL,
-            producer_id,
-            producer_epoch: 0,
-            base_sequence: 0,
-            ..BatchSpec::default()
-        };
-        self.write_batch(header, records);
+        self.push(batch(self.end, Some(producer_id), records));
     }
 
-    fn write_batch(&mut self, header: BatchSpec, records: &str) {
-        let record = |(text, delta): (&str, i32)| match text.split_once('=') {
-            Some((key, value)) => RecordSpec::new(delta, key.into(), Some(value.into())),
-            None => RecordSpec::new(delta, text.into(), None),
-        };
-        let records = records.split(' ').zip(0..).map(record).collect();
-        let batch = BatchSpec { base_offset: self.end, records, ..header };
-        self.end += batch.records.len() as i64;
+    fn push(&mut self, batch: BatchSpec) {
+        self.end = batch.last_offset() + 1;
         self.batches.push(batch);
     }
 
     fn commit(&mut self, producer: i64) {
-        self.end_transaction(producer, true);
+        self.push(BatchSpec::marker(self.end, producer, 0, COMMIT, 1));
     }
 
     fn abort(&mut self, producer: i64) {
-        self.end_transaction(producer, false);
-    }
-
-    fn end_transaction(&mut self, producer: i64, commits: bool) {
-        self.batches.push(BatchSpec::marker(self.end, producer, 0, commits, 1));
-        self.end += 1;
+        self.push(BatchSpec::marker(self.end, producer, 0, ABORT, 1));
     }
 
     /// Removes the batches at these offsets, as the cleaner does.
@@ -76,6 +59,13 @@ fn start(records: &[&str]) -> (Mock, Session) {
     let (mock, session) = Mock::start();
     mock.state().delete_retention_ms = Some("86400000");
     mock.state().topics.insert("orders".to_owned(), topic(1, records));
+    (mock, session)
+}
+
+/// Like [`start`], with a complete mirror in `copy`.
+fn mirrored(records: &[&str]) -> (Mock, Session) {
+    let (mock, session) = start(records);
+    session.run(MIRROR).expect(0);
     (mock, session)
 }
 
@@ -151,8 +141,7 @@ fn a_second_read_of_a_mirror_scans_only_the_tail() {
 
 #[test]
 fn a_checkpoint_is_not_used_for_a_partition_that_was_copied_again() {
-    let (mock, session) = start(&["a=1", "b=1", "c=1"]);
-    session.run(MIRROR).expect(0);
+    let (mock, session) = mirrored(&["a=1", "b=1", "c=1"]);
     assert_eq!(latest(&session), "a=1 b=1 c=1");
 
     // The new copy has the same size and the same last batch.
@@ -245,8 +234,7 @@ fn with_an_unknown_tombstone_retention_a_gap_between_runs_is_never_trusted() {
 
 #[test]
 fn compaction_soon_after_a_run_costs_only_the_tail_and_is_recorded() {
-    let (mock, session) = start(&["a=1", "b=1"]);
-    session.run(MIRROR).expect(0);
+    let (mock, session) = mirrored(&["a=1", "b=1"]);
 
     let tail = with_orders(&mock, |partitions| {
         ["a=2", "a=3", "b"].into_iter().for_each(|record| partitions[0].write(record));
@@ -266,8 +254,7 @@ fn compaction_soon_after_a_run_costs_only_the_tail_and_is_recorded() {
 
 #[test]
 fn missed_offsets_are_remembered_until_they_are_deleted() {
-    let (mock, session) = start(&["a=1", "b=1", "c=1"]);
-    session.run(MIRROR).expect(0);
+    let (mock, session) = mirrored(&["a=1", "b=1", "c=1"]);
 
     // This manifest says that the mirror has missed offset 1.
     let fixture = redrive_tests::corpus::fixtures().join("redrive-mirror-topics-v1-missed.json");
@@ -281,8 +268,7 @@ fn missed_offsets_are_remembered_until_they_are_deleted() {
 #[test]
 fn a_declared_retention_settles_the_missed_offsets() {
     for (retention_ms, is_copied_again) in [(86_400_000, false), (60_000, true)] {
-        let (_mock, session) = start(&["a=1", "b=1", "c=1"]);
-        session.run(MIRROR).expect(0);
+        let (_mock, session) = mirrored(&["a=1", "b=1", "c=1"]);
         let fixture = redrive_tests::corpus::fixtures().join("redrive-mirror-topics-v1-missed.json");
         fs::copy(fixture, session.path(MANIFEST)).unwrap();
         let run = session.run(&format!("{MIRROR} --delete-retention-ms {retention_ms}")).expect(0);
@@ -434,8 +420,7 @@ fn segments_that_the_topics_retention_has_expired_get_no_backup() {
         (&["compact", "1000", "1000"], false, true),
         (&[], true, false),
     ] {
-        let (mock, session) = start(&["a=1", "b=1"]);
-        session.run(MIRROR).expect(0);
+        let (mock, session) = mirrored(&["a=1", "b=1"]);
         // Rolls the copy's log.
         session.write("copy/orders-0/00000000000000000002.log", "");
         let names = ["cleanup.policy", "retention.ms", "retention.bytes"];
@@ -459,8 +444,7 @@ fn segments_that_the_topics_retention_has_expired_get_no_backup() {
 
 #[test]
 fn segments_below_the_log_start_offset_move_to_a_backup_and_old_ones_stay() {
-    let (mock, session) = start(&["a=1", "b=1"]);
-    session.run(MIRROR).expect(0);
+    let (mock, session) = mirrored(&["a=1", "b=1"]);
     let segment = |offset: i64| session.path(&format!("copy/orders-0/{offset:020}.log"));
 
     // Rolls the copy's log.
@@ -511,8 +495,7 @@ fn added_partitions_and_topics_are_copied() {
 
 #[test]
 fn a_topic_that_was_deleted_or_created_again_leaves_the_copy_unchanged() {
-    let (mock, session) = start(&["a=1"]);
-    session.run(MIRROR).expect(0);
+    let (mock, session) = mirrored(&["a=1"]);
     let before = files(&session.path("copy"));
 
     mock.state().topics.clear();

@@ -42,7 +42,7 @@ use redrive_tests::logs::{BatchSpec, encode_key};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use super::protocol::{
-    CLUSTER_AUTHORIZATION_FAILED, COMPLETE_COMMIT, CONSUMER_REPLICA_ID, COORDINATOR_LOAD_IN_PROGRESS,
+    CLUSTER_AUTHORIZATION_FAILED, CONSUMER_REPLICA_ID, COORDINATOR_LOAD_IN_PROGRESS,
     COORDINATOR_NOT_AVAILABLE, DEBUGGING_REPLICA_ID, EARLIEST, EARLIEST_LOCAL, FENCED_LEADER_EPOCH,
     GROUP_AUTHORIZATION_FAILED, LARGEST_TIMESTAMP, NO_ERROR, NO_LEADER, NOT_COORDINATOR,
     NOT_LEADER_OR_FOLLOWER, OFFSET_OUT_OF_RANGE, SASL_AUTHENTICATION_FAILED, TOPIC_AUTHORIZATION_FAILED,
@@ -50,7 +50,7 @@ use super::protocol::{
     UNKNOWN_TOPIC_OR_PARTITION, UNSUPPORTED_SASL_MECHANISM,
 };
 use super::session::Session;
-use crate::common::{value, wait_for};
+use crate::common::{COMPLETE_COMMIT, value, wait_for};
 
 /// A request with this leader epoch is not checked against the partition's.
 const NO_EPOCH: i32 = -1;

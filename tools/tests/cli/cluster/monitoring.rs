@@ -11,9 +11,9 @@ use redrive_tests::logs::TransactionValue;
 use serde_json::{Value, json};
 
 use super::mock::Mock;
-use super::protocol::{COMPLETE_COMMIT, COORDINATOR_LOAD_IN_PROGRESS, NO_ERROR, ONGOING};
+use super::protocol::{COORDINATOR_LOAD_IN_PROGRESS, NO_ERROR};
 use super::session::Session;
-use crate::common::{batches, edit_file, value, wait_for, write_log};
+use crate::common::{COMPLETE_COMMIT, ONGOING, batches, edit_file, value, wait_for, write_log};
 
 const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/monitoring");
 

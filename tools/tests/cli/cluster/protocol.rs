@@ -1,4 +1,4 @@
-//! Names for the numbers of Kafka's protocol and of its transaction log.
+//! Names for the numbers of Kafka's protocol.
 
 // Error codes.
 pub(crate) const UNKNOWN_SERVER_ERROR: i16 = -1;
@@ -52,8 +52,3 @@ pub(crate) const DEBUGGING_REPLICA_ID: i32 = -2;
 // The pattern types of ACLs.
 pub(crate) const LITERAL: i8 = 3;
 pub(crate) const PREFIXED: i8 = 4;
-
-// States in the records of `__transaction_state`.
-pub(crate) const ONGOING: i8 = 1;
-pub(crate) const PREPARE_COMMIT: i8 = 2;
-pub(crate) const COMPLETE_COMMIT: i8 = 4;

@@ -169,7 +169,6 @@ fn output_is_never_inside_a_log_directory() {
     let (_mock, session) = start();
     // A second disk of the broker, a store, and a partition that is linked from elsewhere.
     for file in ["disk/meta.properties", "store/redrive-store.conf", "moved/partition.metadata"] {
-        fs::create_dir(session.path(file).parent().unwrap()).unwrap();
         session.write(file, "");
     }
     symlink("disk", session.path("link")).unwrap();

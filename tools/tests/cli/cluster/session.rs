@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use nix::sys::signal::Signal;
-use redrive_kafka::{Process, output};
+use redrive_kafka::{Cluster, Controllers, Kafka, Process, output};
 
 use crate::common::{Run, command, finish, send_signal, wait_for, write_file};
 
@@ -36,6 +36,19 @@ impl Session {
     /// For a cluster that starts later, in this directory. The test then sets [`Self::bootstrap`].
     pub(super) fn without_cluster() -> Self {
         Self::new(String::new())
+    }
+
+    /// Starts real brokers in the directory `name`, and points later commands at them. `settings` takes a node id.
+    pub(super) fn start_cluster(
+        &mut self,
+        kafka: &Kafka,
+        name: &str,
+        brokers: usize,
+        settings: impl Fn(i32) -> Vec<String>,
+    ) -> Cluster {
+        let cluster = Cluster::start(kafka, &self.path(name), brokers, Controllers::First, settings).unwrap();
+        self.bootstrap = cluster.bootstrap();
+        cluster
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {

@@ -13,9 +13,9 @@ use super::records::{
     CONSUMER_ASSIGNMENT, CONSUMER_GROUP, classic_group, commit, group_record, preview_share_group,
     truncated_commit,
 };
-use crate::cluster::protocol::{COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT};
 use crate::common::{
-    assert_contains, assert_lacks, data, finish, hold, redrive, value, write_log, write_topic,
+    COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT, assert_contains, assert_lacks, data, finish, hold, redrive,
+    value, write_log, write_topic,
 };
 
 fn errors(node: &Node) -> Vec<Value> {

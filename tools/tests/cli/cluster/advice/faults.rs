@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{ProduceRequest, TopicName};
-use redrive_kafka::{Cluster, Controllers, Kafka};
+use redrive_kafka::Kafka;
 use redrive_tests::logs::BatchSpec;
 use redrive_tools::text::now_ms;
 use redrive_wire::{Client, Connection, Producer, Protocol};
@@ -44,9 +44,7 @@ pub(super) fn start_with(brokers: i32, offsets: &OffsetsLog, own: impl Fn(i32) -
         "log.retention.check.interval.ms=500",
     ];
     let settings = |id| TIMERS.iter().chain(&common).map(|line| line.to_string()).chain(own(id)).collect();
-    let cluster =
-        Cluster::start(&kafka, &session.path("."), brokers as usize, Controllers::First, settings).unwrap();
-    session.bootstrap = cluster.bootstrap();
+    let cluster = session.start_cluster(&kafka, ".", brokers as usize, settings);
 
     let arguments = "@ --coordinator group".to_owned();
     let trial = Trial { cluster, kafka, session, brokers, has_groups: true, arguments };

@@ -3,7 +3,8 @@
 use std::fs;
 use std::time::UNIX_EPOCH;
 
-use redrive_kafka::{Cluster, Controllers, Kafka};
+use redrive_kafka::Kafka;
+use redrive_tests::files::files_in;
 use redrive_wire::Client;
 
 use super::{DIRECTORY, HoursAgo, LIVE, Pace, Session, TIMERS, Trial, UNTUNED};
@@ -26,8 +27,7 @@ fn start(
     let partitions = ["offsets.topic.num.partitions=1", "transaction.state.log.num.partitions=1"];
     let settings =
         |_| TIMERS.iter().chain(settings).chain(&partitions).map(|line| line.to_string()).collect();
-    let cluster = Cluster::start(&kafka, &session.path("."), 1, Controllers::First, settings).unwrap();
-    session.bootstrap = cluster.bootstrap();
+    let cluster = session.start_cluster(&kafka, ".", 1, settings);
 
     Client::new(&[session.bootstrap.parse().unwrap()]).create_topic("orders", 10, 1, &[]).unwrap();
     cluster.create_transaction_log(None).unwrap();
@@ -105,11 +105,9 @@ fn the_cleaner_continues_once_the_hanging_transaction_is_aborted() {
     // A broker reads the producers of a planted log only after a crash.
     let broker = trial.cluster.broker(1);
     broker.kill();
-    let files =
-        fs::read_dir(broker.log_dir().join("__consumer_offsets-0")).unwrap().map(|file| file.unwrap().path());
-    files
-        .filter(|path| path.extension() == Some("snapshot".as_ref()))
-        .for_each(|path| fs::remove_file(path).unwrap());
+    for snapshot in files_in(&broker.log_dir().join("__consumer_offsets-0"), "snapshot") {
+        fs::remove_file(snapshot).unwrap();
+    }
     broker.command().arg("log.cleaner.enable=true");
     broker.restart().unwrap();
 

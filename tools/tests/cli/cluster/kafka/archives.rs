@@ -5,15 +5,15 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::{Pid, geteuid};
+use nix::sys::signal::Signal;
+use nix::unistd::geteuid;
 use redrive_kafka::{Kafka, Process, free_port, output};
 use redrive_tests::corpus::fixtures;
 use serde_json::Value;
 
 use super::Live;
 use crate::cluster::session::SECRET;
-use crate::common::{Run, finish, wait_for, write_file};
+use crate::common::{Run, finish, send_signal, wait_for, write_file};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const USER_ID: u32 = 65_534;
@@ -136,7 +136,7 @@ impl Root {
         wait_for("the server", || fs::read_to_string(&log).unwrap().contains("listening"));
 
         let rows = self.redrive(&format!("list --bootstrap-server {address} --format ndjson")).lines();
-        kill(Pid::from_raw(server.0.id().cast_signed()), Signal::SIGTERM).unwrap();
+        send_signal(&server.0, Signal::SIGTERM);
         wait_for("the exit", || server.0.try_wait().unwrap().is_some());
         assert!(server.0.wait().unwrap().success());
         rows.iter().map(|row| row["transactionalId"].clone()).collect()

@@ -10,7 +10,7 @@ use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
 use kafka_protocol::messages::{GroupId, OffsetCommitRequest, OffsetFetchRequest, TopicName};
 use kafka_protocol::protocol::Request;
 use nix::sys::signal::Signal;
-use redrive_kafka::{Cluster, Controllers, Kafka, QUIET};
+use redrive_kafka::{Cluster, Kafka, QUIET};
 use redrive_tools::text::now_ms;
 use redrive_wire::{Client, Connection, Producer, Protocol};
 
@@ -69,9 +69,7 @@ fn the_probes_windows_agree_with_the_logs_of_three_brokers() {
         "transaction.state.log.num.partitions=3".to_owned(),
     ];
     let settings = |_| QUIET.map(str::to_owned).into_iter().chain(partitions.clone()).collect();
-    let mut cluster =
-        Cluster::start(&kafka, &session.path("brokers"), 3, Controllers::First, settings).unwrap();
-    session.bootstrap = cluster.bootstrap();
+    let mut cluster = session.start_cluster(&kafka, "brokers", 3, settings);
     session.says("probe @ --coordinator group", 3, "the cluster has no __consumer_offsets");
 
     for partition in 0..PARTITIONS as i32 {
@@ -122,9 +120,7 @@ fn the_runbook_rescues_a_group_whose_coordinator_cannot_load() {
     let settings = |_| {
         vec!["offsets.topic.num.partitions=2".to_owned(), "transaction.state.log.num.partitions=1".to_owned()]
     };
-    let mut cluster =
-        Cluster::start(&kafka, &session.path("brokers"), 1, Controllers::First, settings).unwrap();
-    session.bootstrap = cluster.bootstrap();
+    let mut cluster = session.start_cluster(&kafka, "brokers", 1, settings);
 
     let mut client = Client::new(&[session.bootstrap.parse().unwrap()]);
     client.create_topic("orders", 2, 1, &[]).unwrap();

@@ -9,7 +9,7 @@ use std::time::Duration;
 use std::{env, thread};
 
 use redrive::offsets_log::partition_for;
-use redrive_kafka::{Cluster, Controllers, Kafka, QUIET};
+use redrive_kafka::{Cluster, Kafka, QUIET};
 use redrive_tests::logs::{BatchSpec, RecordSpec, SegmentFile, write_partition};
 use redrive_tools::text::now_ms;
 use redrive_wire::{Client, Producer, Protocol};
@@ -67,9 +67,7 @@ impl Operator {
             "group.initial.rebalance.delay.ms=0".to_owned(),
         ];
         let settings = |_| QUIET.map(str::to_owned).into_iter().chain(own.clone()).collect();
-        let cluster =
-            Cluster::start(kafka, &session.path("brokers"), brokers, Controllers::First, settings).unwrap();
-        session.bootstrap = cluster.bootstrap();
+        let cluster = session.start_cluster(kafka, "brokers", brokers, settings);
 
         let mut client = Client::new(&addresses(&session.bootstrap));
         client.create_topic("orders", 1, brokers as i16, &[]).unwrap();

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::Write;
 use std::num::NonZero;
 
 use kafka_protocol::messages::alter_client_quotas_request::{EntityData, EntryData, OpData};
@@ -13,16 +12,15 @@ use kafka_protocol::messages::{
 use nix::sys::signal::Signal;
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, partition_for};
 use redrive_kafka::{Cluster, Controllers, Kafka, QUIET, output};
-use redrive_tests::logs::{BatchSpec, encode_key};
 use redrive_wire::Connection;
 use serde_json::Value;
 
-use super::{LIMIT, PARTITIONS};
+use super::{LIMIT, PARTITIONS, assert_divergence_is_replaced};
 use crate::cluster::protocol::{
-    COORDINATOR_LOAD_IN_PROGRESS, FETCH_VERSION, INIT_PRODUCER_ID_VERSION, NO_ERROR, ONGOING,
+    COORDINATOR_LOAD_IN_PROGRESS, FETCH_VERSION, INIT_PRODUCER_ID_VERSION, NO_ERROR,
 };
 use crate::cluster::session::Session;
-use crate::common::{command, value, wait_for};
+use crate::common::{command, wait_for};
 
 struct Restart {
     cluster: Cluster,
@@ -132,12 +130,7 @@ impl Restart {
         assert!(generated.len() > 11_000 && ids("copy") == generated);
         assert_eq!(self.session.run("mirror @ --out copy --format json").expect(0).json()["fetchedBytes"], 0);
 
-        // A record that the leader lacks, as after an unclean election.
-        let end = json["partitions"][partition]["endOffset"].as_i64().unwrap();
-        let batch = BatchSpec::single(end, encode_key(0, b"lost"), Some(value(ONGOING).encode()));
-        let segment = self.session.path(&format!("copy/__transaction_state-{partition}/{:020}.log", 0));
-        fs::File::options().append(true).open(segment).unwrap().write_all(&batch.encode()).unwrap();
-        self.session.says("mirror @ --out copy", 0, "the leader's log was truncated");
+        assert_divergence_is_replaced(&self.session, &json, partition);
         assert!(ids("copy") == generated);
     }
 
