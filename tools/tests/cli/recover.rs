@@ -17,8 +17,8 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::common::{
-    self, Run, TestResult, assert_contains, command, copy_of, data, finish, redrive_on, write_file,
-    write_identity, write_topic,
+    self, Run, TestResult, assert_contains, command, copy_of, data, edit_file, finish, mark_clean_shutdown,
+    redrive_on, write_file, write_identity, write_topic,
 };
 
 fn run(root: &Path, options: &[&str]) -> Run {
@@ -317,6 +317,27 @@ fn only_a_torn_tail_is_removed_without_consent() {
             );
         }
     }
+}
+
+#[test]
+fn a_clean_shutdown_without_a_recovery_point_makes_an_incomplete_batch_need_consent() {
+    let dir = scratch_dir().unwrap();
+    let batches = [0, 1, 2].map(|offset| BatchSpec::single(offset, b"k".to_vec(), Some(b"value".to_vec())));
+    let segment = write_topic(dir.path(), "orders-0", &batches);
+    edit_file(&segment, |log| _ = log.pop());
+    mark_clean_shutdown(dir.path());
+    let before = common::files(dir.path());
+
+    run(dir.path(), &["--in-place"])
+        .expect(3)
+        .warns("of orders-0, from offset 2")
+        .warns("--accept-data-loss");
+    assert!(before == common::files(dir.path()));
+
+    run(dir.path(), &["--in-place", "--accept-data-loss"]).expect(1);
+    let left = fs::read(&segment).unwrap();
+    let kept = segment.with_file_name(format!("redrive-removed-{:020}-from-byte-{}", 0, left.len()));
+    assert_eq!([left, fs::read(kept).unwrap()].concat(), before[&segment]);
 }
 
 #[test]
