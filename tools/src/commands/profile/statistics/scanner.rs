@@ -12,6 +12,7 @@ use redrive::internals::{ColdSort, LogWalk, OffsetCheckpoint, memory_headroom, r
 use redrive::io::FileSystem;
 use redrive::log::LogListing;
 use redrive::log_dir::PinnedLog;
+use redrive::log_dir::files::layout::{CHECKPOINT_BYTES_MAX, CLEANER_OFFSETS};
 use redrive::replay::{IoUsed, LoadedOffsets, OffsetMap, PartitionMap, PartitionStats};
 use redrive::types::TopicPartition;
 
@@ -29,8 +30,6 @@ use crate::load_model::Work;
 use crate::output::text::age;
 use crate::parallel::parallel_map;
 use crate::process::memory::{bound_bytes, restart_if_cause_of};
-
-const CHECKPOINT_BYTES_MAX: usize = 64 << 20;
 
 /// The inputs of the scans.
 pub(crate) struct Scanner<'a> {
@@ -264,7 +263,7 @@ impl Scanner<'_> {
 /// Returns the time at which compaction became due. That is the segment roll at which the uncompacted closed segments
 /// first exceeded the compacted ones, which is the default `min.cleanable.dirty.ratio` of 0.5.
 fn due_since(log: &LogListing, Scan { history, commits, .. }: &Scan) -> Option<i64> {
-    let checkpoint = log.directory.with_file_name("cleaner-offset-checkpoint");
+    let checkpoint = log.directory.with_file_name(CLEANER_OFFSETS);
     let checkpoint = read_small(&FileSystem, &checkpoint, CHECKPOINT_BYTES_MAX).ok();
     let cleaned =
         checkpoint.and_then(|bytes| OffsetCheckpoint::parse(&bytes).ok()?.get(&log.topic_partition));
