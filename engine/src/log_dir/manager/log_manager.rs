@@ -256,14 +256,11 @@ impl LogManager {
                 keeps,
                 end_at,
             };
-            Log::open_as(
-                plan,
-                Arc::clone(storage),
-                path,
-                name.clone(),
-                (options.config)(name),
-                &state_of(name),
-            )
+            let config = (options.config)(name);
+            let (log, report) =
+                Log::open_as(plan, Arc::clone(storage), path, name.clone(), config, &state_of(name))?;
+            // A log has 2 kB, which the list of all results would hold a second time.
+            Ok((Arc::new(log), report))
         });
         OpenedLogs::new(results, &state_of)
     }
@@ -596,7 +593,7 @@ struct OpenedLogs {
 }
 
 /// The result of opening one partition.
-type LogOrError = Result<(Log, LogRecovery), Error>;
+type LogOrError = Result<(Arc<Log>, LogRecovery), Error>;
 
 impl OpenedLogs {
     /// Separates the open logs from the failures. `state_of` returns a partition's checkpoint entries.
@@ -623,7 +620,7 @@ impl OpenedLogs {
                 opened.remote_starts.insert(partition.clone(), start);
             }
             opened.reports.insert(partition.clone(), report);
-            opened.logs.insert(partition, Arc::new(log));
+            opened.logs.insert(partition, log);
         }
         opened
     }
