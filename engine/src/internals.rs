@@ -74,7 +74,7 @@ pub use crate::replay::transactions::batches::floor::check_crcs;
 pub use crate::replay::transactions::loaded::walk::{LogWalk, SharedWalk, WalkBuffers, WalkedRecord};
 pub use crate::replay::transactions::query::LivePosition;
 pub use crate::runtime::checkpoint::{AfterDamage, Checkpoint, FileFacts, StoreFileKind};
-pub use crate::runtime::pool::{parallel_map, pool};
+pub use crate::runtime::pool::{map_with_progress, pool};
 pub use crate::store::config::file::stored_topics;
 pub use crate::store::partition::partitioner::partition_for as partition_for_key;
 pub use crate::store::recovery::{RecoverOptions, RecoveredLog, StoreRecovery, check_store_recovery};

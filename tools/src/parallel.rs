@@ -3,7 +3,6 @@
 use std::num::NonZero;
 use std::thread;
 
-use redrive::Error;
 pub(crate) use redrive::internals::pool;
 
 use crate::failure::Failure;
@@ -19,8 +18,8 @@ pub(crate) fn parallel_map<T: Sync, R: Send>(
     items: &[T],
     threads: NonZero<usize>,
     work: impl Fn(&T) -> R + Sync,
-) -> Result<Vec<R>, Error> {
-    redrive::internals::parallel_map(items, threads, |_| {}, work)
+) -> Vec<R> {
+    redrive::internals::map_with_progress(items, threads, |_| {}, work)
 }
 
 /// Starts a thread in `scope`. Unlike `Scope::spawn`, it does not panic if the system refuses one.

@@ -101,7 +101,7 @@ pub(crate) fn for_each_on_threads(count: usize, threads: usize, task: &(dyn Fn(u
 
 /// Maps `items` on other threads, starting them in order. `progress` receives the number of finished items,
 /// periodically and once at the end. If no thread can start, this thread does the work.
-pub(crate) fn map_with_progress<'a, I: Sync, T: Send>(
+pub fn map_with_progress<'a, I: Sync, T: Send>(
     items: &'a [I],
     threads: NonZero<usize>,
     mut progress: impl FnMut(usize),
@@ -112,17 +112,6 @@ pub(crate) fn map_with_progress<'a, I: Sync, T: Send>(
         results.set(number, work(&items[number]))
     });
     results.into_vec()
-}
-
-/// Maps `items` on other threads, and passes the number of finished items to `progress`. It never fails, and returns a
-/// `Result` only because that signature was released.
-pub fn parallel_map<'a, I: Sync, T: Send>(
-    items: &'a [I],
-    threads: NonZero<usize>,
-    progress: impl FnMut(usize),
-    work: impl Fn(&'a I) -> T + Sync,
-) -> Result<Vec<T>, Error> {
-    Ok(map_with_progress(items, threads, progress, work))
 }
 
 /// Runs `task` for each number below `count`. It is not generic, so the threads and the channel are compiled only once.

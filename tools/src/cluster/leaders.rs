@@ -54,7 +54,7 @@ impl Leaders<'_> {
             let by_leader = self.group(&pending, &mut answers);
             let replies = parallel_map(&by_leader, THREADS, |(address, led)| {
                 ask_leader(&mut client.broker(address), led, &request)
-            })?;
+            });
             answers.extend(replies.into_iter().flatten());
             check_interrupt(&client.cancel)?;
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use redrive::internals::{ColdSort, parallel_map};
+use redrive::internals::{ColdSort, map_with_progress};
 use redrive::producer_state::ProducerEntry;
 
 use super::error::GenerateError;
@@ -126,9 +126,9 @@ pub(super) fn write_all(
         }
     };
 
-    let mut results = parallel_map(&order, layout.threads, report, |&partition| {
+    let mut results = map_with_progress(&order, layout.threads, report, |&partition| {
         write(partition).inspect_err(|_| meter.stop())
-    })?;
+    });
 
     // One partition's failure cancels the others. Sort the cancellations last (`false` sorts before `true`), so that
     // the failure is the error that is returned.

@@ -131,7 +131,7 @@ impl MirrorDirectory {
             let log = self.manager.create(partition, *topic_id, log_config(partition), now_ms())?;
             log.update_high_watermark(log.log_end_offset())?;
             Ok(PartitionCopy::new(log, *topic_id, *state, damaged.contains(partition)))
-        })?;
+        });
         self.copies.extend(copies.into_iter().collect::<Result<Vec<_>, Error>>()?);
 
         // An older release has left its mirrors open to all users. If the directory is another user's, as a mount point may
@@ -206,7 +206,7 @@ impl MirrorDirectory {
         &mut self,
         flush: impl Fn(&PartitionCopy) -> Result<(), Error> + Sync,
     ) -> Result<(), Failure> {
-        parallel_map(&self.copies, cap_threads(IO_THREADS), flush)?.into_iter().collect::<Result<(), _>>()?;
+        parallel_map(&self.copies, cap_threads(IO_THREADS), flush).into_iter().collect::<Result<(), _>>()?;
         // Only this checkpoint keeps the log start offsets, without which a copy is not complete.
         self.manager.checkpoint()?;
         for (topic, manifest) in &mut self.manifests {

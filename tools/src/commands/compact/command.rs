@@ -303,26 +303,25 @@ impl CompactionRun<'_> {
     }
 
     fn dry_run(&self, console: &mut Console) -> Result<CompactionReport, Failure> {
-        let plans = self.plan(&self.phases.start("planning", self.bytes()))?;
+        let plans = self.plan(&self.phases.start("planning", self.bytes()));
         self.report(plans, console)
     }
 
-    fn plan(&self, phase: &CompactionPhase<'_>) -> Result<Vec<Plan>, Error> {
+    fn plan(&self, phase: &CompactionPhase<'_>) -> Vec<Plan> {
         parallel_map(&self.partitions, self.phases.threads, |one| self.cleaning.plan(self.dir, one, phase))
     }
 
     /// Runs the two steps side by side, because neither can keep all cores busy on one partition. The copy's result
     /// matters only if no plan is refused.
-    fn plan_and_fill(&self, copy: &PartitionsCopy<'_>) -> Result<(Vec<Plan>, Result<(), Error>), Error> {
+    fn plan_and_fill(&self, copy: &PartitionsCopy<'_>) -> (Vec<Plan>, Result<(), Error>) {
         let phase = self.phases.start("planning and copying", self.bytes()).with_two_steps();
         let plans = OnceLock::new();
         let filled = OnceLock::new();
         let plan = || _ = plans.set(self.plan(&phase));
         let fill = || _ = filled.set(copy.fill(&phase));
         let steps: [&(dyn Fn() + Sync); 2] = [&plan, &fill];
-        parallel_map(&steps, self.phases.threads, |step| step())?;
-        let (plans, filled) = plans.into_inner().zip(filled.into_inner()).expect("both steps have run");
-        Ok((plans?, filled))
+        parallel_map(&steps, self.phases.threads, |step| step());
+        plans.into_inner().zip(filled.into_inner()).expect("both steps have run")
     }
 
     /// Reports the plans, together with a load of the original.
@@ -370,7 +369,7 @@ impl CompactionRun<'_> {
             partitions: &self.partitions,
             phases: &self.phases,
         };
-        let (plans, filled) = self.plan_and_fill(&copy)?;
+        let (plans, filled) = self.plan_and_fill(&copy);
         let mut report = self.report(plans, console)?;
         if report.refused() > 0 {
             return Ok(report);

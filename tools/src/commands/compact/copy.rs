@@ -70,9 +70,7 @@ impl PartitionsCopy<'_> {
                 }
             }
         }
-        parallel_map(&files, self.phases.threads, |file| self.copy_file(file, &advance))?
-            .into_iter()
-            .collect()
+        parallel_map(&files, self.phases.threads, |file| self.copy_file(file, &advance)).into_iter().collect()
     }
 
     /// The path of a file in the source, if the file exists. Links are refused, as they are for segments.
@@ -155,7 +153,7 @@ impl PartitionsCopy<'_> {
                 Error::NotRead { path: self.to.join(name.to_string()), reason }
             })?;
             cleaning.clean(&log, plan, &phase)
-        })?;
+        });
         drop(phase);
         let cleaned = cleaned.into_iter().collect::<Result<Vec<_>, Error>>()?;
 

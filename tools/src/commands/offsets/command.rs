@@ -133,13 +133,13 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
     if args.history {
         warn_about_load(&LoadView::from(&loaded), console);
         let (status, suggested_ms) = history::print(&loader, &loaded, &selection, args.format, console)?;
-        let status = status.worst(status_of_named(args, &loader, &select_groups(&loaded, &named)?)?);
+        let status = status.worst(status_of_named(args, &loader, &select_groups(&loaded, &named))?);
         let Some(time_ms) = suggested_ms else { return Ok(status) };
 
         // The suggested time must not lead to the offsets of an earlier topic without a warning.
-        let present = select_groups(&loaded, &named)?;
+        let present = select_groups(&loaded, &named);
         let mut groups =
-            select_groups(&as_of::load(&loader, loaded, time_ms, &selection, console)?.loaded, &named)?;
+            select_groups(&as_of::load(&loader, loaded, time_ms, &selection, console)?.loaded, &named);
         args.apply_filters(&mut groups);
         let dirs = loader.replay.directories()?;
         let check = TopicCheck::new(&groups, Some(&present), mirror.as_ref(), &dirs);
@@ -154,7 +154,7 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
     };
 
     console.say(Style::Dim, format!("these are the offsets as of {} UTC", utc(time_ms)));
-    let present = select_groups(&loaded, &named)?;
+    let present = select_groups(&loaded, &named);
     let mut past = as_of::load(&loader, loaded, time_ms, &selection, console)?;
     if let (Some(lost), Some(mirror)) = (&lost_start, &mirror) {
         past.doubts.extend(as_of::election_doubt(&past, lost, &mirror.client, console)?);
@@ -190,7 +190,7 @@ fn print(
     }
 
     let named: BTreeSet<_> = args.groups.iter().cold_collect();
-    let mut groups = select_groups(loaded, &named)?;
+    let mut groups = select_groups(loaded, &named);
     let mut caveats = Vec::new();
     let mut partitions_status = Status::Fine;
     if named.is_empty()
@@ -284,7 +284,7 @@ fn status_of_named(args: &OffsetsArgs, loader: &Loader<'_>, found: &[Selected]) 
 }
 
 /// Returns the named groups, or all if none is named, sorted by id.
-fn select_groups(loaded: &LoadedOffsets, named: &BTreeSet<&String>) -> Result<Vec<Selected>, Failure> {
+fn select_groups(loaded: &LoadedOffsets, named: &BTreeSet<&String>) -> Vec<Selected> {
     let threads = NonZero::new(loaded.threads).unwrap_or(NonZero::<usize>::MIN);
     let is_wanted = |id: &str| named.is_empty() || named.contains(&id.to_owned());
     let by_partition = parallel_map(&loaded.partitions, threads, |outcome| {
@@ -295,11 +295,11 @@ fn select_groups(loaded: &LoadedOffsets, named: &BTreeSet<&String>) -> Result<Ve
         Vec::from_iter(
             found.map(|group| Selected { group, log_partition: outcome.topic_partition.partition }),
         )
-    })?;
+    });
 
     let mut groups = Vec::from_iter(by_partition.into_iter().flatten());
     groups.sort_by(|a, b| a.group.id.cmp(&b.group.id));
-    Ok(groups)
+    groups
 }
 
 /// Describes the risk from a log without its start. `lost_start` is `None` for files, which cannot be compared with a

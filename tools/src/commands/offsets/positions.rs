@@ -158,7 +158,7 @@ pub(super) fn read_partitions<P: Pass>(
             None => Some("its segments cannot be listed".to_owned()),
         };
         passed
-    })?;
+    });
     if loader.cancel.is_cancelled() { Err(Failure::Interrupted) } else { Ok(passed) }
 }
 

@@ -50,7 +50,7 @@ pub(super) fn recover(
         Ok(None) | Err(_) => None,
     };
     let losses: Losses =
-        parallel_map(found.partitions(), settings.threads, find_loss)?.into_iter().flatten().collect();
+        parallel_map(found.partitions(), settings.threads, find_loss).into_iter().flatten().collect();
     let broker_epoch = read_small(&**storage, &found.root().join(CLEAN_SHUTDOWN), CLEAN_SHUTDOWN_BYTES_MAX)
         .ok()
         .and_then(|bytes| CleanShutdown::parse(&bytes).broker_epoch);

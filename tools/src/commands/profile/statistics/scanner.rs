@@ -121,7 +121,7 @@ impl Scanner<'_> {
         let mut largest_first = Vec::from_iter(0..jobs.len());
         largest_first.cold_sort_by_key(|index| Reverse(jobs[*index].stats.bytes));
         let mut scans =
-            parallel_map(&largest_first, plan.partitions_at_once, |index| (*index, scan(&jobs[*index])))?;
+            parallel_map(&largest_first, plan.partitions_at_once, |index| (*index, scan(&jobs[*index])));
         check_interrupt(self.context.cancel)?;
         restart_if_cause_of(scans.iter().flat_map(|(_, scan)| &scan.error));
 
