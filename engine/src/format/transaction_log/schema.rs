@@ -82,19 +82,6 @@ pub enum ValueError {
         /// Position of the list.
         position: usize,
     },
-    /// A known tagged field has the wrong size for its type. This error is never returned: like Kafka, the parser
-    /// ignores the declared size of such a field.
-    #[error("tagged field {tag} ending at byte {end} of the value has {size} bytes, not {expected}")]
-    TagSize {
-        /// The tag, 0 … 3.
-        tag: u32,
-        /// Position of the first byte after the field.
-        end: usize,
-        /// Stated size, bytes.
-        size: usize,
-        /// Size of the field's type, bytes.
-        expected: usize,
-    },
     /// The status code is not one of the eight states.
     #[error("transaction status {0} is not defined")]
     Status(i8),
