@@ -143,7 +143,8 @@ impl Table {
     /// Cost: a lookup in the key's default partition, [`Topic::partition_for`], and one in each partition that has any
     /// key outside its default partition. After a load it looks in all partitions, until their keys have been checked
     /// in the background. A lookup reads a bucket in each layer of the index, and checks the CRC of the record's pages or batch.
-    /// If the batch is compressed and not cached, it decompresses the whole batch.
+    /// If the batch is compressed and not cached, it decompresses the whole batch. Each other partition costs a few
+    /// nanoseconds, to see that it has not changed.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Region>> {
         self.value(key.as_ref())
     }

@@ -161,7 +161,8 @@ impl StoreOptions {
         self
     }
 
-    /// Sets the source of producer ids, which replicas must share. The default is a file in the log directory.
+    /// Sets the source of producer ids. It must never give an id that another store of the cluster has. The default is a file
+    /// in the log directory, with which each replica starts at a random id.
     pub fn producer_ids(mut self, producer_ids: Arc<dyn ProducerIds>) -> Self {
         self.producer_ids = Some(producer_ids);
         self
