@@ -13,10 +13,12 @@ use std::sync::{Arc, OnceLock, Weak};
 use redrive::Error;
 use redrive::batch::Limits;
 use redrive::internals::index::{AbortedTransaction, OffsetIndexEntry};
-use redrive::internals::{FrameAt, Segment, SegmentConfig, SegmentFileState, SegmentWriter};
+use redrive::internals::{
+    FrameAt, Segment, SegmentAppendError, SegmentConfig, SegmentFileState, SegmentWriter,
+};
 use redrive::io::{FileSystem, Region, Storage};
 use redrive::segment::SegmentFileKind;
-use redrive::testing::{MemoryStorage, Operation};
+use redrive::testing::{Fault, MemoryStorage, Operation};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{log_name, on_disk};
@@ -516,6 +518,27 @@ fn index_entries_are_written_in_batches() {
 
     writer.flush().expect("flushed");
     assert_eq!(written(), Some(599), "every batch but the first");
+}
+
+#[test]
+fn a_failed_append_leaves_no_bytes_in_the_segment() {
+    let batch = |offset| BatchSpec::single(offset, b"k".to_vec(), Some(vec![1; 50])).encode();
+    let size = batch(0).len() as u64;
+    // The write fails at the first byte of the third batch, in its header, or at its last byte.
+    for failing_position in [2 * size, 2 * size + 20, 3 * size - 1] {
+        let storage = memory();
+        // The fault holds for files that are opened after it was injected.
+        storage.inject(path(0, SegmentFileKind::Log), Fault::WriteAt(failing_position));
+        let mut writer = create(&storage, 0, &SegmentConfig::default());
+        (0..2).for_each(|offset| append(&mut writer, &batch(offset)));
+
+        let third = batch(2);
+        let refused = writer.append(&third, &facts(&third));
+        assert!(matches!(refused, Err(SegmentAppendError::Storage(Error::Io { .. }))), "{refused:?}");
+        assert_eq!(writer.size(), 2 * size);
+        assert_eq!(writer.segment().next_offset().expect("an offset"), Offset(2));
+        assert!(writer.segment().find(Offset(2)).expect("a search").is_none());
+    }
 }
 
 #[test]

@@ -47,7 +47,8 @@ fn a_profile_replaces_its_metrics_file_unless_it_fails() {
     assert!(sample(&session, "timestamp_seconds").unwrap() > 1.75e9, "--now does not set it");
 
     // A flipped bit in the first batch of another partition.
-    edit_file(&segment, |bytes| bytes[70] ^= 1);
+    let other = write_log(&session.path("logs"), 1, &batches(&records));
+    edit_file(other, |bytes| bytes[70] ^= 1);
     session.run(profile).expect(1);
     assert_eq!(sample(&session, "estimate_valid"), Some(0.0));
     assert_eq!(sample(&session, "max_window_seconds"), None);
