@@ -34,7 +34,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "compaction",
     "Compaction",
     "Log bytes compacted per second, against a plain copy of the same files. An index-driven pass takes the live \
-     positions from a loaded map. It and the background pass compact `__transaction_state`, \
+     positions from a loaded map. It compacts `__transaction_state`, \
      whose new segments are checked against the old; the other rates are for an ordinary topic. The cases that have a \
      floor are in CPU time per pass, under --data.",
     run,

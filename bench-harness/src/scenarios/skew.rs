@@ -2,9 +2,8 @@
 
 mod consumers;
 
-use std::fs;
 use std::num::NonZero;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use redrive::replay::CpuPath;
 use redrive_tools::text::counted;
@@ -58,29 +57,17 @@ impl Reader {
     }
 }
 
-/// Returns the log directory of the [`consumers`]. It is among the datasets, so `--keep-data` keeps and reuses it.
-fn offsets_dataset(b: &Bench, commits_per_key: u64) -> Outcome<PathBuf> {
-    let dir = b.options.datasets.join(format!("consumers-{commits_per_key}"));
-    if !dir.exists() {
-        // Only a complete log gets the name.
-        let staged = b.temp_dir()?;
-        consumers::write(staged.path(), commits_per_key)?;
-        fs::create_dir_all(&b.options.datasets)?;
-        fs::rename(staged.keep(), &dir)?;
-    }
-    Ok(dir)
-}
-
 /// Measures the log of the [`consumers`], who commit eight partitions of a topic together.
 fn plain_commits(b: &mut Bench) -> Outcome {
     const LOG: &str = "offsets";
     const KAFKA: &str = "offsets, Kafka, first load";
     let commits_per_key = b.size(100, 16_667, 166_667);
-    let dir = offsets_dataset(b, commits_per_key)?;
-    compare_readers(b, LOG, &dir, KEYS * commits_per_key)?;
+    let dir = b.temp_dir()?;
+    consumers::write(dir.path(), commits_per_key)?;
+    compare_readers(b, LOG, dir.path(), KEYS * commits_per_key)?;
 
     b.speedup(Reader::Load.case(LOG, ONE_THREAD), KAFKA);
-    offsets::record_kafka(b, KAFKA, &dir, b.kafka_rounds())
+    offsets::record_kafka(b, KAFKA, dir.path(), b.kafka_rounds())
 }
 
 /// Measures commits in transactions. Most neighbours have different topics, so the load must compare every key.

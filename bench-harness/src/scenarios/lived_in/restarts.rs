@@ -37,7 +37,8 @@ pub(super) fn measure(b: &mut Bench, history: History) -> Outcome<FilledStore> {
     let mut acknowledged = fill.acknowledged;
     let mut last = None;
     for (ending, number) in endings(b).into_iter().zip(1_u64..) {
-        prepare_cache(b, dir.path(), Cache::Warm)?;
+        // A cold open reads its files by another route.
+        prepare_cache(b, dir.path(), if number % 2 == 0 { Cache::Cold } else { Cache::Warm })?;
         let first = first_transaction(number);
         let task = Task::Restart { acknowledged: Box::new(acknowledged), first, ending };
         let restart: Restart = life(task).spawn(b)?;
