@@ -66,7 +66,7 @@ fn spec(data: &Data, now_ms: i64) -> Spec {
 /// would soon expire its ids.
 ///
 /// `finish` gets the segments of a new or a reused directory, and may write them again. If it does not complete, the
-/// next call generates the directory anew.
+/// next call generates the directory again.
 ///
 /// # Errors
 /// [`BenchError::Io`], [`BenchError::Generate`], [`BenchError::Content`].
