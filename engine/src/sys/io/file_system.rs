@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -257,7 +257,9 @@ impl SystemFile {
 
 impl StorageFile for SystemFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(self.mapped.file().metadata()?.len())
+        // A seek costs less than a `stat`, and no read uses the cursor. But a region lends a writable file to the caller, who may.
+        let mut file = self.mapped.file();
+        if self.is_writable { Ok(file.metadata()?.len()) } else { file.seek(SeekFrom::End(0)) }
     }
 
     fn read_at(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {

@@ -26,7 +26,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-use arc_swap::ArcSwapOption;
+use arc_swap::ArcSwap;
 use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::libc;
@@ -84,11 +84,30 @@ pub(crate) struct MappedFile {
     lease: Arc<RangeLease>,
     descriptor: Arc<Descriptor>,
     /// The current mapping for scans.
-    map: ArcSwapOption<Mapping>,
+    map: CurrentMapping,
     /// The current mapping for lookups.
-    lookup_map: ArcSwapOption<Mapping>,
+    lookup_map: CurrentMapping,
     /// The file's expected final length, at which a mapping stops doubling.
     expected_len: OnceLock<u64>,
+}
+
+/// A mapping that can be replaced while others read it.
+///
+/// Replacing or dropping an `ArcSwap` visits every thread of the process. Most files are never mapped, so they get none.
+#[derive(Debug, Default)]
+struct CurrentMapping(OnceLock<ArcSwap<Mapping>>);
+
+impl CurrentMapping {
+    fn get(&self) -> Option<Arc<Mapping>> {
+        self.0.get().map(ArcSwap::load_full)
+    }
+
+    fn set(&self, mapping: &Arc<Mapping>) {
+        let current = self.0.get_or_init(|| ArcSwap::new(Arc::clone(mapping)));
+        if !Arc::ptr_eq(&current.load(), mapping) {
+            current.store(Arc::clone(mapping));
+        }
+    }
 }
 
 /// The open file of a handle. Only a sender shares it, so a part that outlives its handle holds no descriptor.
@@ -181,8 +200,8 @@ impl MappedFile {
         let mapped = Self {
             lease,
             descriptor: Arc::new(Descriptor { file, sent, process: Process::current() }),
-            map: ArcSwapOption::empty(),
-            lookup_map: ArcSwapOption::empty(),
+            map: CurrentMapping::default(),
+            lookup_map: CurrentMapping::default(),
             expected_len: OnceLock::new(),
         };
         Ok((mapped, metadata))
@@ -290,12 +309,12 @@ impl MappedFile {
 
     /// Whether this handle has ever lent out bytes, which maps the file.
     pub(crate) fn is_mapped(&self) -> bool {
-        self.map.load().is_some() || self.lookup_map.load().is_some()
+        self.map.get().is_some() || self.lookup_map.get().is_some()
     }
 
     /// Passes a hint about a mapped range to the kernel, which may ignore it.
     pub(crate) fn advise(&self, advice: Advice, range: Range<u64>) {
-        if let Some(map) = self.map.load_full().filter(|map| !range.is_empty() && range.end <= map.len()) {
+        if let Some(map) = self.map.get().filter(|map| !range.is_empty() && range.end <= map.len()) {
             let _ = map.raw.advise_range(advice, range.start as usize, (range.end - range.start) as usize);
         }
     }
@@ -303,7 +322,7 @@ impl MappedFile {
     /// Like [`advise`](Self::advise), for the whole mapping. A lasting hint for only a range would split the mapping in
     /// two, and both halves would count towards `vm.max_map_count`.
     pub(crate) fn advise_all(&self, advice: Advice) {
-        if let Some(map) = self.map.load_full() {
+        if let Some(map) = self.map.get() {
             let _ = map.raw.advise(advice);
         }
     }
@@ -340,7 +359,7 @@ impl MappedFile {
             Pattern::Scan => &self.map,
             Pattern::Lookup => &self.lookup_map,
         };
-        let outgrown_len = match current.load_full() {
+        let outgrown_len = match current.get() {
             Some(mapping) if end <= mapping.len() => return Ok(mapping),
             Some(outgrown) => outgrown.len(),
             None => 0,
@@ -373,7 +392,7 @@ impl MappedFile {
         let mapping = Arc::new(Mapping { lease: Arc::clone(&self.lease), raw, pattern, listed_by });
         push_weak(&mut self.lease.inode.mappings.lock(), &mapping);
         // This may replace a larger mapping from another thread. The next reader then maps the file again.
-        current.store(Some(Arc::clone(&mapping)));
+        current.set(&mapping);
         Ok(mapping)
     }
 
