@@ -15,7 +15,7 @@ use rayon::prelude::*;
 use redrive::internals::verify::Verify;
 use redrive::io::{Cache, FileSystem};
 use redrive::log_dir::LogDir;
-use redrive::replay::{IoChoice, IoUsed};
+use redrive::replay::{IoChoice, IoUsed, Replay};
 use redrive::store::{Store, StoreError, TableOptions, Topic, TopicConfig};
 use redrive::{TransactionFilter, block_on};
 use redrive_tests::harness::hooked::hooked;
@@ -348,6 +348,28 @@ fn a_replay_fails_while_a_store_is_being_opened_and_works_once_it_runs() -> Outc
     assert!(error.to_string().contains("it is being opened"), "{error}");
     replay()?;
     Ok(store.close()?)
+}
+
+#[test]
+fn a_replay_fails_if_a_crashed_store_is_opened_and_closed_after_its_listing() -> Outcome {
+    let directory = closed_store()?;
+    let path = directory.path().to_owned();
+    fs::remove_file(path.join(".kafka_cleanshutdown"))?;
+
+    // The replay has listed its segments when it first looks at the journal.
+    let visit = OnceLock::new();
+    let storage = hooked(Arc::new(FileSystem), move |_, file| {
+        if file.to_string_lossy().contains("redrive-journal") {
+            visit
+                .get_or_init(|| Store::open(&path).and_then(|store| store.close()).expect("a healthy store"));
+        }
+        Ok(())
+    });
+
+    let replayed = Replay::open(storage, [directory.path()])?.run();
+    let error = replayed.err().ok_or("the replay has succeeded")?;
+    assert!(error.to_string().contains("it is being opened"), "{error}");
+    Ok(())
 }
 
 #[test]

@@ -493,7 +493,11 @@ impl LogDir {
     #[doc(hidden)]
     pub fn check_not_opened_since(&self) -> Result<(), Error> {
         let may_lack_records = !self.is_held && !self.clean_shutdown && self.has_settings()?;
-        if may_lack_records && self.is_held_now()? { Err(self.being_recovered()) } else { Ok(()) }
+        // A close creates its marker before it releases the lock, so this order misses neither.
+        if may_lack_records && (self.is_held_now()? || self.has_file(CLEAN_SHUTDOWN)?) {
+            return Err(self.being_recovered());
+        }
+        Ok(())
     }
 
     fn has_settings(&self) -> Result<bool, Error> {
