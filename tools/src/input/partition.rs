@@ -118,9 +118,9 @@ impl Inputs {
         // For a partition directory, the root of the opened directory is its parent, and not the path itself.
         let is_partition = storage.resolve(&paths[0]).is_ok_and(|path| path != dirs[0].root());
         Ok(Self {
+            evidence: RefCell::new(Evidence::of_views(&dirs)),
             dirs,
             is_partition,
-            evidence: RefCell::default(),
             has_warned_about_broker: Cell::new(false),
         })
     }

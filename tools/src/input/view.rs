@@ -12,7 +12,7 @@ use redrive::Error;
 use redrive::io::Cache;
 use redrive::log_dir::{LogDir, Notice, PinnedLog};
 use redrive::replay::{
-    CpuPath, IoUsed, Loaded, LoadedOffsets, OffsetsPartition, PartitionStats, ReplayedPartition,
+    CpuPath, IoUsed, Loaded, LoadedOffsets, OffsetsPartition, Omission, PartitionStats, ReplayedPartition,
 };
 use redrive::types::TopicPartition;
 
@@ -35,6 +35,7 @@ pub(crate) struct LoadView<'a> {
     pub(crate) elapsed: Duration,
     /// The partitions that the input is known to lack, if the command answers for the whole topic.
     pub(crate) missing_partitions: Option<BTreeSet<i32>>,
+    omissions: &'a [Omission],
     coverage: OnceLock<Vec<Coverage>>,
 }
 
@@ -63,6 +64,7 @@ macro_rules! view_of {
                     lenient: loaded.lenient,
                     elapsed: loaded.elapsed,
                     missing_partitions: None,
+                    omissions: &loaded.omissions,
                     coverage: OnceLock::new(),
                 }
             }
@@ -90,7 +92,10 @@ impl LoadView<'_> {
     pub(crate) fn coverage(&self) -> &[Coverage] {
         self.coverage.get_or_init(|| {
             let mut evidence = Evidence::default();
-            self.partitions.iter().map(|one| evidence.of_load(one.name, one.directory, one.result)).collect()
+            self.partitions
+                .iter()
+                .map(|one| evidence.of_load(one.name, one.directory, one.result, self.omissions))
+                .collect()
         })
     }
 

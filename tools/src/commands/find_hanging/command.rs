@@ -101,7 +101,7 @@ fn check_directories(args: &FindHangingArgs, console: &mut Console) -> Result<Ha
     for (partition, error) in &open.refused {
         console.say(Style::Bad, format!("{partition} was refused: {error}"));
     }
-    let mut evidence = Evidence::default();
+    let mut evidence = Evidence::of_views(dirs);
     let coverage = Vec::from_iter(open.replicas.iter().map(|replica| evidence.of_search(replica)));
     coverage.iter().for_each(|coverage| coverage.report(console));
     for notice in &open.notices {

@@ -16,7 +16,7 @@ use redrive::io::FileSystem;
 use redrive::log_dir::files::LeaderEpochCheckpoint;
 use redrive::log_dir::files::layout::{CHECKPOINT_BYTES_MAX, LEADER_EPOCHS, LOG_STARTS};
 use redrive::log_dir::{LogCopy, LogDir, PartitionDir};
-use redrive::replay::PartitionStats;
+use redrive::replay::{Omission, PartitionStats};
 use redrive::types::{Offset, TopicPartition};
 
 use super::account::{Coverage, Reason};
@@ -32,6 +32,8 @@ use crate::output::text::numbered;
 #[derive(Default)]
 pub(crate) struct Evidence {
     directories: HashMap<PathBuf, Directory>,
+    /// The views through which the partitions are read, if they are known.
+    views: Vec<LogDir>,
 }
 
 /// What a log directory shows about its partitions.
@@ -53,6 +55,12 @@ struct Directory {
 }
 
 impl Evidence {
+    /// For partitions that are read through these views. A later view would not show what such a read has missed, because the
+    /// open of a crashed store restores those records and replaces its journal.
+    pub(crate) fn of_views(views: &[LogDir]) -> Self {
+        Self { directories: HashMap::new(), views: views.to_vec() }
+    }
+
     /// The coverage of a log that was opened for reading.
     pub(crate) fn of_log(&mut self, dir: &LogDir, partition: &PartitionDir, copy: &LogCopy) -> Coverage {
         let view = copy.log.view();
@@ -106,6 +114,7 @@ impl Evidence {
         name: &TopicPartition,
         path: &Path,
         result: Result<&PartitionStats, &Error>,
+        omissions: &[Omission],
     ) -> Coverage {
         let stats = match result {
             Ok(stats) => stats,
@@ -119,6 +128,17 @@ impl Evidence {
         let seen = stats.log_start_offset..stats.log_end_offset;
         let mut coverage = self.base_coverage(name, path, seen, None);
         coverage.count_deleted_as_state();
+
+        // If the store has been opened since the load began, only the load still knows what it has missed.
+        let is_unapplied = |omission: &&Omission| {
+            matches!(omission.cause, Error::NeedsRecovery { .. }) && omission.partitions.contains(name)
+        };
+        if !coverage.has(Reason::Journal)
+            && let Some(omission) = omissions.iter().find(is_unapplied)
+        {
+            coverage.add(Reason::Journal, None..None, &omission.cause);
+        }
+
         let skipped = &stats.skipped;
         if skipped.any() {
             let is_nothing_skipped = skipped.batches + skipped.records + skipped.bytes == 0;
@@ -216,12 +236,13 @@ impl Evidence {
 
     fn directory(&mut self, partition: &Path) -> &Directory {
         let root = partition.parent().unwrap_or(partition);
-        self.directories.entry(root.to_owned()).or_insert_with(|| Directory::read(root, partition))
+        let read = || Directory::read(root, partition, self.views.iter().find(|view| view.root() == root));
+        self.directories.entry(root.to_owned()).or_insert_with(read)
     }
 }
 
 impl Directory {
-    fn read(root: &Path, partition: &Path) -> Self {
+    fn read(root: &Path, partition: &Path, view: Option<&LogDir>) -> Self {
         // The partition is tried first, because the parent of a copied partition need not be a log directory. An empty
         // partition cannot be opened alone, so the parent is the fallback.
         let Ok(dir) = open_log_dir(partition).or_else(|_| open_log_dir(root)) else { return Self::default() };
@@ -234,7 +255,7 @@ impl Directory {
             log_starts: log_starts.map(|checkpoint| checkpoint.entries.into_iter().collect()),
             // An unreadable manifest would already have made the command refuse its input.
             manifests: read_manifests(root).unwrap_or_default(),
-            unapplied: Unapplied::of(&dir),
+            unapplied: Unapplied::of(view.unwrap_or(&dir)),
             dir: Some(dir),
         }
     }
@@ -350,4 +371,33 @@ fn first_epoch_start(partition: &Path) -> Option<Offset> {
 /// Returns `None` for a missing or damaged checkpoint. Reporting the damage is left to `verify`.
 fn read_checkpoint<T, E>(path: &Path, parse: fn(&[u8]) -> Result<T, E>) -> Option<T> {
     parse(&read_small(&FileSystem, path, CHECKPOINT_BYTES_MAX).ok()?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use redrive::Store;
+    use redrive::io::Storage;
+
+    use super::*;
+    use crate::input::view::LoadView;
+
+    #[test]
+    fn a_read_during_the_open_of_a_crashed_store_has_a_gap_also_once_that_store_runs() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = Store::open(&directory).unwrap();
+        store.producer("p").unwrap();
+        store.close().unwrap();
+        std::fs::remove_file(directory.path().join(".kafka_cleanshutdown")).unwrap();
+
+        let opening = FileSystem.lock_file(&directory.path().join(".lock")).unwrap();
+        let loaded = redrive::replay(&directory).unwrap().skip_refused().run().unwrap();
+        let dir = open_log_dir(&directory).unwrap();
+        let partition = &dir.partitions()[0];
+        let copy = dir.open_log(partition).unwrap();
+        opening.end_recovery();
+
+        let of_log = Evidence::of_views(std::slice::from_ref(&dir)).of_log(&dir, partition, &copy);
+        assert_eq!(of_log.status(), Status::Unreadable);
+        assert_eq!(LoadView::from(&loaded).status(), Status::Unreadable);
+    }
 }
