@@ -165,7 +165,7 @@ impl Node {
             }
             block_in_place(|| node.store().end_recovery())?;
         } else {
-            node.spawn(end_recovery(freshness.clone(), node.store().clone()));
+            node.spawn(end_recovery(node.0.raft.clone(), freshness.clone(), node.store().clone()));
         }
         Ok(node)
     }
@@ -493,8 +493,15 @@ impl Node {
 
 /// Lets other processes read the directory once the node has caught up with a leader. Until then, acknowledged records may
 /// be only in the Raft log.
-async fn end_recovery(freshness: Arc<Freshness>, store: Store) -> Result {
+async fn end_recovery(raft: Raft, freshness: Arc<Freshness>, store: Store) -> Result {
     freshness.confirm().await;
+
+    // That covers every entry but the appends. The leader commits the rest of this node's log, or replaces it.
+    let last_index = until(&raft, |metrics| Some(metrics.last_log_index)).await?;
+    until(&raft, |metrics| {
+        (metrics.last_applied.index() >= last_index.min(metrics.last_log_index)).then_some(())
+    })
+    .await?;
     Ok(block_in_place(|| store.end_recovery())?)
 }
 
