@@ -356,10 +356,12 @@ fn a_replay_fails_if_a_crashed_store_is_opened_and_closed_after_its_listing() ->
     let path = directory.path().to_owned();
     fs::remove_file(path.join(".kafka_cleanshutdown"))?;
 
-    // The replay has listed its segments when it first looks at the journal.
+    // The replay lists its segments, and then looks for a store's settings before it reads the journal.
+    let has_listed = AtomicBool::new(false);
     let visit = OnceLock::new();
     let storage = hooked(Arc::new(FileSystem), move |_, file| {
-        if file.to_string_lossy().contains("redrive-journal") {
+        has_listed.fetch_or(file.extension().is_some_and(|extension| extension == "log"), Ordering::Relaxed);
+        if has_listed.load(Ordering::Relaxed) && file.ends_with("redrive-store.conf") {
             visit
                 .get_or_init(|| Store::open(&path).and_then(|store| store.close()).expect("a healthy store"));
         }

@@ -39,11 +39,18 @@ impl Unapplied {
         if dir.is_clean_shutdown() {
             return None;
         }
-        match dir.journal_status() {
-            Ok(JournalStatus::Unapplied(partitions)) => Some(Self::Journal(partitions)),
-            Ok(JournalStatus::Inconsistent(error)) => Some(Self::Unknown(error)),
-            Ok(_) => dir.check_not_opened_since().err().map(Self::Unknown),
-            Err(error) => Self::after_error(dir, error),
+        let status = match dir.journal_status() {
+            Ok(status) => status,
+            Err(error) => return Self::after_error(dir, error),
+        };
+        // An open may have restored some records since they were missed, so that the comparison no longer shows them.
+        if let Err(error) = dir.check_not_opened_since() {
+            return Some(Self::Unknown(error));
+        }
+        match status {
+            JournalStatus::Unapplied(partitions) => Some(Self::Journal(partitions)),
+            JournalStatus::Inconsistent(error) => Some(Self::Unknown(error)),
+            _ => None,
         }
     }
 

@@ -105,7 +105,7 @@ pub(super) fn parse_past_time(text: &str) -> Result<i64, String> {
 /// Loads the partitions of `current` again, up to a time.
 pub(super) fn load(
     loader: &Loader<'_>,
-    current: LoadedOffsets,
+    mut current: LoadedOffsets,
     time_ms: i64,
     selection: &Selection<'_>,
     console: &Console,
@@ -135,10 +135,15 @@ pub(super) fn load(
         .into_iter()
         .map(|search| (search.partition, search.pass.cut.unwrap_or(search.end)))
         .collect();
+    // The ends come from the first load, so the second lacks what that has lacked.
+    let omissions = std::mem::take(&mut current.omissions);
     drop(current);
+
     let mut loader = loader.clone();
     loader.replay = loader.replay.until(ends);
-    Ok(Past { loaded: loader.run_offsets(console)?, doubts, epochs, deleted })
+    let mut loaded = loader.run_offsets(console)?;
+    loaded.omissions.extend(omissions);
+    Ok(Past { loaded, doubts, epochs, deleted })
 }
 
 /// For partitions whose start retention has deleted, reports whether an election since the time may have lost offsets.

@@ -39,7 +39,7 @@ impl Ranges {
     /// Opens the authoritative replica of each partition.
     pub(super) fn read(dirs: &[LogDir], partitions: BTreeSet<TopicPartition>) -> Result<Self, Failure> {
         let cluster = Cluster::new(dirs)?;
-        let mut evidence = Evidence::default();
+        let mut evidence = Evidence::of_views(dirs);
         let mut ranges = BTreeMap::new();
         for name in partitions {
             let range = read_range(&cluster, &name, &mut evidence);

@@ -130,11 +130,8 @@ impl Evidence {
         coverage.count_deleted_as_state();
 
         // If the store has been opened since the load began, only the load still knows what it has missed.
-        let is_unapplied = |omission: &&Omission| {
-            matches!(omission.cause, Error::NeedsRecovery { .. }) && omission.partitions.contains(name)
-        };
         if !coverage.has(Reason::Journal)
-            && let Some(omission) = omissions.iter().find(is_unapplied)
+            && let Some(omission) = omissions.iter().find(|omission| omission.partitions.contains(name))
         {
             coverage.add(Reason::Journal, None..None, &omission.cause);
         }
@@ -255,7 +252,8 @@ impl Directory {
             log_starts: log_starts.map(|checkpoint| checkpoint.entries.into_iter().collect()),
             // An unreadable manifest would already have made the command refuse its input.
             manifests: read_manifests(root).unwrap_or_default(),
-            unapplied: Unapplied::of(view.unwrap_or(&dir)),
+            // Only the new view shows a server that has restarted during the read, which shortens its logs for a while.
+            unapplied: view.and_then(Unapplied::of).or_else(|| Unapplied::of(&dir)),
             dir: Some(dir),
         }
     }
