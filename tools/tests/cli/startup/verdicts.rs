@@ -82,6 +82,23 @@ fn a_file_of_another_owner_withholds_the_prediction_unless_the_group_can_write_i
 }
 
 #[test]
+#[ignore = "needs root and setfacl; run by .ci/run external"]
+fn an_acl_on_a_file_of_another_owner_withholds_the_prediction() {
+    let node = Node::healthy();
+    let disk = node.path("disk2");
+    chown(&disk, Some(1001), None).unwrap();
+    fs::set_permissions(&disk, Permissions::from_mode(0o775)).unwrap();
+
+    // The mode now shows the ACL's mask, which still allows writes.
+    let denial = Command::new("setfacl").args(["-m", "user:0:r-x,mask::rwx"]).arg(&disk).status();
+    assert!(denial.unwrap().success());
+
+    let report = node.verify();
+    assert_eq!(report["startup"], "unknown");
+    assert_contains(&report["checks"].to_string(), "mode 775, and an ACL that may deny it");
+}
+
+#[test]
 #[ignore = "needs root; run by .ci/run external"]
 fn a_disk_that_wholly_belongs_to_another_owner_withholds_the_prediction() {
     for (disks, parent_mode, startup) in [
