@@ -107,6 +107,7 @@ pub(super) fn warn_about_unapplied(paths: &[PathBuf], console: &mut Console) {
     for dir in dirs.filter(|dir| seen.insert(dir.root().to_owned())) {
         if let Some(unapplied) = Unapplied::of(&dir) {
             console.say(Style::Warning, unapplied.describe(dir.root()));
+            console.has_warned_about_unapplied = true;
         }
     }
 }

@@ -83,6 +83,8 @@ pub(crate) struct Console {
     pub(crate) paint_err: Paint,
     /// Whether a progress bar may be drawn on standard error.
     pub(crate) shows_progress: bool,
+    /// Whether a message has said that records may be only in a journal or a Raft log.
+    pub(crate) has_warned_about_unapplied: bool,
 }
 
 impl Console {
@@ -95,6 +97,7 @@ impl Console {
             paint_out: Paint(color.applies(&stdout)),
             paint_err: Paint(color.applies(&stderr)),
             shows_progress: !quiet && stderr.is_terminal(),
+            has_warned_about_unapplied: false,
             // Rust's standard output is line-buffered, and a list can have millions of lines.
             out: Box::new(BufWriter::with_capacity(64 << 10, FinalOutput(stdout))),
             err: Box::new(stderr),

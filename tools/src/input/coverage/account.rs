@@ -53,10 +53,10 @@ impl Reason {
         !matches!(self, Self::Deleted | Self::TornTail | Self::UnknownVersion)
     }
 
-    /// Whether the user has already been warned about this reason, once for all partitions, when the input was
-    /// resolved.
-    fn is_announced(self) -> bool {
-        matches!(self, Self::NotGiven | Self::Journal)
+    /// Whether the user has already been warned about this reason, once for all partitions. That happens when the input is
+    /// resolved, but a server may stop or restart later.
+    fn is_announced(self, console: &Console) -> bool {
+        self == Self::NotGiven || (self == Self::Journal && console.has_warned_about_unapplied)
     }
 
     fn status(self) -> Status {
@@ -258,8 +258,12 @@ impl Coverage {
 
     /// Prints some of the gaps on standard error.
     pub(crate) fn report_if(&self, is_wanted: impl Fn(Reason) -> bool, console: &mut Console) {
-        for gap in self.gaps.iter().filter(|gap| is_wanted(gap.reason) && !gap.reason.is_announced()) {
-            console.say(if gap.status == Status::Fine { Style::Warning } else { Style::Bad }, &gap.message);
+        for gap in self.gaps.iter().filter(|gap| is_wanted(gap.reason)) {
+            if !gap.reason.is_announced(console) {
+                console
+                    .say(if gap.status == Status::Fine { Style::Warning } else { Style::Bad }, &gap.message);
+                console.has_warned_about_unapplied |= gap.reason == Reason::Journal;
+            }
         }
     }
 }
