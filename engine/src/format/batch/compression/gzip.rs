@@ -1,14 +1,16 @@
 //! gzip as `java.util.zip.GZIPInputStream` reads it: concatenated members, with trailing bytes ignored. A bad trailer
 //! or truncated stream is an error.
 
-use flate2::bufread::GzDecoder;
+use flate2::bufread::{DeflateDecoder, GzDecoder};
 use flate2::write::GzEncoder;
-use miniz_oxide::inflate::TINFLStatus;
-use miniz_oxide::inflate::core::inflate_flags::TINFL_FLAG_USING_NON_WRAPPING_OUTPUT_BUF;
-use miniz_oxide::inflate::core::{self as inflate, DecompressorOxide};
-use std::io::Write;
+use std::io::{Read, Write};
 
-use super::{Compression, CompressionError, EMPTY_STREAMS_MAX, Limits, READ_BYTES, Strictness, read_bounded};
+use super::{Compression, CompressionError, EMPTY_STREAMS_MAX, Limits, Strictness, read_bounded};
+
+/// The farthest that a match can reach back.
+const WINDOW_BYTES: usize = 32 << 10;
+/// The header of a deflate block that is not the last, and has that many uncompressed bytes.
+const STORED_WINDOW: [u8; 5] = [0, 0x00, 0x80, 0xff, 0x7f];
 
 fn damaged(reason: impl ToString) -> CompressionError {
     CompressionError::Damaged { codec: Compression::Gzip, reason: reason.to_string() }
@@ -25,17 +27,20 @@ pub(super) fn decompress(
     loop {
         let start = out.len();
         let mut member = GzDecoder::new(rest);
-        if strictness == Strictness::Leader && member.header().is_some() {
-            // The decoder has read only the header.
-            rest = inflate_strictly(member.into_inner(), out, limits)?;
-            empty_members += usize::from(out.len() == start);
-            if empty_members > EMPTY_STREAMS_MAX {
-                return Err(damaged(format!("more than {EMPTY_STREAMS_MAX} members are empty")));
+        // So far, the decoder has read only the header.
+        let body = member.header().is_some().then_some(*member.get_ref());
+        rest = match (read_bounded(Compression::Gzip, &mut member, damaged, out, limits), body) {
+            (Ok(()), _) => member.into_inner(),
+            (Err(CompressionError::Damaged { .. }), Some(body)) if strictness == Strictness::Reader => {
+                out.truncate(start);
+                inflate_after_zeros(body, out, limits)?
             }
-        } else {
-            // This also reports a bad header.
-            read_bounded(Compression::Gzip, &mut member, damaged, out, limits)?;
-            rest = member.into_inner();
+            (Err(error), _) => return Err(error),
+        };
+
+        empty_members += usize::from(out.len() == start);
+        if strictness == Strictness::Leader && empty_members > EMPTY_STREAMS_MAX {
+            return Err(damaged(format!("more than {EMPTY_STREAMS_MAX} members are empty")));
         }
 
         // Another member follows only if the rest starts with gzip's magic number.
@@ -47,36 +52,21 @@ pub(super) fn decompress(
 
 /// Appends the data of a member without its header to `out`, and returns the bytes after the member.
 ///
-/// Java's zlib refuses a match that reaches back before the member's start, whereas `GzDecoder` reads zeros from its
-/// ring buffer. Its library notices such a match only if it decodes straight into the whole output.
-fn inflate_strictly<'a>(
+/// Like Java, `GzDecoder` refuses a match that reaches back before the member's start. Leaders up to version 0.10.0
+/// accepted such a match, and read zeros for it.
+fn inflate_after_zeros<'a>(
     body: &'a [u8],
     out: &mut Vec<u8>,
     limits: &Limits,
 ) -> Result<&'a [u8], CompressionError> {
-    const FLAGS: u32 = TINFL_FLAG_USING_NON_WRAPPING_OUTPUT_BUF;
+    let mut zeros = vec![0; WINDOW_BYTES];
+    let first_block = [&STORED_WINDOW[..], &zeros].concat();
+    let mut decoder = DeflateDecoder::new(first_block.as_slice().chain(body));
+    decoder.read_exact(&mut zeros).map_err(damaged)?;
+
     let start = out.len();
-    let mut rest = body;
-    let mut decoder = DecompressorOxide::new();
-    let mut status = TINFLStatus::HasMoreOutput;
-    while status == TINFLStatus::HasMoreOutput {
-        let end = out.len();
-        // The decoder needs initialised space, of which a small batch gets little.
-        let space = &[0; READ_BYTES][..(end - start).clamp(READ_BYTES / 4, READ_BYTES)];
-        out.try_reserve(space.len()).map_err(|_| CompressionError::OutOfMemory(Compression::Gzip))?;
-        out.extend_from_slice(space);
-        let (next_status, read, written) =
-            inflate::decompress(&mut decoder, rest, &mut out[start..], end - start, FLAGS);
-        status = next_status;
-        rest = &rest[read..];
-        out.truncate(end + written);
-        if out.len() > limits.decompressed_bytes_max {
-            return Err(CompressionError::TooLarge { limit: limits.decompressed_bytes_max });
-        }
-    }
-    if status != TINFLStatus::Done {
-        return Err(damaged("the deflate stream is corrupt or truncated"));
-    }
+    read_bounded(Compression::Gzip, &mut decoder, damaged, out, limits)?;
+    let (_, rest) = decoder.into_inner().into_inner();
 
     // The trailer has the CRC and the size modulo 2^32, each with its lowest byte first.
     let data = &out[start..];
