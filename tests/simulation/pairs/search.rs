@@ -76,6 +76,14 @@ const REGRESSIONS: &[(&str, &str)] = &[
     ("so does the next open of a store", "store-group/append-sync/restart/Sync/*/Create/Io-burst"),
     ("a reopen finds no segment after a failed reset", "logs-page-cache/reset-inside-rest/append/Rename/Io"),
     (
+        "so it does after a deletion whose sync has failed",
+        "logs-group/reset-inside-rest/nothing/39/TooManyFiles/48/TooManyFiles-burst",
+    ),
+    (
+        "a checkpoint stores the start of a segment whose name is not durable",
+        "logs-group/reset-inside-rest/nothing/115/DiskFull/Create/TooManyFiles",
+    ),
+    (
         "an abort count is dropped before the deletion of its segment is durable",
         "manual-page-cache/expire/flush/SyncDirectory/TooManyFiles",
     ),

@@ -46,10 +46,12 @@ impl LogManager {
         // from there. It is raised to `start` afterwards, which is capped because records after the recovery point may
         // be lost.
         let start = old.log_start_offset().min(old.recovery_point());
-        let durable_start = old.durable_log_start(Some(&*self.checkpoints))?.min(start);
-        // The first segment's name usually tells that offset, but a failed reset may have left no segment.
-        let needs_start =
-            durable_start > old.first_stored_offset() || !self.has_segments(&old.directory())?;
+        // A failed reset may have left no segment. The log then gets an empty one, which must reach `start`.
+        let is_empty = !self.has_segments(&old.directory())?;
+        let durable_start =
+            if is_empty { start } else { old.durable_log_start(Some(&*self.checkpoints))?.min(start) };
+        // The first segment's name usually tells that offset.
+        let needs_start = is_empty || durable_start > old.first_stored_offset();
         let state = LogState {
             recovery_point: old.recovery_point(),
             log_start_offset: needs_start.then_some(durable_start),

@@ -39,9 +39,16 @@ impl LogLoader {
     ) -> Result<(Log, LogRecovery), Error> {
         let end = self.find_end(&topic_partition)?;
         self.update_abort_counts()?;
+        let is_empty = self.segments.is_empty();
         self.activate_last_segment(end)?;
 
+        // The recovery point is at least the log start, and the next checkpoint stores it. If a power loss then took the name
+        // of the first segment, the offsets below it would look lost.
         let log_start = self.log_start().min(end);
+        let is_start_flushed = self.state.clean_shutdown || self.state.recovery_point >= log_start;
+        if log_start > Offset(0) && (is_empty || !is_start_flushed) {
+            self.directory_storage.sync(&self.directory)?;
+        }
         self.fit_epochs(log_start, end)?;
 
         // A transaction holds back the last stable offset until its marker is below the high watermark. But a snapshot
