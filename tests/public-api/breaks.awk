@@ -42,6 +42,6 @@ FILENAME == ARGV[2] {
 }
 
 # The report has the removed items, and those that have become non-exhaustive.
-FILENAME == ARGV[3] && /^(impl.* for |pub )/ && !/^pub (struct|enum|mod) / {
+FILENAME == ARGV[3] && /^(impl.* for |pub )/ && !/^pub (struct|enum|mod|use) / {
   if (subject($0) in subjects && !(without_modules($0) in current)) print "changed:", without_modules($0)
 }
