@@ -168,13 +168,15 @@ fn check_producers_after_deletion(log: &Log, rebuilt: &Log) -> Result<(), Violat
 fn rebuild(log: &Log) -> Result<Log, Violation> {
     let memory = MemoryStorage::new();
     let directory = Path::new("/bare").join(log.topic_partition().to_string());
-    // Whether recovery scans a segment below the log start depends on the recovery point, so its producers may be forgotten.
+    // Whether recovery scans a batch below the log start depends on the recovery point, so its producer may be forgotten.
     let view = log.view();
     let below_start =
         view.segments().iter().skip(1).filter(|next| next.base_offset() <= log.log_start_offset()).count();
     for segment in &view.segments()[below_start..] {
-        let bytes = segment.bytes().map_err(unreadable)?;
-        memory.write(directory.join(log_name(segment.base_offset().0)), bytes.to_vec());
+        let mut batches = Vec::new();
+        split(&segment.bytes().map_err(unreadable)?, &mut batches)?;
+        batches.retain(|batch| last_offset(batch) >= log.log_start_offset());
+        memory.write(directory.join(log_name(segment.base_offset().0)), batches.concat());
     }
 
     let state = LogState {
