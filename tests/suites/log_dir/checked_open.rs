@@ -321,16 +321,24 @@ fn a_log_passes_the_check_after_a_failure_at_any_operation_of_a_truncation_near_
 
 #[test]
 fn a_log_that_is_closed_after_a_truncation_inside_a_batch_passes_the_check() {
-    let (_, storage) = written(0);
-    let path = Path::new(LOG_DIR);
+    for starts_epoch in [false, true] {
+        let (_, storage) = written(0);
+        let path = Path::new(LOG_DIR);
 
-    let manager = open_checked(&storage, path);
-    manager.log(&partition(0)).unwrap().truncate_to(Offset(35), NOW).unwrap();
-    manager.close(NO_BROKER_EPOCH).unwrap();
+        let manager = open_checked(&storage, path);
+        let log = manager.log(&partition(0)).unwrap();
+        log.truncate_to(Offset(35), NOW).unwrap();
+        if starts_epoch {
+            log.assign_leader_epoch(100).unwrap();
+        }
+        manager.close(NO_BROKER_EPOCH).unwrap();
+        // Without a manifest, the leader epochs are evidence too.
+        discard_manifest(&*storage, &path.join("t-0")).unwrap();
 
-    let manager = open_checked(&storage, path);
-    assert!(manager.failed().is_empty(), "{:?}", manager.failed());
-    assert_eq!(bounds(&manager.log(&partition(0)).unwrap()), [(0, 9), (10, 19), (20, 29)]);
+        let manager = open_checked(&storage, path);
+        assert!(manager.failed().is_empty(), "{:?}", manager.failed());
+        assert_eq!(bounds(&manager.log(&partition(0)).unwrap()), [(0, 9), (10, 19), (20, 29)]);
+    }
 }
 
 #[test]
