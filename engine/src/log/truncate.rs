@@ -4,7 +4,6 @@
 //! The steps are ordered so that recovery can open the files after a crash at any point, and so that a concurrent
 //! reader never takes an aborted record for a committed one. A storage failure halfway poisons the log.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use super::cleaned_transactions::{drop_compacted_transactions, drop_compacted_transactions_in_snapshots};
@@ -334,6 +333,8 @@ impl Log {
     /// Removes all records. The log end offset becomes `offset`, and the log start offset `log_start`, which defaults
     /// to `offset`.
     ///
+    /// After a crash or an error, repeat the call. The log may then have its oldest segments, or be empty at a lower offset.
+    ///
     /// # Errors
     /// [`Error::NegativeOffset`]; [`Error::OffsetOutOfRange`] if `log_start` is above `offset`; [`Error::Io`]
     pub fn truncate_fully_and_start_at(
@@ -411,25 +412,11 @@ impl Log {
         writer.checkpoint_status.abandon();
         writer.recovery_checkpoint.truncate(&*self.core.storage, &writer.directory, WHOLE_LOG)?;
 
+        // The new segment is created last, although a crash can then leave no segment at all. Beside old segments, it would
+        // make the log seem to have the offsets in between, and the transactions that ended there would stay open.
         writer.active = None;
-        let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));
-        let create = |directory: &Path| {
-            let active =
-                SegmentWriter::create(self.directory_storage(), directory, offset, config.clone(), now_ms)?;
-            self.core.storage.sync(directory)?;
-            Ok::<_, Error>(active)
-        };
-
-        // Create the new segment before the old ones are deleted, because a crash that left no segment would restart
-        // the log at 0. That is not possible if the new segment would overlap an old one.
-        let overlaps_old = (first_base..self.log_end_offset()).contains(&offset)
-            || view.segments.iter().any(|segment| segment.base_offset() == offset);
-        // If it overlaps, a crash can leave no segment at all.
-        let lowest_end = if overlaps_old { WHOLE_LOG } else { offset };
-        self.lower_end_evidence(writer, offset, lowest_end)?;
+        self.lower_end_evidence(writer, offset, WHOLE_LOG)?;
         self.manifest.begin_truncation(BELOW_ALL_SEGMENTS)?;
-
-        let created_early = if overlaps_old { None } else { Some(create(&writer.directory)?) };
         let newest_first: Vec<_> = view.segments.iter().rev().cloned().collect();
         writer.delete_in_order(&self.core.storage, &newest_first, now_ms)?;
         self.lower_cleaner_offset(offset)?;
@@ -447,12 +434,10 @@ impl Log {
             writer.write_epochs(&*self.core.storage)?;
         }
 
-        let active = match created_early {
-            Some(active) => active,
-            None => create(&writer.directory)?,
-        };
-        let directory = &writer.directory;
-        self.core.storage.sync(directory)?;
+        let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));
+        let active =
+            SegmentWriter::create(self.directory_storage(), &writer.directory, offset, config, now_ms)?;
+        self.core.storage.sync(&writer.directory)?;
         // The new segment may have the base offset of a deleted one, whose files are already renamed to `.deleted`.
         debug_assert!(newest_first.iter().all(|segment| segment.state() == SegmentFileState::Deleted));
         let segments = vec![Arc::clone(active.segment())];

@@ -300,8 +300,9 @@ fn a_failed_truncation_keeps_earlier_records_readable() {
     assert!(bytes_at(&log, 2) > 0);
 }
 
+/// A follower with such a gap would pass for up to date, although it has missed the markers in it.
 #[test]
-fn an_interrupted_full_truncation_never_resets_the_log_to_offset_zero() {
+fn an_interrupted_full_truncation_never_leaves_old_records_before_the_new_end() {
     let storage = empty_storage();
     let log = open_log(&storage, LogConfig::default(), &clean_shutdown()).expect("a log");
     log.truncate_fully_and_start_at(Offset(1000), None, 1).expect("restarted");
@@ -314,7 +315,7 @@ fn an_interrupted_full_truncation_never_resets_the_log_to_offset_zero() {
 
         let log = open_log(&copy_files(killed), LogConfig::default(), &LogState::default()).expect("a log");
         let ends = (log.log_start_offset().0, log.log_end_offset().0);
-        assert!(matches!(ends, (1000, 1005 | 2000) | (2000, 2000)), "killed at {number}: {ends:?}");
+        assert!(matches!(ends, (1000, 1005) | (0, 0) | (2000, 2000)), "killed at {number}: {ends:?}");
         is_done
     });
 }
