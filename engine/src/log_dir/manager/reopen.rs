@@ -52,8 +52,10 @@ impl LogManager {
             if is_empty { start } else { old.durable_log_start(Some(&*self.checkpoints))?.min(start) };
         // The first segment's name usually tells that offset.
         let needs_start = is_empty || durable_start > old.first_stored_offset();
+        // After a failed truncation, this recovery point is lower than the one in memory.
+        let checkpointed @ (recovery_point, _) = old.offsets_to_checkpoint();
         let state = LogState {
-            recovery_point: old.recovery_point(),
+            recovery_point,
             log_start_offset: needs_start.then_some(durable_start),
             high_watermark: Some(old.high_watermark()),
             now_ms,
@@ -61,13 +63,8 @@ impl LogManager {
         };
         let log_start = self.log_start_entry(&old, durable_start);
         let storage = Arc::clone(&self.storage);
-        let dir = LogDir::after_kill(
-            Arc::clone(&storage),
-            self.path.clone(),
-            partition,
-            old.offsets_to_checkpoint(),
-            log_start,
-        );
+        let dir =
+            LogDir::after_kill(Arc::clone(&storage), self.path.clone(), partition, checkpointed, log_start);
         let plan =
             self.readmit(&dir, PartitionDir { topic_partition: partition.clone(), path: old.directory() })?;
         let (log, recovery) =
