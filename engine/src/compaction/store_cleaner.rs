@@ -313,7 +313,12 @@ impl StoreCleaner {
             if range.first_dirty_offset >= range.first_uncleanable_offset.min(end) {
                 return Ok(());
             }
-            self.clean(&Chosen { root: &root, log, truncations, range, claim: &claim }, threads)?;
+            let chosen = Chosen { root: &root, log, truncations, range, claim: &claim };
+            match self.clean(&chosen, threads) {
+                // A follower can be truncated at any time, and what is left of its log must still be compacted.
+                Err(Error::Cancelled) if chosen.is_range_outdated() => {}
+                cleaned => cleaned?,
+            }
         }
     }
 

@@ -113,7 +113,7 @@ fn is_refusal(error: &StoreError) -> bool {
         // A direct call on a store's log has met the store's close.
         _ if error.to_string().contains("cannot write to the journal: it is closed") => true,
         StoreError::Storage(error) => {
-            matches!(**error, Error::Closed { .. } | Error::Cancelled | Error::OffsetOutOfRange { .. })
+            matches!(**error, Error::Closed { .. } | Error::OffsetOutOfRange { .. })
         }
         StoreError::Closed
         | StoreError::Locked(_)
@@ -174,9 +174,11 @@ impl Session {
                 )
             });
             if let Err(error) = &result {
-                let reads_old_log =
-                    matches!(step, Step::Read | Step::CheckIndexes) && self.has_closed.load(Relaxed);
-                let is_excused = is_refusal(error) || reads_old_log || self.has_fault.load(Relaxed);
+                let is_cancelled =
+                    matches!(error, StoreError::Storage(error) if matches!(**error, Error::Cancelled));
+                let is_read = matches!(step, Step::Read | Step::CheckIndexes);
+                let uses_old_log = (is_read || is_cancelled) && self.has_closed.load(Relaxed);
+                let is_excused = is_refusal(error) || uses_old_log || self.has_fault.load(Relaxed);
                 let detail = || format!("a call fails without a fault: {step:?}: {error}");
                 self.report(Invariant::Availability.require(is_excused, detail));
             }
