@@ -176,7 +176,9 @@ fn rebuild(log: &Log) -> Result<Log, Violation> {
         let mut batches = Vec::new();
         split(&segment.bytes().map_err(unreadable)?, &mut batches)?;
         batches.retain(|batch| last_offset(batch) >= log.log_start_offset());
-        memory.write(directory.join(log_name(segment.base_offset().0)), batches.concat());
+        // An empty segment must not end below the log start.
+        let lowest_base = if batches.is_empty() { log.log_start_offset() } else { Offset(0) };
+        memory.write(directory.join(log_name(segment.base_offset().max(lowest_base).0)), batches.concat());
     }
 
     let state = LogState {
