@@ -214,9 +214,8 @@ fn a_truncation_cancels_a_running_pass_and_lowers_the_checkpoint() {
         assert_eq!(logs.compact(&log).expect("a pass"), Offset(15));
         assert_eq!(files.checkpoint(0), Some(15));
 
-        match result {
-            Err(Error::Cancelled) => return,
-            other => _ = other.expect("a pass"),
+        if result.expect("a pass over what is left") == Offset(0) {
+            return;
         }
     }
     panic!("every pass finished before the truncation");
