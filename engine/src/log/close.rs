@@ -105,8 +105,8 @@ impl Log {
             let syncing = self.core.lock_syncs();
             // The flush below skips the deferred epochs if their append has failed, but a journal already has them.
             let has_deferred_epochs = writer.deferred_epochs.lock().is_some();
-            // An epoch can start after the last batch if its append has failed, or after a truncation inside a batch. After a
-            // clean shutdown that looks like a loss, and an open would drop the epoch anyway.
+            // An epoch can start after the last batch if its append has failed, or after a truncation inside a batch. It has no
+            // records, and after a clean shutdown it would look like a loss.
             let has_dropped_epoch = writer.epochs.truncate_from_end(self.snapshot_offset(end).next());
             if writer.are_epochs_dirty || has_deferred_epochs || has_dropped_epoch {
                 writer.write_epochs(&*self.core.storage)?;

@@ -4,6 +4,7 @@
 //! The steps are ordered so that recovery can open the files after a crash at any point, and so that a concurrent
 //! reader never takes an aborted record for a committed one. A storage failure halfway poisons the log.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use super::cleaned_transactions::{drop_compacted_transactions, drop_compacted_transactions_in_snapshots};
@@ -28,6 +29,17 @@ use crate::sys::lock_order::{Lock, debug_assert_held};
 const WHOLE_LOG: Offset = Offset(0);
 /// The offset of a truncation that deletes every segment.
 const BELOW_ALL_SEGMENTS: Offset = Offset(-1);
+
+/// Why a log is emptied. That decides what a crash may leave, and so when the new segment is created.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Restart {
+    /// The new segment comes first. A log without segments would end below the offset, and another truncation would not raise
+    /// its end.
+    Truncation,
+    /// The new segment comes last. It may overlap an old one, or skip offsets. A log with old segments before it would seem to
+    /// have those offsets, and the transactions that ended there would stay open.
+    Reset,
+}
 
 impl Log {
     /// Removes every batch with a record at or after `offset`, which becomes the log end offset, and returns whether
@@ -103,7 +115,7 @@ impl Log {
         let view = self.core.view.load_full();
         let remaining_count = view.segments.partition_point(|segment| segment.base_offset() <= offset);
         let Some(last) = remaining_count.checked_sub(1) else {
-            return self.restart_locked(syncing, writer, offset, offset, now_ms);
+            return self.restart_locked(syncing, writer, Restart::Truncation, offset, offset, now_ms);
         };
 
         // First lower the checkpoints and caches that could point beyond the new end.
@@ -146,7 +158,7 @@ impl Log {
         if data_end < new_start {
             // The batch that held the log start is gone. What is left can no longer be read, and recovery would find
             // that the log ends below its start.
-            self.restart_locked(syncing, writer, offset, new_start, now_ms)?;
+            self.restart_locked(syncing, writer, Restart::Truncation, offset, new_start, now_ms)?;
             return self.cover_log_start(writer, now_ms);
         }
         self.core.sync_locked(syncing)?;
@@ -384,8 +396,15 @@ impl Log {
         self.sync_inherited(writer)?;
         self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
         self.finish_snapshot_writes()?;
-        self.restart_locked(&self.core.lock_working_syncs()?, writer, offset, log_start, now_ms)
-            .inspect_err(|error| self.fail_truncation(writer, error))
+        self.restart_locked(
+            &self.core.lock_working_syncs()?,
+            writer,
+            Restart::Reset,
+            offset,
+            log_start,
+            now_ms,
+        )
+        .inspect_err(|error| self.fail_truncation(writer, error))
     }
 
     /// The steps of `restart_at`, for a caller that holds the sync lock and handles a failure.
@@ -393,6 +412,7 @@ impl Log {
         &self,
         syncing: &Syncing<'_>,
         writer: &mut Writer,
+        cause: Restart,
         offset: Offset,
         log_start: Offset,
         now_ms: i64,
@@ -412,11 +432,21 @@ impl Log {
         writer.checkpoint_status.abandon();
         writer.recovery_checkpoint.truncate(&*self.core.storage, &writer.directory, WHOLE_LOG)?;
 
-        // The new segment is created last, although a crash can then leave no segment at all. Beside old segments, it would
-        // make the log seem to have the offsets in between, and the transactions that ended there would stay open.
         writer.active = None;
-        self.lower_end_evidence(writer, offset, WHOLE_LOG)?;
+        let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));
+        let create = |directory: &Path| {
+            let active =
+                SegmentWriter::create(self.directory_storage(), directory, offset, config.clone(), now_ms)?;
+            self.core.storage.sync(directory)?;
+            Ok::<_, Error>(active)
+        };
+
+        let creates_first = cause == Restart::Truncation;
+        let lowest_end = if creates_first { offset } else { WHOLE_LOG };
+        self.lower_end_evidence(writer, offset, lowest_end)?;
         self.manifest.begin_truncation(BELOW_ALL_SEGMENTS)?;
+
+        let created_early = if creates_first { Some(create(&writer.directory)?) } else { None };
         let newest_first: Vec<_> = view.segments.iter().rev().cloned().collect();
         writer.delete_in_order(&self.core.storage, &newest_first, now_ms)?;
         self.lower_cleaner_offset(offset)?;
@@ -434,10 +464,12 @@ impl Log {
             writer.write_epochs(&*self.core.storage)?;
         }
 
-        let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));
-        let active =
-            SegmentWriter::create(self.directory_storage(), &writer.directory, offset, config, now_ms)?;
-        self.core.storage.sync(&writer.directory)?;
+        let active = match created_early {
+            Some(active) => active,
+            None => create(&writer.directory)?,
+        };
+        let directory = &writer.directory;
+        self.core.storage.sync(directory)?;
         // The new segment may have the base offset of a deleted one, whose files are already renamed to `.deleted`.
         debug_assert!(newest_first.iter().all(|segment| segment.state() == SegmentFileState::Deleted));
         let segments = vec![Arc::clone(active.segment())];

@@ -300,22 +300,38 @@ fn a_failed_truncation_keeps_earlier_records_readable() {
     assert!(bytes_at(&log, 2) > 0);
 }
 
-/// A follower with such a gap would pass for up to date, although it has missed the markers in it.
-#[test]
-fn an_interrupted_full_truncation_never_leaves_old_records_before_the_new_end() {
+/// Interrupts `truncate` at each of its changes to a log with the offsets from 1000 up to 1005. Returns each start and end
+/// with which the log then opens.
+fn ranges_after_interrupted(truncate: impl Fn(&Log) -> Result<(), Error>) -> Vec<(i64, i64)> {
     let storage = empty_storage();
     let log = open_log(&storage, LogConfig::default(), &clean_shutdown()).expect("a log");
     log.truncate_fully_and_start_at(Offset(1000), None, 1).expect("restarted");
     append_timestamps(&log, 0..5);
 
+    let mut ranges = Vec::new();
     killed_at_every_change(&storage, |killed, number| {
         let log = open_log(killed, LogConfig::default(), &LogState::default()).expect("a log");
         killed.refuse_from(killed.operations().len() + number, ErrorKind::Other);
-        let is_done = log.truncate_fully_and_start_at(Offset(2000), None, 1).is_ok();
+        let is_done = truncate(&log).is_ok();
 
         let log = open_log(&copy_files(killed), LogConfig::default(), &LogState::default()).expect("a log");
-        let ends = (log.log_start_offset().0, log.log_end_offset().0);
-        assert!(matches!(ends, (1000, 1005) | (0, 0) | (2000, 2000)), "killed at {number}: {ends:?}");
+        ranges.push((log.log_start_offset().0, log.log_end_offset().0));
         is_done
     });
+    ranges.dedup();
+    ranges
+}
+
+/// A follower with such a gap would pass for up to date, although it has missed the markers in it.
+#[test]
+fn an_interrupted_reset_never_leaves_old_records_before_the_new_end() {
+    let ranges = ranges_after_interrupted(|log| log.truncate_fully_and_start_at(Offset(2000), None, 1));
+    assert_eq!(ranges, [(1000, 1005), (0, 0), (2000, 2000)]);
+}
+
+/// Repeating the truncation would not raise the end again.
+#[test]
+fn an_interrupted_truncation_below_the_first_segment_never_ends_below_its_offset() {
+    let ranges = ranges_after_interrupted(|log| log.truncate_to(Offset(500), 1).map(drop));
+    assert_eq!(ranges, [(1000, 1005), (500, 1005), (500, 500)]);
 }

@@ -49,7 +49,7 @@ impl Partition {
     }
 
     /// Removes all records and restarts the log at `start`. If that is inside the next batch, the batch's earlier
-    /// records stay deleted. Repeat the reset if that batch's append fails or a crash interrupts it.
+    /// records stay deleted. Repeat the reset after an error or a crash, in this call or in that batch's append.
     ///
     /// # Errors
     /// [`StoreError::NotFollower`], or those of [`Log::truncate_fully_and_start_at`].
