@@ -37,24 +37,27 @@ impl Savepoints {
         self.bytes_since += bytes;
     }
 
-    /// Drops the savepoints after `offset`. If the batches to be removed from the `active` segment have no producer,
-    /// the current state is also the state at `offset`, and may become a new savepoint.
+    /// Drops the savepoints after `data_end`, where a truncation will leave the batches ending. A later one may know of batches
+    /// that compaction has removed, and a snapshot of that state would reach beyond the log.
+    ///
+    /// If the rest of the `active` segment has no producer, the current state is also the state at `data_end`, and may become
+    /// a new savepoint.
     pub(super) fn before_truncation(
         &mut self,
         producers: &ProducerStateManager,
         active: &Segment,
-        offset: Offset,
+        data_end: Offset,
     ) {
-        self.states.retain(|state| state.map_end_offset() <= offset);
-        let is_worthwhile = active.base_offset() < offset && active.size() >= INTERVAL_BYTES.get() as u64;
+        self.states.retain(|state| state.map_end_offset() <= data_end);
+        let is_worthwhile = active.base_offset() < data_end && active.size() >= INTERVAL_BYTES.get() as u64;
         if !is_worthwhile {
             return;
         }
         // The batches to be removed may be corrupt. An error only means that no savepoint is taken.
-        let Ok(removes_producer_batches) = has_producers(active, offset) else { return };
-        if !removes_producer_batches {
+        let Ok(unchanged_up_to) = end_without_producers(active, data_end) else { return };
+        if unchanged_up_to >= producers.map_end_offset() {
             let mut state = producers.clone();
-            state.set_map_end_offset(offset);
+            state.set_map_end_offset(data_end);
             self.push(state);
         }
     }
@@ -80,12 +83,15 @@ impl Savepoints {
     }
 }
 
-/// Whether any batch at or after `from` has a producer id.
-fn has_producers(segment: &Segment, from: Offset) -> Result<bool, Error> {
-    let mut is_found = false;
-    segment.visit_from(from, |found| {
-        is_found = matches!(found.frame, Frame::Batch(frame) if frame.producer_id().is_some());
-        Ok(if is_found { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+/// The end of the batches from `from` on that have no producer id. It stops at an offset gap, whose batches may have had one.
+fn end_without_producers(segment: &Segment, from: Offset) -> Result<Offset, Error> {
+    let mut end = from;
+    segment.visit_from(from, |found| match found.frame {
+        Frame::Batch(frame) if !frame.producer_id().is_some() && frame.base_offset() <= end => {
+            end = frame.last_offset().next();
+            Ok(ControlFlow::Continue(()))
+        }
+        _ => Ok(ControlFlow::Break(())),
     })?;
-    Ok(is_found)
+    Ok(end)
 }

@@ -134,7 +134,7 @@ impl Log {
         writer.recovery_checkpoint.truncate(&*self.core.storage, &writer.directory, offset)?;
         if let Some(active) = view.segments.last() {
             // Savepoints are the copies of the producer state in memory.
-            writer.savepoints.before_truncation(&writer.producers, active, offset);
+            writer.savepoints.before_truncation(&writer.producers, active, planned_end);
         }
 
         let remaining = view.segments[..=last].to_vec();

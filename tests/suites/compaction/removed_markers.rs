@@ -16,6 +16,7 @@ use redrive::producer_state::ProducerSnapshot;
 use redrive::types::Offset;
 use redrive_tests::harness::handle::recovered;
 use redrive_tests::harness::log::{Fixture, NOW, lead, log_name, memory, produced, producers, state};
+use redrive_tests::logs::{BatchSpec, RecordSpec};
 
 use crate::harness::log_dir::partition;
 use crate::harness::notation::{NotationWriter, clean, compacted, records, with_map_for, written};
@@ -177,6 +178,25 @@ fn a_transaction_whose_marker_was_removed_is_not_reopened_by_a_truncation() {
             assert_eq!(log.last_stable_offset(), log.log_end_offset(), "{context}");
         }
     }
+}
+
+/// A snapshot at the end of the remaining batches would otherwise refer to a later offset.
+#[test]
+fn a_truncation_leaves_no_producer_state_of_compacted_batches_after_the_last_one() {
+    let log = memory().0.open(&compacted());
+    // The batches are so large that the log takes a savepoint before the third one.
+    for (sequence, key) in (0..).zip(*b"abb") {
+        let records = vec![RecordSpec::new(0, vec![key], Some(vec![0; 600_000]))];
+        lead(&log, &BatchSpec { records, ..produced(0, 1, 1, 0, sequence) });
+    }
+    log.roll(NOW).expect("rolled");
+    log.update_high_watermark(log.log_end_offset()).expect("raised");
+    clean(&log, &with_map_for(10), 0, NOW).expect("a pass");
+    assert_eq!(records(&log), [0, 2]);
+
+    assert!(log.truncate_to(Offset(2), NOW).expect("truncated"));
+
+    assert_eq!(producers(&log)[0].last_batch.expect("a batch").last_offset, Offset(0));
 }
 
 #[test]
