@@ -98,14 +98,11 @@ impl Chosen<'_> {
         if is_set { unsaved.add(root, log) } else { Ok(()) }
     }
 
-    /// Whether the cleaner is stopping, the log was closed, or the range is outdated.
+    /// Whether the cleaner is stopping, the log was closed or truncated, or its high watermark was lowered.
     fn has_cause_to_cancel(&self) -> bool {
-        !self.claim.may_go_on() || self.log.compaction.is_closed() || self.is_range_outdated()
-    }
-
-    /// Whether the log was truncated or has failed since the range was found, or its high watermark was lowered.
-    pub(super) fn is_range_outdated(&self) -> bool {
-        self.log.truncations().ok() != Some(self.truncations)
+        !self.claim.may_go_on()
+            || self.log.compaction.is_closed()
+            || self.log.truncations().ok() != Some(self.truncations)
             || self.log.last_stable_offset() < self.range.first_uncleanable_offset
     }
 }

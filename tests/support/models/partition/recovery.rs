@@ -95,6 +95,16 @@ impl Partition {
     /// # Errors
     /// The first violation.
     pub fn check(&mut self, found: &Found, survival: Survival) -> Result<(), Violation> {
+        let mut cut = std::mem::take(&mut self.unsynced_cut);
+        let is_back = |batch: &Batch| found.batches.iter().any(|bytes| batch.bytes() == bytes);
+        if survival != Survival::All && cut.first().is_some_and(is_back) {
+            // A pending append would first have synced the truncation.
+            if matches!(self.pending, Pending::Append(_)) {
+                self.pending = Pending::Nothing;
+            }
+            cut.drain(..).for_each(|batch| self.append(batch));
+        }
+
         let pending = std::mem::take(&mut self.pending);
         if let Pending::Compact(end) = pending {
             self.absorb_compaction(found, end);
@@ -127,7 +137,14 @@ impl Partition {
             self.check_nothing_is_skipped(found, survival, &absent)?;
         }
 
+        if matches!(pending, Pending::Truncate(_)) {
+            cut.splice(..0, self.batches.iter().filter(|batch| batch.base_offset >= found.end).cloned());
+        }
+        cut.retain(|batch| batch.base_offset >= found.end);
         self.adopt(found, &absent);
+        if survival == Survival::All {
+            self.unsynced_cut = cut;
+        }
         Ok(())
     }
 

@@ -134,6 +134,8 @@ pub struct Partition {
     pub(super) floor: i64,
     /// The offsets at which a segment may begin: earlier log ends, and the base offsets of batches.
     pub(super) boundaries: BTreeSet<i64>,
+    /// The batches that an interrupted truncation has removed. A power loss may bring them back until the log is next changed.
+    pub(super) unsynced_cut: Vec<Batch>,
 }
 
 impl Partition {
@@ -156,6 +158,7 @@ impl Partition {
     /// Appends a batch at or after the end.
     pub fn append(&mut self, batch: Batch) {
         assert!(batch.base_offset >= self.end, "{batch:?} is below the end, {}", self.end);
+        self.unsynced_cut.clear();
         self.start_epoch(batch.partition_leader_epoch, batch.base_offset);
         self.boundaries.extend([self.end, batch.base_offset]);
         self.end = batch.last_offset() + 1;
@@ -174,6 +177,7 @@ impl Partition {
 
     /// Removes every batch with an offset at or after `offset`.
     pub fn truncate(&mut self, offset: i64) {
+        self.unsynced_cut.clear();
         self.end = self.end.min(offset);
         self.batches.retain(|batch| batch.last_offset() < offset);
         self.uncompacted.retain(|batch| batch.last_offset() < offset);
