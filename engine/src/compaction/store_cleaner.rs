@@ -47,6 +47,8 @@ const QUICK_PASSES: u32 = 4;
 const QUICK_READ_BYTES: u64 = 64 << 20;
 /// A startup after a crash ignores the logs below this multiple of `BYTES_MIN`.
 const CRASHED_MINIMUMS: u64 = 4;
+/// The most cancelled passes that a call to compact a log repeats.
+const CANCELLED_PASSES_MAX: u32 = 3;
 
 pub(crate) struct StoreCleaner {
     passes: PassRunner,
@@ -302,6 +304,7 @@ impl StoreCleaner {
         threads: NonZero<usize>,
     ) -> Result<(), Error> {
         let passes = &self.passes;
+        let mut retries_left = CANCELLED_PASSES_MAX;
         // A pass ends where the key map is full, so several passes may be needed.
         loop {
             let claim = passes.states.claim_when_idle(log.topic_partition()).ok_or(Error::Cancelled)?;
@@ -313,10 +316,9 @@ impl StoreCleaner {
             if range.first_dirty_offset >= range.first_uncleanable_offset.min(end) {
                 return Ok(());
             }
-            let chosen = Chosen { root: &root, log, truncations, range, claim: &claim };
-            match self.clean(&chosen, threads) {
-                // A follower can be truncated at any time, and what is left of its log must still be compacted.
-                Err(Error::Cancelled) if chosen.is_range_outdated() => {}
+            match self.clean(&Chosen { root: &root, log, truncations, range, claim: &claim }, threads) {
+                // Retention or a follower's truncation can cancel a pass at any time. The rest must still be compacted.
+                Err(Error::Cancelled) if retries_left > 0 => retries_left -= 1,
                 cleaned => cleaned?,
             }
         }

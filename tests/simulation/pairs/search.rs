@@ -59,6 +59,7 @@ const REGRESSIONS: &[(&str, &str)] = &[
     ("a deletion in place leaves only an old segment", "manual-overlay/checkpoint/replace/44/FailedSync"),
     ("a pass writes to a closed log", "manual-each-append/compact/close-log/Create/ok"),
     ("a truncation fails a requested pass", "manual-page-cache/compact/truncate-sealed/Create/ok"),
+    ("so does retention", "manual-page-cache/compact/expire/Create/ok"),
     ("a job counts a closed log as its failure", "manual-each-append/expire/close-log/Rename/ok"),
     ("a roll syncs the directory of a deleted log", "logs-page-cache/compact/replace/Sync/ok"),
     ("a pass over deleted records counts as failed", "logs-page-cache/compact/delete-prefix/Create/ok"),
