@@ -135,7 +135,7 @@ impl Action<'_> {
         if bug == Bug::TombstonesExpireEarly {
             config.delete_retention_ms = 0;
         } else {
-            config.retention_bytes = config.retention_bytes.min(300);
+            config.retention_bytes = 300;
         }
         partition.log().set_config_unguarded(config).expect("valid settings");
     }
