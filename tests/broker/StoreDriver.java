@@ -250,10 +250,12 @@ public final class StoreDriver {
         send(producer, money(partitions), seed, 1 + seed % 4);
         producer.flush();
         send(producer, money(partitions).subList(0, 1), seed + 1, 2);
+        // The client's sender looks for unsent batches before it takes the next request. If it is preempted in between, it
+        // can send EndTxn first, and the batch then joins the next transaction.
+        producer.flush();
         if (commit) {
             producer.commitTransaction();
         } else {
-            producer.flush();
             producer.abortTransaction();
         }
     }
