@@ -52,8 +52,8 @@ fn text(bytes: &[u8]) -> String {
 struct Log {
     offsets: std::ops::Range<i64>,
     records: Vec<Entry>,
-    /// The committed transactions after `offsets` whose first records may have been deleted. A table that has shown one
-    /// keeps showing it, and a new load does not.
+    /// The committed transactions after `offsets` whose first records may have been deleted or compacted. A table that has
+    /// shown one keeps showing it, and a new load does not.
     optional: Vec<Vec<Entry>>,
     /// The records after `offsets` of all committed transactions. `iter` and `len` may show them, in all partitions or none.
     hidden: Vec<Entry>,
@@ -221,7 +221,9 @@ fn read_late_commits(log: &redrive::log::Log, end: i64) -> Result<LateCommits, r
     let mut required = Vec::new();
     let mut optional = Vec::new();
     let mut hidden = Vec::new();
-    let mut ended = BTreeSet::new();
+    let mut last_markers = BTreeMap::new();
+    // The highest offset below `end` that the log may lack so far.
+    let mut last_missing = next.0 - 1;
     let mut decompressor = Decompressor::new();
 
     while view.offsets().high_watermark.0 > end {
@@ -229,6 +231,12 @@ fn read_late_commits(log: &redrive::log::Log, end: i64) -> Result<LateCommits, r
         let at_least_one = true;
         let bytes = view.read(next, 1, ReadUpTo::HighWatermark, at_least_one)?.bytes;
         let Ok((frame, _)) = BatchFrame::parse(&bytes) else { break };
+        if next.0 < end && frame.base_offset() > next {
+            last_missing = frame.base_offset().0 - 1;
+        }
+        if frame.base_offset().0 < end && frame.records_count() <= frame.last_offset_delta() {
+            last_missing = frame.last_offset().0;
+        }
         next = frame.last_offset().next();
         let batch = frame.verify().expect("a valid batch");
 
@@ -237,9 +245,9 @@ fn read_late_commits(log: &redrive::log::Log, end: i64) -> Result<LateCommits, r
             if frame.is_control() {
                 let records = open.remove(&frame.producer_id()).unwrap_or_default();
                 let is_commit = record.key == Some(COMMIT_MARKER_KEY);
-                // Only a producer's first transaction in the log can have begun below the log start offset.
-                let may_lack_start =
-                    ended.insert(frame.producer_id()) && view.offsets().log_start_offset.0 > 0;
+                // A transaction begins after its producer's previous marker.
+                let previous_marker = last_markers.insert(frame.producer_id(), record.offset.0);
+                let may_lack_start = last_missing > previous_marker.unwrap_or(-1);
 
                 hidden.extend(records.iter().filter(|record| is_commit && record.offset >= end).cloned());
                 if is_commit && records.first().is_some_and(|first| first.offset < end) {
