@@ -33,8 +33,7 @@ const BELOW_ALL_SEGMENTS: Offset = Offset(-1);
 /// Why a log is emptied. That decides what a crash may leave, and so when the new segment is created.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Restart {
-    /// The new segment comes first. A log without segments would end below the offset, and another truncation would not raise
-    /// its end.
+    /// The new segment comes first. A log without segments could restart at 0, and another truncation would not raise its end.
     Truncation,
     /// The new segment comes last. It may overlap an old one, or skip offsets. A log with old segments before it would seem to
     /// have those offsets, and the transactions that ended there would stay open.

@@ -171,7 +171,8 @@ impl Topic {
     ///
     /// It keeps tombstones, and stops at the first segment that has a record within `min.compaction.lag.ms`. It waits
     /// only a second for a broker client's transaction, for replicas and for a marker transport. If a record is still
-    /// not stable then, it stops at that record's segment too.
+    /// not stable then, it stops at that record's segment too. A follower that is truncated during the call keeps the
+    /// records of the segment that is then active.
     ///
     /// # Errors
     /// [`StoreError::InvalidConfig`] if the topic is not compacted; [`StoreError::UnknownPartition`] if it was deleted;
