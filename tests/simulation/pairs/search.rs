@@ -86,6 +86,10 @@ const REGRESSIONS: &[(&str, &str)] = &[
         "logs-group/reset-inside-rest/nothing/115/DiskFull/Create/TooManyFiles",
     ),
     (
+        "an append follows a manifest whose name an earlier open has not synced",
+        "replica-page-cache/reset/nothing/92/ShortWrite/219/TooManyFiles-burst",
+    ),
+    (
         "an abort count is dropped before the deletion of its segment is durable",
         "manual-page-cache/expire/flush/SyncDirectory/TooManyFiles",
     ),

@@ -42,6 +42,13 @@ impl LogLoader {
         let is_empty = self.segments.is_empty();
         self.activate_last_segment(end)?;
 
+        // A log whose active segment was rewritten takes appends without syncing its inherited changes. So the names that an
+        // earlier process has changed, such as the manifest's, must be synced here. A snapshot below usually does that.
+        let was_rewritten = !is_empty && !self.state.clean_shutdown && !self.keeps_files;
+        if was_rewritten {
+            self.directory_storage.require_sync();
+        }
+
         // The recovery point is at least the log start, and the next checkpoint stores it. If a power loss then took the name
         // of the first segment, the offsets below it would look lost.
         let log_start = self.log_start().min(end);
@@ -72,6 +79,7 @@ impl LogLoader {
             self.directory_storage.sync(&self.directory)?;
             forget_failed_sync(&*self.storage, &self.directory)?;
         }
+        self.directory_storage.sync_if_required(&self.directory)?;
 
         let LogRecovery { dropped, was_reset, .. } = &self.report;
         if *was_reset || !dropped.is_empty() {
