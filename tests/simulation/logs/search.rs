@@ -12,7 +12,9 @@ use crate::IS_TRACING;
 use crate::faults::FaultKind;
 
 /// The number of histories in a default run.
-const SHORT_RUN: u64 = 60;
+const SHORT_RUN: u64 = 80;
+/// The number of histories that must have each kind of compaction once.
+const HISTORIES_PER_COMPACTION: u64 = 60;
 /// The number of histories among which each planted bug must show.
 const PLANTED_RUN: u64 = 300;
 
@@ -31,8 +33,8 @@ const FLOORS: [(&str, u64); 8] = [
 /// Guards against histories that do nothing.
 fn check_floors(coverage: &Coverage, histories: u64) {
     coverage.kinds.assert_at_least(histories / 8, &ORDINARY);
-    if histories >= SHORT_RUN {
-        coverage.kinds.assert_at_least(histories / SHORT_RUN, &COMPACTION);
+    if histories >= HISTORIES_PER_COMPACTION {
+        coverage.kinds.assert_at_least(histories / HISTORIES_PER_COMPACTION, &COMPACTION);
     }
     for (event, histories_for_one) in FLOORS {
         let count = coverage.events.get(event).copied().unwrap_or(0);
