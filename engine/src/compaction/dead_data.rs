@@ -275,7 +275,7 @@ impl DeadData {
         let mut cached = tracked.cached(log);
         cached.state = CleanerState { compacted_ms, ..CleanerState::default() };
         if cached.has_file {
-            cached.save(log);
+            cached.try_save(log);
         }
     }
 
@@ -303,7 +303,7 @@ impl DeadData {
         let cost_bytes = SAVED_MINIMUMS * BYTES_MIN.get();
         let payoff = Payoff { saved_bytes: cached.unsaved_bytes, cost_bytes, discount: None };
         if payoff.is_due(occasion, BYTES_MIN.get()) {
-            cached.save(log);
+            cached.try_save(log);
         }
     }
 
@@ -312,15 +312,25 @@ impl DeadData {
         self.track(log).cached(log).state.neglected_bytes
     }
 
-    /// Stores whether the store was closed before the cleaner could deal with a log. Repeated calls keep the size from
-    /// the first call.
-    pub(super) fn set_neglected(&self, log: &Arc<Log>, is_neglected: bool) {
+    /// Stores that a lifetime has ended before the cleaner could deal with a log. Repeated calls keep the size from the
+    /// first call.
+    ///
+    /// Only this mark bounds the disk usage, so its write is never skipped. The caller must ensure that the log is not
+    /// deleted during the call.
+    pub(super) fn mark_neglected(&self, log: &Arc<Log>) {
         let tracked = self.track(log);
         let mut cached = tracked.cached(log);
-        let was_neglected = cached.state.neglected_bytes.is_some();
-        if was_neglected != is_neglected {
-            cached.state.neglected_bytes = is_neglected.then(|| log.size());
+        if cached.state.neglected_bytes.is_none() {
+            cached.state.neglected_bytes = Some(log.size());
             cached.save(log);
+        }
+    }
+
+    pub(super) fn clear_neglected(&self, log: &Arc<Log>) {
+        let tracked = self.track(log);
+        let mut cached = tracked.cached(log);
+        if cached.state.neglected_bytes.take().is_some() {
+            cached.try_save(log);
         }
     }
 
@@ -396,11 +406,17 @@ impl CachedCleanerState {
         extended
     }
 
-    /// Writes the file, or removes it if it would save nothing. A failure only costs reads after the next start.
-    fn save(&mut self, log: &Log) {
+    /// Like [`save`](Self::save), for a change that only spares reads.
+    fn try_save(&mut self, log: &Log) {
         // Entering the log's compaction gate keeps a deletion from moving the directory. Skip the save if the gate is
         // taken, because its holder may be writing a large checkpoint.
-        let Some(_gate) = log.compaction.try_enter() else { return };
+        if let Some(_gate) = log.compaction.try_enter() {
+            self.save(log);
+        }
+    }
+
+    /// Writes the file, or removes it if it would save nothing. A failure only costs reads after the next start.
+    fn save(&mut self, log: &Log) {
         self.unsaved_bytes = 0;
         let has_contents = self.state.estimate.is_some() || self.state.neglected_bytes.is_some();
         let saved = if has_contents { self.state.write(log) } else { CleanerState::remove(log) };

@@ -374,10 +374,9 @@ impl StoreCleaner {
             let step =
                 if self.is_overdue(log) { self.compact_overdue(log) } else { self.run_passes(log, &quick) };
             if step == Step::Postponed {
-                // Only the mark of neglect bounds the disk usage, so it must be written. Writing it needs the log's
-                // compaction gate, a lock that a checkpoint in progress may hold. `hurry` lifts that checkpoint's
-                // throttle, so that the wait for the gate is short.
-                let _gate = log.compaction.hurry(|| log.compaction.enter());
+                // The log's compaction gate keeps another thread from deleting the log. A checkpoint in progress may
+                // hold it. `hurry` lifts that checkpoint's throttle, so that the wait for the gate is short.
+                let Ok(_gate) = log.compaction.hurry(|| log.compaction.enter()) else { continue };
                 self.mark_neglected(log);
             }
         }
@@ -391,6 +390,9 @@ impl StoreCleaner {
 
     /// Marks the large logs as neglected, because the crashed store had no chance to. An overdue log is compacted
     /// first.
+    ///
+    /// Only an open may call this. Nothing can delete a log at that time, so the marks need not wait for the compaction
+    /// gates, which the first checkpoints may hold already.
     pub(crate) fn after_crash(&self, logs: &[Arc<Log>]) {
         for log in logs {
             if log.size() < CRASHED_MINIMUMS * BYTES_MIN.get() || !self.may_need_pass(log) {
@@ -441,13 +443,13 @@ impl StoreCleaner {
     /// A log below `BYTES_MIN` needs no mark, so no file is written for it.
     fn mark_neglected(&self, log: &Arc<Log>) {
         if log.size() >= BYTES_MIN.get() {
-            self.dead_data.set_neglected(log, true);
+            self.dead_data.mark_neglected(log);
         }
     }
 
     fn clear_neglected(&self, log: &Arc<Log>) {
         if log.size() >= BYTES_MIN.get() {
-            self.dead_data.set_neglected(log, false);
+            self.dead_data.clear_neglected(log);
         }
     }
 

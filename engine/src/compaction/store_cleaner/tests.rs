@@ -112,6 +112,23 @@ fn a_close_marks_a_neglected_log_also_while_a_checkpoint_has_its_gate() {
 }
 
 #[test]
+fn a_start_after_a_crash_marks_a_log_without_waiting_for_a_checkpoint_that_has_its_gate() {
+    let storage = storage();
+    let store = StoreLifetime::start(&storage, NOW);
+    store.update(6);
+    let gate = store.log.compaction.enter().expect("an open log");
+    // The gate is reentrant, so the start runs on another thread.
+    thread::scope(|scope| {
+        scope.spawn(|| store.cleaner.after_crash(&[Arc::clone(&store.log)]));
+    });
+    drop(gate);
+    store.end();
+
+    let store = StoreLifetime::start(&storage, NOW);
+    assert_eq!(store.cleaner.dead_data.neglected_bytes(&store.log), Some(store.log.size()));
+}
+
+#[test]
 fn a_close_does_not_pay_the_throttle_for_a_pass_that_it_has_cancelled() {
     let store = StoreLifetime::start(&storage(), NOW);
     store.update(6);
