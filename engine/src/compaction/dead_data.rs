@@ -315,8 +315,8 @@ impl DeadData {
     /// Stores that a lifetime has ended before the cleaner could deal with a log. Repeated calls keep the size from the
     /// first call.
     ///
-    /// Only this mark bounds the disk usage, so its write is never skipped. The caller must ensure that the log is not
-    /// deleted during the call.
+    /// Only this mark bounds the disk usage, so it is written even if the log's compaction gate is taken. The caller must
+    /// ensure that the log is not deleted during the call.
     pub(super) fn mark_neglected(&self, log: &Arc<Log>) {
         let tracked = self.track(log);
         let mut cached = tracked.cached(log);
@@ -406,7 +406,7 @@ impl CachedCleanerState {
         extended
     }
 
-    /// Like [`save`](Self::save), for a change that only spares reads.
+    /// Like [`save`](Self::save), for a change whose loss only costs a later lifetime some work.
     fn try_save(&mut self, log: &Log) {
         // Entering the log's compaction gate keeps a deletion from moving the directory. Skip the save if the gate is
         // taken, because its holder may be writing a large checkpoint.
@@ -415,7 +415,8 @@ impl CachedCleanerState {
         }
     }
 
-    /// Writes the file, or removes it if it would save nothing. A failure only costs reads after the next start.
+    /// Writes the file, or removes it if it would save nothing. After a failure, the next lifetime reads more, and must
+    /// mark a neglected log again.
     fn save(&mut self, log: &Log) {
         self.unsaved_bytes = 0;
         let has_contents = self.state.estimate.is_some() || self.state.neglected_bytes.is_some();

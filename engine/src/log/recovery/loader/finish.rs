@@ -43,7 +43,8 @@ impl LogLoader {
         self.activate_last_segment(end)?;
 
         // A log whose active segment was rewritten takes appends without syncing its inherited changes. So the names that an
-        // earlier process has changed, such as the manifest's, must be synced here. A snapshot below usually does that.
+        // earlier process has changed, such as the manifest's, must be synced here. The rebuild may have written no snapshot, which
+        // would have done that.
         let was_rewritten = !is_empty && !self.state.clean_shutdown && !self.keeps_files;
         if was_rewritten {
             self.directory_storage.require_sync();

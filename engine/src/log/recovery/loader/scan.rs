@@ -151,7 +151,7 @@ impl LogLoader {
             || self.plan.end_at.is_some()
             || !self.report.dropped.is_empty()
             || self.snapshots.last().is_some_and(|newest| *newest > scan.next_offset);
-        // The snapshot after a rebuild also syncs the names that the earlier steps have changed.
+        // After a rebuild, the open also syncs the names that the earlier steps have changed.
         let has_unsynced_repairs = self.directory_storage.has_changed();
 
         let needs_repair =
