@@ -249,8 +249,11 @@ fn an_id_is_evicted_only_after_its_held_request_has_succeeded() -> Outcome {
     evict_idle_ids();
     assert_eq!(block_on(new_producer)?.producer_epoch, producer.producer_epoch + 1);
 
-    evict_idle_ids();
-    assert_eq!(shard.decoded(), 0);
+    // A renewal evicts only the ids whose last record its index has, and the index may lag behind the answer.
+    eventually(|| {
+        evict_idle_ids();
+        shard.decoded() == 0
+    });
     Ok(())
 }
 
