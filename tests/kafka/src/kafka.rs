@@ -27,10 +27,6 @@ const JAVA_VERSION_MIN: u32 = 25;
 const PRODUCTION_FLAGS: &str = "-XX:TieredStopAtLevel=4 -XX:-UseSerialGC -XX:+UseG1GC -XX:MaxGCPauseMillis=20 \
                                 -XX:InitiatingHeapOccupancyPercent=35 -XX:+ExplicitGCInvokesConcurrent";
 
-/// Every JVM that writes or uses the class archive needs this option. After a mismatch, the JVM prints errors on
-/// standard output.
-const NATIVE_ACCESS: &str = "--enable-native-access=ALL-UNNAMED";
-
 /// JVM tuning for brokers and tools.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Jvm {
@@ -146,10 +142,7 @@ impl Kafka {
         let staged = dir.path().join("classes");
         let port = free_port()?;
         let mut command = self.server(dir.path(), port, &QUIET);
-        command.env(
-            "JDK_JAVA_OPTIONS",
-            format!("{NATIVE_ACCESS} \"-XX:ArchiveClassesAtExit={}\"", staged.display()),
-        );
+        command.env("JDK_JAVA_OPTIONS", format!("\"-XX:ArchiveClassesAtExit={}\"", staged.display()));
 
         let mut broker = Broker::spawn(command, dir.path(), port)?;
         broker.wait_until_started()?;
@@ -197,7 +190,9 @@ impl Kafka {
 
         let mut java = Command::new("java");
         // Kafka and its codecs need both, and the warnings about them would mix with a tool's output.
-        java.args(["--sun-misc-unsafe-memory-access=allow", NATIVE_ACCESS]);
+        java.args(["--sun-misc-unsafe-memory-access=allow", "--enable-native-access=ALL-UNNAMED"]);
+        // The JDK's base archive was written without native access, which the JVM would report on standard output.
+        java.arg("-Xlog:cds=off");
         match self.jvm {
             Jvm::Quick => {
                 java.args(["-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", &self.archive_flag()])
@@ -220,9 +215,7 @@ impl Kafka {
         let mut bash = Command::new("bash");
         bash.arg(source("start.sh")).arg(&self.jars).arg(dir).arg(port.to_string()).args(settings);
         match self.jvm {
-            Jvm::Quick => {
-                bash.env("JDK_JAVA_OPTIONS", format!("{NATIVE_ACCESS} \"{}\"", self.archive_flag()))
-            }
+            Jvm::Quick => bash.env("JDK_JAVA_OPTIONS", format!("\"{}\"", self.archive_flag())),
             Jvm::Production { heap_mib } => {
                 bash.env("_JAVA_OPTIONS", PRODUCTION_FLAGS).env("BROKER_HEAP", format!("{heap_mib}m"))
             }
