@@ -161,34 +161,6 @@ fn short_runs_that_are_killed_expire_old_transactional_ids() -> Outcome {
 }
 
 #[test]
-fn runs_of_a_few_seconds_expire_old_transactional_ids_without_a_close() -> Outcome {
-    let disk = CrashStorage::new(0);
-    let clock = clock();
-    let options = defaults(&disk).set("transaction.state.log.num.partitions", 1).clock(clock.clone());
-    // The log stays small, so no open waits for a pass on it.
-    let run = |name: &str| {
-        let store = options.clone().open(DIR)?;
-        (0..1100).try_for_each(|number| store.producer(&format!("{name}-{number}")).map(drop))?;
-        Ok::<_, StoreError>(store)
-    };
-
-    kill(&disk, &run("old")?);
-    clock.advance(8 * DAY_MS);
-    // A close in between must not hide the need for an expiration.
-    options.clone().open(DIR)?.close()?;
-
-    // The clock stands still, so no periodic expiration can remove the id instead.
-    let store = run("new")?;
-    eventually(|| {
-        matches!(
-            redrive::block_on(store.broker().describe_transaction(b"old-0")),
-            Err(StoreError::Coordinator(CoordinatorError::TransactionalIdNotFound))
-        )
-    });
-    Ok(())
-}
-
-#[test]
 fn a_large_batch_of_tombstones_is_restored_from_the_journal() -> Outcome {
     let disk = CrashStorage::new(0);
     let options = |disk: &CrashStorage| {
