@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
-use redrive::coordinator::CoordinatorError;
+use redrive::coordinator::{CoordinatorError, Listing};
 use redrive::internals::SteppedCoordinator;
 use redrive::io::{EntryKind, Storage};
 use redrive::store::{Store, StoreError, StoreOptions, Topic, TopicConfig};
@@ -157,6 +157,34 @@ fn short_runs_that_are_killed_expire_old_transactional_ids() -> Outcome {
     eventually(|| describe_first().is_err());
     let error = describe_first().err().ok_or("the first id is known again")?;
     assert!(matches!(error, StoreError::Coordinator(CoordinatorError::TransactionalIdNotFound)), "{error}");
+    Ok(())
+}
+
+#[test]
+fn runs_of_a_few_seconds_expire_old_transactional_ids_without_a_close() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let clock = clock();
+    let options = defaults(&disk).set("transaction.state.log.num.partitions", 1).clock(clock.clone());
+    // The log stays small, so no open waits for a pass on it.
+    let run = |name: &str| {
+        let store = options.clone().open(DIR)?;
+        (0..1100).try_for_each(|number| store.producer(&format!("{name}-{number}")).map(drop))?;
+        Ok::<_, StoreError>(store)
+    };
+
+    kill(&disk, &run("old")?);
+    clock.advance(8 * DAY_MS);
+    // A close in between must not hide the need for an expiration.
+    options.clone().open(DIR)?.close()?;
+
+    // The clock stands still, so no periodic expiration can remove the id instead.
+    let store = run("new")?;
+    // Do not poll with `describe_transaction`. An id that it decodes during an expiration is left to the next one.
+    let has_only_new_ids = |listing: Listing| {
+        let ids = listing.transactions;
+        ids.len() == 1100 && ids.iter().all(|listed| listed.transactional_id.starts_with(b"new"))
+    };
+    eventually(|| store.broker().list_transactions(&Default::default()).is_ok_and(has_only_new_ids));
     Ok(())
 }
 

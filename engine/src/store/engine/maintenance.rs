@@ -1,5 +1,5 @@
 //! What a store adds to the upkeep of its [core](crate::logs::core): the core's work on the directory must not overlap a change
-//! of a topic, and a close may have to expire ids.
+//! of a topic, and a short lifetime may have to expire ids.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,15 +14,15 @@ use crate::store::partition::catalog::{Catalog, Directory, Reserve};
 use crate::store::partition::partition::Partition;
 use crate::sys::threshold::Threshold;
 
-/// Closing a store can expire transactional ids. It does so again only after a partition of `__transaction_state` has
-/// gained at least this many records.
+/// Growth makes an expiration of transactional ids due again only after a partition of `__transaction_state` has gained
+/// at least this many records.
 const EXPIRATION_RECORDS_MIN: Threshold<u64> = Threshold::new(1024, &[4]);
-/// A close that expires ids may read the whole log. So between two such closes, the log must also gain one record for
-/// every this many of its bytes.
+/// An expiration may read the whole log. So between two of them, the log must also gain one record for every this many
+/// of its bytes.
 const EXPIRATION_BYTES_PER_RECORD: u64 = 512;
 
-/// Whether a close has to expire transactional ids. A store that is only ever open for a short time would never run the
-/// background job for that.
+/// Whether the log has grown so much that transactional ids must expire in this lifetime. A store that is only ever
+/// open for a short time would never reach the first periodic expiration.
 ///
 /// Expiration is due if the log end offset has passed a multiple of `step` since the store was opened. With a step of
 /// 1,024, a log that has grown from 1,000 to 1,030 is due, and one that has grown from 1,030 to 2,000 is not. This rule

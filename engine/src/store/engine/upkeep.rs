@@ -238,7 +238,10 @@ impl Upkeep {
                 .scheduler
                 .schedule(&Job::AbortTimedOut, context.core.after_opening(config.abort_interval_ms));
         }
-        if partition.log().log_end_offset().0 > 0 {
+        // A program may always be killed before the first interval has passed, so growth also starts the job.
+        if !context.options.is_broker() && maintenance::is_expiration_due(partition) {
+            context.scheduler.schedule(&Job::ExpireIds, Due::Now);
+        } else if partition.log().log_end_offset().0 > 0 {
             context
                 .scheduler
                 .schedule(&Job::ExpireIds, context.core.after_opening(config.remove_interval_ms));
