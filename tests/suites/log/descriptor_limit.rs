@@ -1,6 +1,8 @@
 //! Logs in a process that runs out of file descriptors.
 
 use std::io;
+use std::num::NonZero;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
@@ -8,12 +10,12 @@ use std::sync::atomic::Ordering::SeqCst;
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::durability::Durability;
 use redrive::internals::LogState;
-use redrive::io::Storage;
+use redrive::io::{FileCache, Storage};
 use redrive::log::{AppendError, LeaderRequest, Log, LogConfig, MarkerRequest};
 use redrive::producer_state::Isolation;
 use redrive::testing::CrashStorage;
 use redrive::types::{Offset, ProducerId};
-use redrive_tests::harness::hooked::with_open_hook;
+use redrive_tests::harness::hooked::{hooked, with_open_hook};
 use redrive_tests::harness::log::Fixture;
 
 const PLENTY: usize = usize::MAX;
@@ -28,8 +30,8 @@ fn open(storage: Arc<dyn Storage>, state: &LogState) -> Log {
     Fixture::on(storage, "/t-0").open_as(&config, state).0
 }
 
-/// A log, and the number of opens that succeed before all others fail with EMFILE.
-fn limited(storage: &CrashStorage) -> (Log, Arc<AtomicUsize>) {
+/// A storage, and the number of opens that succeed before all others fail with EMFILE.
+fn limited_storage(storage: &CrashStorage) -> (Arc<dyn Storage>, Arc<AtomicUsize>) {
     let left = Arc::new(AtomicUsize::new(PLENTY));
     let shared = Arc::clone(&left);
     let hook = move || {
@@ -39,7 +41,13 @@ fn limited(storage: &CrashStorage) -> (Log, Arc<AtomicUsize>) {
         shared.fetch_sub(1, SeqCst);
         Ok(())
     };
-    (open(with_open_hook(Arc::new(storage.clone()), hook), &LogState::default()), left)
+    (with_open_hook(Arc::new(storage.clone()), hook), left)
+}
+
+/// A log on a [`limited_storage`].
+fn limited(storage: &CrashStorage) -> (Log, Arc<AtomicUsize>) {
+    let (storage, left) = limited_storage(storage);
+    (open(storage, &LogState::default()), left)
 }
 
 /// Even offsets are transactional records and odd ones their markers. Every third transaction commits.
@@ -141,4 +149,41 @@ fn a_leader_epoch_that_cannot_be_stored_is_not_started() {
 
     append(&log, 1).expect("another append in epoch 0");
     assert_eq!(log.leader_epochs().epoch_for_offset(Offset(0)), Some(0));
+}
+
+#[test]
+fn coalesced_appends_that_find_no_descriptor_poison_the_log() {
+    let (storage, opens_left) = limited_storage(&CrashStorage::new(0));
+    let cache = Arc::new(FileCache::new(storage, NonZero::<usize>::MIN));
+    let log = open(cache.clone(), &LogState::default());
+    log.set_durability(Durability::OnFlush).expect("a mode");
+    log.set_write_coalescing(true);
+    for offset in 0..3 {
+        append(&log, offset).expect("an append");
+    }
+    log.sync().expect("a sync");
+
+    // This makes the cache close the segment. The abort marker then cannot leave the buffer.
+    let _other = cache.create_file(Path::new("/other")).expect("a file");
+    opens_left.store(0, SeqCst);
+    append(&log, 3).expect_err("no descriptor");
+
+    // No retry could end the transaction, so the owner has to recover the log.
+    assert!(log.is_poisoned());
+}
+
+#[test]
+fn a_roll_that_leaves_its_new_segment_behind_poisons_the_log() {
+    // A file cache fails like this if it has closed the file since its creation.
+    let storage = hooked(Arc::new(CrashStorage::new(0)), |call, path| {
+        let extends_new_segment = call == "set_len" && path.ends_with("00000000000000000001.log");
+        if extends_new_segment { Err(io::Error::from_raw_os_error(nix::libc::EMFILE)) } else { Ok(()) }
+    });
+    let config = LogConfig { preallocate: true, segment_bytes: 4096, ..LogConfig::default() };
+    let log = Fixture::on(storage, "/t-0").open(&config);
+    append(&log, 0).expect("an append");
+
+    // The old segment would otherwise grow past the base offset of the new one.
+    log.roll(1).expect_err("no descriptor");
+    assert!(log.is_poisoned());
 }

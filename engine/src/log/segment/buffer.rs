@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use crate::format::error::Error;
 use crate::format::types::Offset;
 use crate::log::journal::{Journal, JournaledLog, SegmentSink};
-use crate::sys::io::{Changes, WritableFile, clone_error};
+use crate::sys::io::{Changes, WritableFile, without_errno};
 use crate::sys::machine::sync::{AtomicU64, Mutex, OnceLock};
 use crate::sys::threshold::Threshold;
 
@@ -124,7 +124,7 @@ impl WriteBuffer {
         if failure.is_none() && !bytes.is_empty() {
             *failure = self.write(file, &bytes).err();
         }
-        failure.as_ref().map_or(Ok(()), |error| Err(clone_error(error)))
+        failure.as_ref().map_or(Ok(()), |error| Err(without_errno(error)))
     }
 
     /// Adds the batches to the buffer if they are small and it has space for them. Returns whether it did.

@@ -26,7 +26,7 @@ use crate::format::error::{Error, Reason};
 use crate::format::types::Offset;
 use crate::log::journal::SegmentSink;
 use crate::sys::io::storage::remove_if_there;
-use crate::sys::io::{FileId, Region, Storage, StorageFile, WritableFile};
+use crate::sys::io::{FileId, Region, Storage, StorageFile, WritableFile, without_errno};
 use crate::sys::machine::mapping::prefetch_pages;
 use crate::sys::machine::sync::{
     ArcSwapOption, AtomicBool, AtomicI64, AtomicU32, AtomicU64, Mutex, OnceLock, RwLock,
@@ -142,7 +142,9 @@ impl Segment {
         let path = location.path(SegmentFileKind::Log);
         let log = storage.create_file(&path).map_err(Error::io("create", &path))?;
         if config.preallocate {
-            log.set_len(config.segment_bytes_max.into()).map_err(Error::io("extend", &path))?;
+            // The file exists now, so after an error no log may continue in the segment before it.
+            let extended = log.set_len(config.segment_bytes_max.into());
+            extended.map_err(|error| Error::io("extend", &path)(without_errno(&error)))?;
         }
         log.reserve(config.segment_bytes_max.into());
 

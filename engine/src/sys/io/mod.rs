@@ -42,6 +42,6 @@ pub(crate) use pacer::{Pacer, note_appended, note_commit};
 pub use preserving::PreservingFileSystem;
 pub use region::{FileRange, Region};
 pub use storage::{DeletedFile, Entry, EntryKind, FileLock, Storage, StorageFile, WritableFile};
-pub(crate) use storage::{clone_error, forward};
+pub(crate) use storage::{clone_error, forward, without_errno};
 
 pub use crate::sys::machine::residency::Cache;

@@ -632,6 +632,12 @@ pub(super) fn not_regular() -> io::Error {
 pub(crate) fn clone_error(error: &io::Error) -> io::Error {
     match error.raw_os_error() {
         Some(errno) => io::Error::from_raw_os_error(errno),
-        None => io::Error::new(error.kind(), error.to_string()),
+        None => without_errno(error),
     }
+}
+
+/// Copies the kind and the message of an error, for a write that cannot be repeated. A lack of descriptors then does not pass
+/// for a [transient](crate::Error::is_transient) error. Any write can meet one, because the file cache may have to open its file.
+pub(crate) fn without_errno(error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), error.to_string())
 }
