@@ -18,6 +18,7 @@ use crate::observe::{Access, Observer};
 use crate::offline::{OPENED, check_opened};
 use crate::routes::Harm;
 use crate::rules::{Checked, Invariant};
+use crate::scheduler::lock;
 use crate::tables::check_tables;
 use crate::world::{DIRECTORY, World};
 use crate::{routes, trace};
@@ -383,7 +384,15 @@ pub(crate) fn damage_checkpoints(world: &World, random: &mut Rng) {
             .open_writable(&path)
             .and_then(|file| file.write_at(position, &[byte]).and(file.sync_data()));
         world.count_event(event, written.is_ok().into());
+        lock(&world.damaged_checkpoints).insert(path);
     }
+}
+
+/// Whether the file is a producer snapshot that may have to replace a damaged recovery checkpoint. With both damaged, the
+/// log rightly reports that it cannot rebuild its producers.
+fn may_replace_checkpoint(world: &World, name: &Path) -> bool {
+    let checkpoint = Path::new(DIRECTORY).join(name).with_file_name("redrive-recovery-checkpoint");
+    kind_of(name) == StoreFileKind::ProducerSnapshot && lock(&world.damaged_checkpoints).contains(&checkpoint)
 }
 
 /// Opens damaged copies of some images.
@@ -395,7 +404,7 @@ pub(crate) fn check_copies(world: &World, images: &[Image], random: &mut Rng) ->
         let name = image.choose_file(random);
         let kind = kind_of(name);
         let damage = Damage::choose(name, &image.files[name], earlier, random);
-        if image.may_lack_evidence(name, damage, earlier) {
+        if image.may_lack_evidence(name, damage, earlier) || may_replace_checkpoint(world, name) {
             continue;
         }
 

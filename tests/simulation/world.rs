@@ -1,7 +1,8 @@
 //! What outlives the store's processes: the disk, the model and the remote clients.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -35,6 +36,8 @@ pub(crate) struct World<'a> {
     /// For each partition, the offsets between its last batch and the offset to which it was last truncated after it had
     /// diverged. Compaction has removed their batches.
     pub(crate) truncated_gaps: Mutex<BTreeMap<TopicPartition, Range<Offset>>>,
+    /// The checkpoints that the history has damaged. The engine may have replaced them since.
+    pub(crate) damaged_checkpoints: Mutex<BTreeSet<PathBuf>>,
     pub(crate) coverage: Mutex<Coverage>,
 }
 
@@ -80,6 +83,7 @@ impl<'a> World<'a> {
             leader_epoch: Mutex::new(0),
             unfetched: Mutex::new(None),
             truncated_gaps: Mutex::default(),
+            damaged_checkpoints: Mutex::default(),
             coverage: Mutex::default(),
         }
     }
