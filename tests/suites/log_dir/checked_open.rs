@@ -573,3 +573,30 @@ fn a_batch_whose_damaged_offset_goes_back_is_not_blamed_on_the_time_index() {
 
     assert_refused(&open_checked(&file_system(), dir.path()), 31..39);
 }
+
+#[test]
+fn an_indexed_batch_whose_offset_a_power_loss_has_zeroed_is_no_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    let (manager, _) = open(&file_system(), dir.path()).unwrap();
+    let log = create(&manager, 0);
+    (0..2).for_each(|_| append_batch(&log));
+    manager.close(NO_BROKER_EPOCH).unwrap();
+    let segment = dir.path().join("t-0").join(log_name(0));
+    let synced_len = std::fs::read(&segment).unwrap().len();
+
+    // The flush writes the fourth batch's index entry. No checkpoint follows it.
+    let (manager, _) = open(&file_system(), dir.path()).unwrap();
+    let log = manager.log(&partition(0)).unwrap();
+    append_batch(&log);
+    let last_batch = std::fs::read(&segment).unwrap().len();
+    append_batch(&log);
+    log.flush(log.log_end_offset()).unwrap();
+    drop((log, manager));
+
+    // The sectors that were lost end after that batch's base offset, which no CRC covers.
+    let mut bytes = std::fs::read(&segment).unwrap();
+    bytes[synced_len..last_batch + size_of::<i64>()].fill(0);
+    std::fs::write(&segment, bytes).unwrap();
+
+    assert_opens_with_end(dir.path(), 20);
+}

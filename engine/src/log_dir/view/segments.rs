@@ -55,7 +55,20 @@ pub(crate) fn segments(storage: &dyn Storage, files: &[NamedFile]) -> Result<Vec
 /// Finds the end of a segment. It scans from the last index entry, or from the start if the index is missing or does
 /// not match.
 pub(crate) fn end_of(storage: &dyn Storage, segment: &SegmentInfo) -> Result<SegmentEnd, Error> {
-    SegmentEnd::find(open_at_tail(storage, segment)?, segment.base_offset)
+    let entry = last_index_entry(storage, segment);
+    let tail = open_at_entry(storage, segment, entry)?;
+    let has_skipped = tail.position() > 0;
+    let end = SegmentEnd::find(tail, segment.base_offset)?;
+
+    // The batches from an entry's position on reach its offset, unless they are damaged. A power loss can zero the base
+    // offset of such a batch and keep the rest, and the log would then seem to have lost its earlier batches.
+    if has_skipped && entry.is_some_and(|(indexed, _)| end.offset <= indexed) {
+        let from_start = SegmentEnd::find(open(storage, segment)?, segment.base_offset)?;
+        if from_start.offset > end.offset {
+            return Ok(from_start);
+        }
+    }
+    Ok(end)
 }
 
 /// Whether a segment has records and shows no sign of compaction.
@@ -103,8 +116,17 @@ pub(crate) fn intact_max_timestamp(storage: &dyn Storage, segment: &SegmentInfo)
 
 /// Opens a segment at its last index entry, or at the start if the index is missing or does not match.
 pub(crate) fn open_at_tail(storage: &dyn Storage, segment: &SegmentInfo) -> Result<SegmentReader, Error> {
+    open_at_entry(storage, segment, last_index_entry(storage, segment))
+}
+
+/// Opens a segment at the position of an index entry, or at the start if there is none or it does not match.
+fn open_at_entry(
+    storage: &dyn Storage,
+    segment: &SegmentInfo,
+    entry: Option<(Offset, u64)>,
+) -> Result<SegmentReader, Error> {
     let mut reader = open(storage, segment)?;
-    if let Some((offset, position)) = last_index_entry(storage, segment) {
+    if let Some((offset, position)) = entry {
         reader.skip_to(position);
         let offsets = segment.base_offset..=offset;
         let matches = matches!(reader.next()?, Next::Frame(at) if offsets.contains(&at.frame.last_offset()));
