@@ -131,7 +131,9 @@ impl Partition {
                 batches.push(batch.clone());
                 continue;
             }
-            removed_markers.extend(is_emptied.then_some(batch.base_offset));
+            // A batch below the log start can outlive its marker, as in Kafka. A truncation may then open its transaction again.
+            let has_ended = is_emptied && !left.markers_of_deleted.contains(&batch.base_offset);
+            removed_markers.extend(has_ended.then_some(batch.base_offset));
             batches.extend(version);
         }
 
@@ -160,6 +162,8 @@ struct Left {
     keys: BTreeSet<Vec<u8>>,
     /// The markers of transactions that have a batch left.
     markers: BTreeSet<i64>,
+    /// Likewise, for the batches below `deleted`.
+    markers_of_deleted: BTreeSet<i64>,
 }
 
 impl Left {
@@ -171,7 +175,9 @@ impl Left {
                 self.keys.extend(record.key.clone());
             }
         }
-        self.markers.extend(fate.marker().filter(|_| batch.last_offset() >= self.deleted));
+        let is_deleted = batch.last_offset() < self.deleted;
+        let markers = if is_deleted { &mut self.markers_of_deleted } else { &mut self.markers };
+        markers.extend(fate.marker());
     }
 
     /// Whether a committed record may be gone: a newer one is left, or its key is deleted and has no older value left.
