@@ -68,6 +68,22 @@ fn only_in_journal(count: usize) -> Outcome<Image> {
     Ok(image)
 }
 
+/// The same after a power loss that zeroed the base offset of the last commit's batch in `orders-0`. A restart has synced
+/// the earlier commits.
+fn with_zeroed_offset(count: usize) -> Outcome<Image> {
+    let segment = Path::new("orders-0").join(FIRST_SEGMENT);
+    let synced = closed(count - 1)?;
+    let storage = restore(&synced);
+    let (store, orders) = with_orders(quiet(&storage))?;
+    commit_numbers(&store, &orders, count - 1..count)?;
+    kill(&storage, &store);
+
+    let mut image = capture(&storage);
+    let unsynced = &mut image.get_mut(&segment).ok_or("no segment")?[synced[&segment].len()..];
+    unsynced[..size_of::<i64>()].fill(0);
+    Ok(image)
+}
+
 /// The same after a clean shutdown.
 pub(super) fn closed(count: usize) -> Outcome<Image> {
     let storage = restore(&crashed(count)?);
@@ -480,6 +496,7 @@ fn each_case_of_the_recovery_table_opens_or_is_refused_as_the_manual_says() -> O
         ("an unreadable journal", unreadable, Err("its header is damaged")),
         ("a crash", only_in_journal(4)?, Ok(4)),
         ("a crash, then an open", without(only_in_journal(4)?, WITNESS_NAME), Ok(4)),
+        ("a torn base offset, then an open", without(with_zeroed_offset(4)?, WITNESS_NAME), Ok(4)),
         ("a crash, then an append to whole logs", written(crashed(4)?)?, Ok(5)),
         (
             "a crash, then an append to short logs",

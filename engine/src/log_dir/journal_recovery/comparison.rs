@@ -461,10 +461,10 @@ impl<'a> Comparison<'a> {
             }
         }
 
-        // The intact batches in the place of the journal's bytes must equal those bytes.
-        let tail = &self.expected.tail;
+        // The intact batches in the place of the journal's bytes must equal those bytes. A zero shows no other writer,
+        // because a power loss can zero a base offset, which no CRC covers.
         let found = bytes.get(tail_position as usize..intact_end as usize).unwrap_or_default();
-        if !tail.starts_with(&found[..found.len().min(tail.len())]) {
+        if found.iter().zip(&self.expected.tail).any(|(&found, &own)| found != own && found != 0) {
             return Ok(true);
         }
 
