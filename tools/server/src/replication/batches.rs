@@ -1,4 +1,4 @@
-//! Reads, truncates and pads partitions at batch boundaries, for replication.
+//! Reads and pads partitions at batch boundaries, for replication.
 
 use std::ops::Range;
 
@@ -46,38 +46,6 @@ pub(super) fn for_each(
         frames(&bytes).for_each(&mut visit);
     }
     Ok(())
-}
-
-/// Truncates a follower to the committed offset `end`.
-pub(super) fn rewind(partition: &Partition, end: i64) -> Result {
-    let name = partition.topic_partition();
-    let offsets = partition.offsets();
-    let found = offsets.log_end_offset.0;
-    if found < end {
-        return Err(Error::Invalid(format!(
-            "{name} ends at offset {found}, but was durable up to {end}; see \"Replacing a node\" in docs/embedding/server.md"
-        )));
-    }
-    if found > end {
-        tracing::info!(partition = %name, from = found, to = end, "truncating to the applied offset");
-        // If compaction has removed the record at `end - 1`, the truncated log would end too early. In that case,
-        // truncate one offset further, and put an empty batch at `end - 1`.
-        let ends_in_gap =
-            end > offsets.log_start_offset.0 && !has_batch_at(&partition.log().view(), end - 1)?;
-        if ends_in_gap {
-            partition.truncate_to(Offset(end - 1))?;
-            pad(partition, end)?;
-            partition.log().sync()?;
-        } else {
-            partition.truncate_to(Offset(end))?;
-        }
-    }
-    Ok(partition.set_high_watermark(Offset(end))?)
-}
-
-fn has_batch_at(log: &LogView, offset: i64) -> Result<bool> {
-    let max_bytes = 1;
-    Ok(read(log, &mut (offset..offset + 1), max_bytes)?.is_some())
 }
 
 /// Makes a log end at `end` although compaction removed its last records, with an empty batch as Kafka's cleaner does.

@@ -57,6 +57,7 @@ mod preflight;
 mod producer_ids;
 mod raft_log;
 mod replica;
+mod rewind;
 mod seed;
 mod service;
 mod shortage;

@@ -12,6 +12,7 @@ use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
 use redrive::types::Offset;
 
 use super::error::{Error, Result};
+use super::rewind::rewind;
 use super::types::{Chunk, Command, Entry, PRODUCER_ID_BLOCK, Reply, SlotId, State, TopicSpec};
 use super::{batches, topics};
 
@@ -36,7 +37,7 @@ impl Replica {
     pub(super) fn attach(&mut self, id: SlotId, partition: Partition) -> Result {
         if let Some(slot) = self.state.slots.get_mut(&id) {
             // After a crash, the partition can have records whose entries have not been replayed yet.
-            batches::rewind(&partition, slot.end)?;
+            rewind(&partition, slot.end)?;
             if let Some(epoch) = self.leader_epoch {
                 partition.become_leader(epoch)?;
             }
@@ -75,7 +76,7 @@ impl Replica {
     pub(super) fn rewind(&self) -> Result {
         let mut slots =
             self.state.slots.values().filter_map(|slot| Some((slot.partition.as_ref()?, slot.end)));
-        slots.try_for_each(|(partition, end)| batches::rewind(partition, end))
+        slots.try_for_each(|(partition, end)| rewind(partition, end))
     }
 
     /// Returns about `budget` bytes of uncommitted batches, for the next entry. The entry may take any prefix of each

@@ -21,6 +21,7 @@ use super::batches::{self, CHUNK_BYTES};
 use super::error::{Error, Result};
 use super::files::{self, FrameReader, FrameWriter};
 use super::replica::Replica;
+use super::rewind::rewind;
 use super::topics;
 use super::types::{SlotId, State, StateV1};
 
@@ -112,7 +113,7 @@ pub(super) fn install(store: &Store, path: &Path) -> Result<Replica> {
 
     loop {
         match reader.require().map_err(Error::file(path))? {
-            Piece::Keep(id, end) => batches::rewind(partition(id)?, end)?,
+            Piece::Keep(id, end) => rewind(partition(id)?, end)?,
             Piece::Reset(id, start) => partition(id)?.reset(Offset(start))?,
             Piece::Batches(id, bytes) => partition(id)?.append_as_follower(&bytes)?,
             Piece::End => break,

@@ -27,7 +27,7 @@ use super::raft_log::RaftLog;
 use super::replica::Replica;
 use super::snapshot::{self, Download, Snapshot, SnapshotData};
 use super::types::{ClusterId, Command, Entry, LogId, NodeId, Reply, Saved, Seed, State, Types};
-use super::{files, seed, topics};
+use super::{files, rewind, seed, topics};
 
 pub(super) type Raft = openraft::Raft<Types, Arc<StateMachine>>;
 
@@ -76,6 +76,7 @@ impl StateMachine {
         // open that log first: if it is unreadable, nothing has been truncated.
         let log = RaftLog::open(dir)?;
         remove_downloads(dir).map_err(Error::file(dir))?;
+        rewind::resume(&store, dir)?;
 
         let was_installing = dir.join(files::SNAPSHOT).exists();
         let replica = if was_installing {
@@ -175,9 +176,10 @@ impl StateMachine {
         let mut saved = self.saved.lock();
         let mut replica = self.replica.lock();
         replica.follow()?;
+        let has_work_to_repeat =
+            [files::SNAPSHOT, files::GAP].iter().any(|name| self.dir.join(name).exists());
         // After a crash, the store can hold topics whose entries have not been replayed yet.
-        let is_clean =
-            seed::is_unchanged(&self.store, &replica.state) && !self.dir.join(files::SNAPSHOT).exists();
+        let is_clean = seed::is_unchanged(&self.store, &replica.state) && !has_work_to_repeat;
         self.store.close()?;
         write_state_file(&self.dir, &mut saved, replica.state.clone(), is_clean)
     }

@@ -1,9 +1,10 @@
 //! Storage tests. The tests of whole clusters are in `tests/server/failover`.
 
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
+use std::{fs, io};
 
 use openraft::raft::{self, AppendEntriesRequest, VoteResponse};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
@@ -12,8 +13,11 @@ use openraft::{EntryPayload, LogIdOptionExt, RaftLogReader, RaftSnapshotBuilder,
 use redrive::Store;
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::durability::Durability;
+use redrive::io::FileSystem;
 use redrive::producer_state::Isolation;
+use redrive::store::StoreOptions;
 use redrive::types::Offset;
+use redrive_tests::harness::hooked::hooked;
 use tempfile::{TempDir, tempdir};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -29,13 +33,12 @@ use super::types::{Chunk, Command, Entry, Reply, TopicSpec, Types, Vote};
 
 type Machine = Arc<StateMachine>;
 
+fn store_options() -> StoreOptions {
+    Store::options().replicated_by_server().keep_open_transactions().durability(Durability::PageCache)
+}
+
 fn store(dir: &Path) -> Store {
-    Store::options()
-        .replicated_by_server()
-        .keep_open_transactions()
-        .durability(Durability::PageCache)
-        .open(dir)
-        .unwrap()
+    store_options().open(dir).unwrap()
 }
 
 fn open(dir: &Path) -> Result<(Machine, RaftLog)> {
@@ -249,6 +252,63 @@ async fn a_snapshot_may_end_in_a_compacted_range() {
     for dir in [&from, &from, &to] {
         assert_eq!(contents(&open(dir.path()).unwrap().0), (vec![0], 5));
     }
+}
+
+/// Starts a node whose store is killed after so many storage calls, not counting those of its open. Returns whether the
+/// start has finished before that.
+fn start_until_killed(dir: &Path, calls: i64) -> bool {
+    let calls_left = Arc::new(AtomicI64::new(i64::MAX));
+    let counter = Arc::clone(&calls_left);
+    let storage = hooked(Arc::new(FileSystem), move |_, _| {
+        if counter.fetch_sub(1, Ordering::Relaxed) > 0 { Ok(()) } else { Err(io::Error::other("killed")) }
+    });
+    let store = store_options().storage(storage).open(dir).unwrap();
+
+    calls_left.store(calls, Ordering::Relaxed);
+    StateMachine::open(store, dir, 0, [0, 1, 2].into()).is_ok()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_kill_at_any_step_of_a_rewind_into_a_compacted_range_is_repaired() {
+    // The snapshot ends at 5, between the records 0 and 8. In the second case, the log start has passed it too.
+    for log_start in [0, 8] {
+        for calls in 0.. {
+            let dir = redrive_tests::scale::scratch_dir().unwrap();
+            let mut machine = filled(dir.path(), &[1, 9]);
+            machine.replica.lock().state.slots.get_mut(&1).unwrap().end = 5;
+            machine.build_snapshot().await.unwrap();
+            let partition = machine.store.broker().partition("t", 0).unwrap();
+            partition.log().increment_log_start_offset(Offset(log_start)).unwrap();
+            drop((partition, machine));
+
+            let has_started = start_until_killed(dir.path(), calls);
+
+            let context = format!("log start {log_start}, {calls} calls");
+            let (machine, _) = open(dir.path()).unwrap_or_else(|error| panic!("{context}: {error}"));
+            let (offsets, end) = contents(&machine);
+            assert_eq!(end, 5, "{context}");
+            assert!(offsets == [0] || (log_start > 0 && offsets.is_empty()), "{context}: {offsets:?}");
+            if has_started {
+                break;
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_that_ends_early_after_a_finished_rewind_is_refused() {
+    let dir = tempdir().unwrap();
+    let mut machine = filled(dir.path(), &[1, 9]);
+    machine.replica.lock().state.slots.get_mut(&1).unwrap().end = 5;
+    machine.build_snapshot().await.unwrap();
+    drop(machine);
+
+    let machine = open(dir.path()).unwrap().0;
+    machine.store.broker().partition("t", 0).unwrap().truncate_to(Offset(1)).unwrap();
+    drop(machine);
+
+    let error = open(dir.path()).err().unwrap().to_string();
+    assert!(error.contains("t-0 ends at offset 1, but was durable up to 5"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
