@@ -27,7 +27,7 @@ pub(super) const STATE: &str = "redrive-raft-state";
 pub(super) const COMMIT: &str = "redrive-raft-commit";
 /// A complete snapshot that is being installed.
 pub(super) const SNAPSHOT: &str = "redrive-raft-snapshot";
-/// Exists while a partition is [truncated into a gap](super::rewind) from compaction.
+/// Exists while a partition is [truncated into a gap](super::rewind) between its records.
 pub(super) const GAP: &str = "redrive-raft-gap";
 /// An empty file that exists until the node has [joined](super::join) its cluster.
 pub(super) const JOINING: &str = "redrive-raft-joining";

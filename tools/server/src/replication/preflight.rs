@@ -23,6 +23,7 @@ use tracing::subscriber::{NoSubscriber, with_default};
 use super::batches::{self, CHUNK_BYTES};
 use super::error::{Error, Result};
 use super::options::Options;
+use super::rewind::Gap;
 use super::types::{Slot, State};
 use super::{files, seed};
 
@@ -64,7 +65,7 @@ pub(super) fn check(path: &Path, options: &Options, store: StoreOptions) -> Resu
     if let Some(saved) = &saved
         && !was_opened_by_store(&dir)?
     {
-        return Ok(store.durable_ends(durable_ends(path, &saved.state)));
+        return Ok(store.durable_ends(durable_ends(path, &saved.state)?));
     }
 
     // Another program has written last. Recover its files in memory first, to see what would be lost.
@@ -83,13 +84,19 @@ pub(super) fn check(path: &Path, options: &Options, store: StoreOptions) -> Resu
 
 /// The offsets below which the store's recovery must keep the partitions. The Raft log restores only the records after the
 /// snapshot `state`, and a single node has no other copy of the earlier ones.
-fn durable_ends(dir: &Path, state: &State) -> BTreeMap<TopicPartition, Offset> {
+pub(super) fn durable_ends(dir: &Path, state: &State) -> Result<BTreeMap<TopicPartition, Offset>> {
     // A received snapshot replaces partitions without a sync, and its installation is repeated after a crash.
     if dir.join(files::SNAPSHOT).exists() {
-        return BTreeMap::new();
+        return Ok(BTreeMap::new());
     }
-    let end_of = |slot: &Slot| (TopicPartition::new(&*slot.topic, slot.index), Offset(slot.end));
-    state.slots.values().map(end_of).collect()
+
+    // A power loss may have torn the empty batch that was to fill a gap.
+    let gap = Gap::read(dir)?;
+    let end_of = |slot: &Slot| {
+        let end = gap.as_ref().map_or(slot.end, |gap| gap.records_end(slot));
+        (TopicPartition::new(&*slot.topic, slot.index), Offset(end))
+    };
+    Ok(state.slots.values().map(end_of).collect())
 }
 
 /// Refuses a new log directory inside another, whose owner does not start if it finds an unknown subdirectory.

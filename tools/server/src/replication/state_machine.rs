@@ -176,10 +176,9 @@ impl StateMachine {
         let mut saved = self.saved.lock();
         let mut replica = self.replica.lock();
         replica.follow()?;
-        let has_work_to_repeat =
-            [files::SNAPSHOT, files::GAP].iter().any(|name| self.dir.join(name).exists());
         // After a crash, the store can hold topics whose entries have not been replayed yet.
-        let is_clean = seed::is_unchanged(&self.store, &replica.state) && !has_work_to_repeat;
+        let is_clean =
+            seed::is_unchanged(&self.store, &replica.state) && !self.dir.join(files::SNAPSHOT).exists();
         self.store.close()?;
         write_state_file(&self.dir, &mut saved, replica.state.clone(), is_clean)
     }

@@ -23,13 +23,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::error::Result;
-use super::files;
 use super::messages::{AppendResponse, VoteRequest};
 use super::raft_log::RaftLog;
 use super::snapshot::{self, Download, SnapshotData};
 use super::state_machine::StateMachine;
 use super::transport::{Hello, Request};
 use super::types::{Chunk, Command, Entry, Reply, TopicSpec, Types, Vote};
+use super::{files, preflight, seed};
 
 type Machine = Arc<StateMachine>;
 
@@ -268,26 +268,48 @@ fn start_until_killed(dir: &Path, calls: i64) -> bool {
     StateMachine::open(store, dir, 0, [0, 1, 2].into()).is_ok()
 }
 
+/// Leaves a node whose snapshot ends at 7, between its records 2 and 8.
+async fn snapshot_in_gap(dir: &Path, log_start: i64) {
+    let mut machine = filled(dir, &[1, 3, 9]);
+    machine.replica.lock().state.slots.get_mut(&1).unwrap().end = 7;
+    machine.build_snapshot().await.unwrap();
+    let partition = machine.store.broker().partition("t", 0).unwrap();
+    partition.log().increment_log_start_offset(Offset(log_start)).unwrap();
+}
+
+/// Like [`open`], but the store refuses damage below the snapshot, as in the server.
+fn open_checked(dir: &Path) -> Result<Machine> {
+    let ends = preflight::durable_ends(dir, &seed::read(dir)?.unwrap().state)?;
+    let store = store_options().durable_ends(ends).open(dir)?;
+    Ok(StateMachine::open(store, dir, 0, [0, 1, 2].into())?.0)
+}
+
+/// Appends a part of a batch to `t-0`, as a power loss may leave it.
+fn tear_next_batch(dir: &Path) {
+    let paths = fs::read_dir(dir.join("t-0")).unwrap().map(|entry| entry.unwrap().path());
+    let active = paths.filter(|path| path.extension().is_some_and(|kind| kind == "log")).max().unwrap();
+    let torn = [fs::read(&active).unwrap(), vec![0; 20]].concat();
+    fs::write(active, torn).unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn a_kill_at_any_step_of_a_rewind_into_a_compacted_range_is_repaired() {
-    // The snapshot ends at 5, between the records 0 and 8. In the second case, the log start has passed it too.
-    for log_start in [0, 8] {
+async fn a_crash_at_any_step_of_a_rewind_into_a_gap_is_repaired() {
+    for (log_start, is_torn) in [(0, false), (0, true), (8, false)] {
         for calls in 0.. {
             let dir = redrive_tests::scale::scratch_dir().unwrap();
-            let mut machine = filled(dir.path(), &[1, 9]);
-            machine.replica.lock().state.slots.get_mut(&1).unwrap().end = 5;
-            machine.build_snapshot().await.unwrap();
-            let partition = machine.store.broker().partition("t", 0).unwrap();
-            partition.log().increment_log_start_offset(Offset(log_start)).unwrap();
-            drop((partition, machine));
-
+            snapshot_in_gap(dir.path(), log_start).await;
             let has_started = start_until_killed(dir.path(), calls);
+            if is_torn {
+                tear_next_batch(dir.path());
+            }
 
-            let context = format!("log start {log_start}, {calls} calls");
-            let (machine, _) = open(dir.path()).unwrap_or_else(|error| panic!("{context}: {error}"));
+            let context = format!("log start {log_start}, torn: {is_torn}, {calls} calls");
+            let machine = open_checked(dir.path()).unwrap_or_else(|error| panic!("{context}: {error}"));
             let (offsets, end) = contents(&machine);
-            assert_eq!(end, 5, "{context}");
-            assert!(offsets == [0] || (log_start > 0 && offsets.is_empty()), "{context}: {offsets:?}");
+            assert_eq!(end, 7, "{context}");
+            // Records below the log start may be back until the entry that deleted them is applied again.
+            assert!(offsets == [0, 2] || (log_start > 0 && offsets.is_empty()), "{context}: {offsets:?}");
+            assert!(!dir.path().join(files::GAP).exists(), "{context}");
             if has_started {
                 break;
             }
@@ -296,19 +318,30 @@ async fn a_kill_at_any_step_of_a_rewind_into_a_compacted_range_is_repaired() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_partition_that_ends_early_after_a_finished_rewind_is_refused() {
+async fn the_file_of_a_gap_removes_no_record_and_hides_no_loss() {
     let dir = tempdir().unwrap();
-    let mut machine = filled(dir.path(), &[1, 9]);
-    machine.replica.lock().state.slots.get_mut(&1).unwrap().end = 5;
+    snapshot_in_gap(dir.path(), 0).await;
+    let path = dir.path().join(files::GAP);
+    let gap = (0..).find_map(|calls| {
+        assert!(!start_until_killed(dir.path(), calls));
+        fs::read(&path).ok()
+    });
+
+    // An older release has ignored the file, and gone on.
+    let mut machine = open_checked(dir.path()).unwrap();
+    apply(&machine, [append(7, 9)]);
     machine.build_snapshot().await.unwrap();
     drop(machine);
+    fs::write(&path, gap.as_ref().unwrap()).unwrap();
+    assert_eq!(contents(&open_checked(dir.path()).unwrap()), (vec![0, 2, 8], 9));
 
-    let machine = open(dir.path()).unwrap().0;
-    machine.store.broker().partition("t", 0).unwrap().truncate_to(Offset(1)).unwrap();
-    drop(machine);
-
-    let error = open(dir.path()).err().unwrap().to_string();
-    assert!(error.contains("t-0 ends at offset 1, but was durable up to 5"), "{error}");
+    // The last record before the gap is lost.
+    let dir = tempdir().unwrap();
+    snapshot_in_gap(dir.path(), 0).await;
+    store(dir.path()).broker().partition("t", 0).unwrap().truncate_to(Offset(2)).unwrap();
+    fs::write(dir.path().join(files::GAP), gap.unwrap()).unwrap();
+    let error = open_checked(dir.path()).err().unwrap().to_string();
+    assert!(error.contains("but was durable up to 7"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
