@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::internals::verify::Verify;
 use redrive::internals::{LogManager, OpenOptions, open_like_kafka};
 use redrive::log::LogConfig;
@@ -517,6 +518,25 @@ fn each_case_of_the_recovery_table_opens_or_is_refused_as_the_manual_says() -> O
             Err(reason) => assert_refused(&image, reason).map_err(|error| format!("{case}: {error}"))?,
         }
     }
+    Ok(())
+}
+
+#[test]
+fn another_programs_batch_after_a_zeroed_offset_is_not_overwritten() -> Outcome {
+    let mut image = crashed(4)?;
+    image.retain(|path, _| !path.ends_with(WITNESS_NAME));
+    let segment = image.get_mut(&Path::new("orders-0").join(FIRST_SEGMENT)).ok_or("no segment")?;
+    let batches = batch_positions(segment);
+
+    // Kafka's recovery can keep a batch whose offset is zeroed. The last two batches are lost, and it appends its own.
+    segment[batches[2].start..][..size_of::<i64>()].fill(0);
+    segment.truncate(batches[6].start);
+    let record = NewRecord { value: Some(b"from Kafka"), ..NewRecord::default() };
+    segment.extend(BatchBuilder::new(Offset(6)).push(&record)?.build()?);
+
+    let storage = restore(&image);
+    let error = quiet(&storage).open(DIR).err().ok_or("the directory opened")?;
+    assert!(error.to_string().contains("another program wrote"), "{error}");
     Ok(())
 }
 

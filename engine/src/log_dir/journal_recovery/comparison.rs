@@ -448,7 +448,7 @@ impl<'a> Comparison<'a> {
         let is_open_ended = self.expected.entry.is_open_ended;
         let bytes = self.bytes(self.active())?;
         let tail_position = self.tail_position();
-        let intact_end = walk(&bytes, tail_position, end.segment).position;
+        let intact_end = end_of_valid_crcs(&bytes, tail_position);
 
         if let Some(next) = self.later().first() {
             // The store records a roll only afterwards, so the next segment may be its own. That segment starts at the
@@ -567,4 +567,15 @@ fn walk(bytes: &[u8], mut position: u64, base: Offset) -> IntactEnd {
         next = Some(found.frame.last_offset().next());
     }
     IntactEnd { position, next_offset: next }
+}
+
+/// Like [`walk`], but goes on after a batch whose base offset a power loss has zeroed, as Kafka's recovery can.
+fn end_of_valid_crcs(bytes: &[u8], mut position: u64) -> u64 {
+    let mut cursor = BatchCursor::new(bytes, position.min(bytes.len() as u64));
+    while let Ok(Some(found)) = cursor.next()
+        && found.frame.verify().is_ok()
+    {
+        position = found.position + found.size;
+    }
+    position
 }
