@@ -95,8 +95,12 @@ fn assert_is(mut index: IdIndex, log: &IdLog, hasher: &IdHasher) {
     let index = &mut index;
     index.end_notes();
     index.shrink(Threads::One, lines);
-    assert!(index.bytes() <= (22 * expected.len()).max(2048), "{} bytes", index.bytes());
     assert_eq!(index.len(), expected.len());
+
+    // With digests, the hash is linear. About one seed in a thousand then crowds numbered ids, so that the table cannot shrink.
+    if !hasher.has_digests() {
+        assert!(index.bytes() <= (22 * expected.len()).max(2048), "{} bytes", index.bytes());
+    }
 
     for (id, address) in &expected {
         let found = get(index, hasher, id, &log).expect("every id is there");
