@@ -192,7 +192,9 @@ impl Session {
     pub(super) fn fail_next(&self, error: FaultKind, call: Call) {
         self.has_fault.store(true, Relaxed);
         self.ledger().was_full |= error == FaultKind::DiskFull;
-        self.ledger().has_failed_sync |= error == FaultKind::FailedSync;
+        // A second fault is chosen by its number, and so may strike a sync with `Io`, which has the same effect.
+        self.ledger().has_failed_sync |=
+            error == FaultKind::FailedSync || (error, call) == (FaultKind::Io, Call::Sync);
         self.disk.arm(Some(Fault::next(error, call)));
     }
 
