@@ -280,6 +280,7 @@ impl Image {
     /// Whether the store may be unable to detect the damage. `docs/design/crash-recovery.md` lists these cases.
     fn may_lack_evidence(&self, name: &Path, damage: Damage, earlier: &[Image]) -> bool {
         let has_crashed = !self.kinds().contains(&StoreFileKind::CleanShutdown);
+        let is_changing = self.kinds().contains(&StoreFileKind::TopicChanges);
         match (kind_of(name), damage) {
             // An offset can move within a gap that compaction has left.
             (StoreFileKind::Segment, Damage::FlippedBit { position, .. }) => {
@@ -290,10 +291,10 @@ impl Image {
                 self.next_segment(name).is_some()
                     && earlier[image].files[name].len() == self.files[name].len()
             }
-            // The journal learns of added partitions when the call ends.
+            // The journal learns of added partitions when the call succeeds, or else at the next open.
             (StoreFileKind::PartitionsAdded, _) => {
                 let is_own = |topic: &str| name.to_string_lossy().starts_with(topic);
-                has_crashed
+                (has_crashed || is_changing)
                     && self.model.names.iter().any(|(topic, possible)| is_own(topic) && possible.len() > 1)
             }
             // The journal learns of a new topic with its next frame. Before that, and once a deletion has begun, only a
@@ -301,10 +302,7 @@ impl Image {
             (
                 StoreFileKind::TopicId,
                 Damage::FlippedBit { position: TOPIC_ID_AT.., .. } | Damage::Older { .. },
-            ) => {
-                let is_changing = self.kinds().contains(&StoreFileKind::TopicChanges);
-                is_changing || (has_crashed && !self.has_records_beside(name))
-            }
+            ) => is_changing || (has_crashed && !self.has_records_beside(name)),
             // The loss of the last frames looks like a torn write.
             (
                 StoreFileKind::Journal,
