@@ -133,9 +133,10 @@ impl Drop for Restarted {
 }
 
 /// The files that a kill leaves once the id offsets have caught up, without the index checkpoint.
-fn killed(disk: &CrashStorage) -> Image {
+fn killed(disk: &CrashStorage, mut before_each_attempt: impl FnMut()) -> Image {
     let mut image = Image::new();
     eventually(|| {
+        before_each_attempt();
         image = capture(disk);
         image.retain(|path, _| !path.ends_with("redrive-checkpoint"));
         // A copy of a running store may mix two moments.
@@ -154,9 +155,13 @@ fn use_ids_in_steps(store: &Store, disk: &CrashStorage, numbers: Range<u32>) -> 
             store.broker().coordinator().standby_status()[&0].lag == 0
         });
     }
-    // This makes the store look at the index that the metrics have advanced.
-    init(&store.broker(), b"other")?;
-    Ok(killed(disk))
+
+    // An append makes the store look at the index that the metrics have advanced. One is not always enough: a first step
+    // that found nothing to cover waits for the log to grow again, and it may have ended after the appends above.
+    Ok(killed(disk, || {
+        store.metrics();
+        init(&store.broker(), b"other").expect("an append");
+    }))
 }
 
 #[test]
@@ -219,7 +224,7 @@ fn compaction_does_not_outdate_the_id_offsets() -> Outcome {
     assert!(log.size() < size * 2 / 3);
 
     // The files of a kill just after that pass.
-    let mut image = killed(&disk);
+    let mut image = killed(&disk, || {});
     image.insert(PathBuf::from(FILE), before[Path::new(FILE)].clone());
 
     let restarted = Restarted::open(&image)?;
