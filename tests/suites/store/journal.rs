@@ -703,6 +703,10 @@ fn accepting_the_loss_keeps_the_commits_before_the_damage_in_the_journal() -> Ou
 
     assert_refused(&image, "redrive-journal-0")?;
     let found = read_orders(&quiet(&restore(&image)).accept_data_loss().open(DIR)?)?;
-    assert!((12..16).any(|count| found == [numbers(count), numbers(count)]), "{found:?}");
+    // Another thread may have flushed the journal between a commit's markers. If the damage is in the second of those
+    // frames, only the first partition keeps that commit.
+    let is_intact_start =
+        |count| found == [numbers(count), numbers(count)] || found == [numbers(count), numbers(count - 1)];
+    assert!((12..16).any(is_intact_start), "{found:?}");
     Ok(())
 }
