@@ -344,13 +344,13 @@ fn a_fault_of_the_cleaner_is_named_once_with_any_other_input() {
 fn a_limit_between_the_estimate_and_its_upper_end_passes_with_a_warning() {
     let dir = scratch_dir().unwrap();
     write_partitions(dir.path(), 10);
-    // The window is about 35 ms, and at most 70 ms.
-    for (limit, code, level) in [("20ms", 1, "bad"), ("50ms", 0, "warning"), ("100ms", 0, "good")] {
+    // The window is about 35 ms, and at most 105 ms.
+    for (limit, code, level) in [("20ms", 1, "bad"), ("50ms", 0, "warning"), ("120ms", 0, "good")] {
         let args = ["profile", "data", "--format=json", "--runs=0", "--max-window", limit];
         let run = finish(command().current_dir(dir.path()).args(args)).expect(code);
         assert_eq!(run.json()["verdict"]["level"], level, "{limit}");
         assert_eq!(
-            run.stderr.contains("but its upper end of 70 ms is not"),
+            run.stderr.contains("but its upper end of 105 ms is not"),
             level == "warning",
             "{}",
             run.stderr

@@ -32,7 +32,7 @@ const RANGE: f64 = 2.0;
 const CALIBRATED_RANGE: f64 = 1.5;
 /// The real time for each modelled second, without a calibration. The range covers the published errors.
 pub(super) const UNCALIBRATED: TimeRange =
-    TimeRange { seconds: 1.0, low_seconds: 1.0 / 3.0, high_seconds: 2.0 };
+    TimeRange { seconds: 1.0, low_seconds: 1.0 / 3.0, high_seconds: 3.0 };
 /// If the logged loads cover less than this share of the window, the calibration's note says so.
 const WHOLE_SHARE: f64 = 0.9;
 
