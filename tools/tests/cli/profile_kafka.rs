@@ -320,13 +320,16 @@ fn the_range_of_an_estimate_covers_every_published_error() {
     let [low, seconds, high] =
         ["lowSeconds", "seconds", "highSeconds"].map(|name| estimate[name].as_f64().unwrap());
 
-    // A row ends like "2.3× too high (1 and 3 samples, range 2.27–2.49) |".
+    // A row ends like "2.3× too high (1 and 3 samples, range 2.27–2.49) |". If its samples are on both sides of the
+    // estimate, each end has its own direction, as in "range 1.32× too low to 1.27× too high) |".
     let page = include_str!("../../../docs/reference/performance.md");
     assert!(page.contains("| the README's 2 M ids |"));
     for row in page.lines().filter(|row| row.contains("× too ")) {
-        let (_, end) = row.rsplit_once('–').unwrap();
-        let error: f64 = end.trim_end_matches([')', ' ', '|']).parse().unwrap();
-        let covered = if row.contains("too high") { seconds / low } else { high / seconds };
-        assert!(error <= covered, "{row}");
+        let (_, range) = row.trim_end_matches([')', ' ', '|']).rsplit_once("range ").unwrap();
+        for end in range.split('–').flat_map(|ends| ends.split(" to ")) {
+            let (error, direction) = end.split_once('×').unwrap_or((end, row));
+            let covered = if direction.contains("too high") { seconds / low } else { high / seconds };
+            assert!(error.parse::<f64>().unwrap() <= covered, "{row}");
+        }
     }
 }
