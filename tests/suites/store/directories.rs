@@ -134,6 +134,14 @@ fn a_newer_copy_over_an_older_one_does_not_revive_a_deleted_topic() -> Outcome {
     Ok(())
 }
 
+/// A directory is removed or emptied one entry at a time. So a store that has written may miss a segment before it misses
+/// its journal, and then names the segment instead of the directory.
+fn assert_misses_its_files(error: &StoreError) {
+    let error = error.to_string();
+    let causes = ["its files were deleted", "removed or replaced while its log was open"];
+    assert!(causes.iter().any(|cause| error.contains(cause)), "{error}");
+}
+
 #[test]
 fn a_store_whose_directory_is_replaced_stops_and_leaves_the_new_one_alone() -> Outcome {
     for is_moved in [false, true] {
@@ -149,8 +157,7 @@ fn a_store_whose_directory_is_replaced_stops_and_leaves_the_new_one_alone() -> O
         fs::rename(&backup, &path)?;
         let restored = read_tree(&path);
 
-        let error = old.close().err().ok_or("the close succeeded")?;
-        assert!(error.to_string().contains("directory was removed or replaced"), "{error}");
+        assert_misses_its_files(&old.close().err().ok_or("the close succeeded")?);
         assert!(read_tree(&path) == restored, "the old store has written to the new directory");
 
         assert_eq!(values_of(&Store::open(&path)?, "orders", 0)?, ["backed up"]);
@@ -204,8 +211,7 @@ fn a_store_whose_volume_is_emptied_leaves_a_restored_backup_alone() -> Outcome {
         move_visible_entries(&backup, &volume)?;
         let restored = read_tree(&volume);
 
-        let error = old.close().err().ok_or("the close succeeded")?;
-        assert!(error.to_string().contains("its files were deleted"), "{error}");
+        assert_misses_its_files(&old.close().err().ok_or("the close succeeded")?);
         assert!(read_tree(&volume) == restored, "the old store has written to the backup");
 
         assert_eq!(values_of(&Store::open(&volume)?, "orders", 0)?, ["backed up"]);
@@ -215,8 +221,7 @@ fn a_store_whose_volume_is_emptied_leaves_a_restored_backup_alone() -> Outcome {
 
 #[test]
 fn a_store_that_only_appends_notices_that_its_directory_is_gone_or_emptied() -> Outcome {
-    for (is_moved, cause) in [(true, "directory was removed or replaced"), (false, "its files were deleted")]
-    {
+    for is_moved in [true, false] {
         let parent = scratch_dir()?;
         let path = parent.path().join("data");
         let store = Store::open(&path)?;
@@ -224,7 +229,7 @@ fn a_store_that_only_appends_notices_that_its_directory_is_gone_or_emptied() -> 
 
         if is_moved { fs::rename(&path, parent.path().join("aside")) } else { empty(&path) }?;
         eventually(|| orders.append(0, "key", "value").is_err());
-        assert!(block_on(store.failed()).to_string().contains(cause));
+        assert_misses_its_files(&block_on(store.failed()));
         assert_eq!(path.exists(), !is_moved);
     }
     Ok(())
