@@ -416,8 +416,10 @@ const PLANTS: [(Invariant, Plant); 11] = [
     // An acknowledged batch is lost.
     (Invariant::Kept, |fixture| {
         fixture.edit("log", |log| log.truncate(last_batch(log)));
-        // With the recovery point as evidence, the open itself would refuse the log.
-        fs::remove_file(fixture.root().join("recovery-point-offset-checkpoint")).expect("removed");
+        // Each of these files shows that the batch was flushed, so the open itself would refuse the log.
+        for evidence in ["recovery-point-offset-checkpoint", CLEAN] {
+            fs::remove_file(fixture.root().join(evidence)).expect("removed");
+        }
     }),
     // A ticket promises more than the log has.
     (Invariant::Kept, |fixture| {
