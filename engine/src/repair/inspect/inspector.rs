@@ -160,9 +160,12 @@ fn read_best<'a, T: ReplicaRead>(
             // equal elements, so the order is reversed.
             let reads = replicas.rev().map(|(dir, copy)| read(dir, copy));
             let rank = |copy: &T| (copy.log_end_offset(), copy.is_intact());
-            // A copy that does not fit in memory may be the longest, so no other may stand in for it.
+            // A copy that is unreadable or does not fit in memory may be the longest, so no other may stand in for it.
             let best = reads.max_by_key(|result| {
-                (matches!(result, Err(Error::Memory { .. })), result.as_ref().ok().map(rank))
+                (
+                    matches!(result, Err(Error::Io { .. } | Error::Memory { .. })),
+                    result.as_ref().ok().map(rank),
+                )
             });
             return best.unwrap_or(Err(duplicate));
         }

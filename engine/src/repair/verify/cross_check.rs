@@ -143,10 +143,11 @@ impl Inspector {
         };
 
         // The data partitions are read first, so that the pass over the transaction log knows which producers to watch.
-        // The file checks report the unreadable partitions, so the list that this read makes of them is dropped.
-        let data = self.read_data(|_| true, LatestMarkers::Read, &mut OpenTransactions::default())?;
+        let mut read = OpenTransactions::default();
+        let data = self.read_data(|_| true, LatestMarkers::Read, &mut read)?;
         let watch = Watch::new(&data);
         let (mut files, scans) = verify.run_watching(&self.cancel.flag(), Some(&watch), progress)?;
+        read.refused.iter().for_each(|(name, error)| report_refusal(&mut files, name, error));
 
         // The first of the two passes in `placement.rs`. If it fails, the load below makes the second.
         let scanned_divisor = scans.values().map(|scan| scan.evidence.divisor).fold(0, gcd);
@@ -298,7 +299,7 @@ fn without_marker(watch: &Watch<'_>, coordinator: &Coordinator<'_>) -> BTreeMap<
     decisions
 }
 
-/// Reports why a `__transaction_state` partition cannot be loaded, where the file checks cannot see the cause.
+/// Reports why a partition's transactions cannot be read, where the file checks cannot see the cause.
 fn report_refusal(files: &mut VerifyReport, name: &TopicPartition, error: &Error) {
     for report in files.partitions.iter_mut().filter(|report| report.topic_partition == *name) {
         let (path, position, offset, kind) = match error {
@@ -313,6 +314,12 @@ fn report_refusal(files: &mut VerifyReport, name: &TopicPartition, error: &Error
             }
             Error::Memory { .. } | Error::LogTooLong { .. } => {
                 (&report.path, None, None, FindingKind::NotChecked(error.to_string()))
+            }
+            // The read also needs files of redrive's own, which the file checks do not open.
+            Error::Io { path, source, .. }
+                if path.starts_with(&report.path) && !report.findings.iter().any(Finding::is_unreadable) =>
+            {
+                (path, None, None, FindingKind::Unreadable(source.to_string()))
             }
             _ => continue,
         };

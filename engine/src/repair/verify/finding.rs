@@ -48,6 +48,11 @@ pub struct Finding {
 }
 
 impl Finding {
+    /// Whether it says that a file cannot be read.
+    pub fn is_unreadable(&self) -> bool {
+        matches!(self.kind, FindingKind::Unreadable(_))
+    }
+
     /// Whether a broker is likely to exit at startup because of it, or to take the log directory offline.
     pub fn stops_startup(&self) -> bool {
         if self.severity == Severity::Note || self.is_repaired_at_start {

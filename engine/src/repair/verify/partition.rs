@@ -78,7 +78,11 @@ pub(super) fn verify_partition(
         let previous = report;
         report = verify_once(retry_context, &dir, partition, &offsets, None)?;
         let is_last_retry = Some(&pause) == RETRY_PAUSES.last();
-        if is_last_retry {
+        if is_last_retry && report.findings.iter().any(is_error_or_torn_tail) {
+            // A pass that could not read a file neither confirms an error nor refutes it.
+            if previous.findings.iter().any(Finding::is_unreadable) {
+                return Ok(previous);
+            }
             downgrade_new_errors(&mut report, &previous);
         }
     }
@@ -89,12 +93,13 @@ fn is_error_or_torn_tail(finding: &Finding) -> bool {
     finding.severity == Severity::Error || matches!(finding.kind, FindingKind::TornTail { .. })
 }
 
-/// Turns each error or torn tail that the `previous` pass did not find into a note about a changed file.
+/// Turns each error or torn tail that the `previous` pass did not find into a note about a changed file. An unreadable
+/// file stays an error, because it may hide others.
 fn downgrade_new_errors(report: &mut PartitionReport, previous: &PartitionReport) {
     let key = |finding: &Finding| (finding.path.clone(), finding.position, finding.kind.name());
     let earlier: HashSet<_> = previous.findings.iter().map(key).collect();
     for finding in &mut report.findings {
-        if is_error_or_torn_tail(finding) && !earlier.contains(&key(finding)) {
+        if is_error_or_torn_tail(finding) && !finding.is_unreadable() && !earlier.contains(&key(finding)) {
             finding.severity = Severity::Note;
             finding.kind = FindingKind::Changed(finding.kind.to_string());
         }
@@ -143,20 +148,15 @@ fn verify_once(
 
             let files = check_names(context.storage, &partition.path, &notices, &mut findings);
             let last_snapshot = files.snapshots.last().map(|(offset, _)| *offset);
-            let end = check_log(context, dir, &listing, files, scan, &mut report, &mut findings)?;
-            check_for_lost_records(dir, partition, &listing, offsets, &report, &mut findings);
-            let has_final_snapshot = last_snapshot == Some(end);
-            if has_final_snapshot && listing.recovery.clean_shutdown {
-                findings.downgrade_older_snapshots(end);
+            if let Some(end) = check_log(context, dir, &listing, files, scan, &mut report, &mut findings)? {
+                check_for_lost_records(dir, partition, &listing, offsets, &report, &mut findings);
+                let has_final_snapshot = last_snapshot == Some(end);
+                if has_final_snapshot && listing.recovery.clean_shutdown {
+                    findings.downgrade_older_snapshots(end);
+                }
             }
         }
-        Err(error) => {
-            let path = match &error {
-                Error::Io { path, .. } | Error::NotRead { path, .. } => path.clone(),
-                _ => partition.path.clone(),
-            };
-            findings.push(Location::file(&path), kind_of(&error, dir.is_held()));
-        }
+        Err(error) => report_read_error(dir, partition, &error, &mut findings),
     }
 
     (report.findings, report.left_out) = findings.finish();
@@ -165,6 +165,15 @@ fn verify_once(
         report.findings.retain(|finding| !matches!(finding.kind, FindingKind::Preallocated { .. }));
     }
     Ok(report)
+}
+
+/// Reports an error at the file that it names, or else at the partition.
+fn report_read_error(dir: &LogDir, partition: &PartitionDir, error: &Error, findings: &mut Findings) {
+    let path = match error {
+        Error::Io { path, .. } | Error::NotRead { path, .. } => path,
+        _ => &partition.path,
+    };
+    findings.push(Location::file(path), kind_of(error, dir.is_held()));
 }
 
 /// Looks for signs that the scanned log has lost records, at its end or before. `report` has the results of the scan.
@@ -203,8 +212,15 @@ fn check_for_lost_records(
     let is_end_explained = is_end_confirmed || is_end_uncertain;
     let search =
         if is_end_explained { dir.missing_before_end(partition) } else { dir.missing_records(partition) };
-    // An error is ignored, because the scan has reported any file that cannot be read.
-    let Ok(Some(missing)) = search else { return };
+    let missing = match search {
+        Ok(Some(missing)) => missing,
+        // The search also reads files that the scan does not, such as the manifest.
+        Err(error @ Error::Io { .. }) if !findings.has_unreadable_file() => {
+            return report_read_error(dir, partition, &error, findings);
+        }
+        // The scan has reported the cause of any other error.
+        Ok(None) | Err(_) => return,
+    };
     let is_loss_explained = is_end_explained && missing.offsets.start >= end;
     if !is_loss_explained {
         findings.push_missing(missing, end);
@@ -374,7 +390,8 @@ fn is_misleading(path: &Path) -> bool {
     .any(|suffix| name.ends_with(suffix.as_bytes()))
 }
 
-/// Scans the log, checks the files that refer to it, and returns the log end offset.
+/// Scans the log, checks the files that refer to it, and returns the log end offset. That is `None` if a segment is
+/// unreadable, because the log would then seem to lack the records that the other files know of.
 fn check_log(
     context: VerifyContext<'_>,
     dir: &LogDir,
@@ -383,7 +400,7 @@ fn check_log(
     mut scan: Option<&mut Scan<'_>>,
     report: &mut PartitionReport,
     findings: &mut Findings,
-) -> Result<Offset, Error> {
+) -> Result<Option<Offset>, Error> {
     let storage = context.storage;
     let epochs = check_small_files(storage, dir, log, findings);
     let originals = find_duplicates(storage, log, &mut files, findings);
@@ -447,12 +464,17 @@ fn check_log(
         }
     }
 
+    let has_unread_batches = walk.has_unread_batches();
     let (end, counts) = walk.finish(&log.directory, findings);
-    check_end(log, epochs.as_ref(), end, findings);
     report.log_start_offset = log_start;
     report.log_end_offset = end;
     report.counts = counts;
-    Ok(end)
+    if has_unread_batches {
+        return Ok(None);
+    }
+
+    check_end(log, epochs.as_ref(), end, findings);
+    Ok(Some(end))
 }
 
 /// Checks the topic id and the leader epochs. Returns the epochs with which a broker would start, or `None` if there

@@ -111,6 +111,11 @@ impl VerifyReport {
         self.findings.iter().chain(self.partitions.iter().flat_map(|partition| &partition.findings))
     }
 
+    /// Whether a file could not be read. Any other finding may then be a result of what is unknown.
+    pub fn has_unreadable_file(&self) -> bool {
+        self.all_findings().any(Finding::is_unreadable)
+    }
+
     /// All counts of findings that are not listed.
     pub fn all_left_out(&self) -> impl Iterator<Item = &LeftOut> {
         self.left_out.iter().chain(self.partitions.iter().flat_map(|partition| &partition.left_out))
@@ -225,6 +230,10 @@ impl Findings {
                 FindingKind::MissingRecords { offsets: missing.offsets, evidence: missing.evidence },
             );
         }
+    }
+
+    pub(super) fn has_unreadable_file(&self) -> bool {
+        self.kept.iter().any(Finding::is_unreadable)
     }
 
     /// Whether a producer snapshot is beyond the log end offset.

@@ -285,6 +285,8 @@ impl Verify {
             if let Some(finding) = report.findings.iter().find(|finding| finding.stops_startup()) {
                 findings
                     .push(Location::file(&notice.path), FindingKind::InactiveReplica(finding.to_string()));
+            } else if let Some(finding) = report.findings.iter().find(|finding| finding.is_unreadable()) {
+                findings.push(Location::file(&finding.path), finding.kind.clone());
             }
         }
         Ok(())

@@ -116,6 +116,8 @@ pub(super) struct LogWalk<'a> {
     cpu: CpuKind,
     /// The batch's and the checkpoint's epoch at the last mismatch, so that a run of such batches is reported once.
     last_mismatch: Option<(i32, Option<i32>)>,
+    /// Whether a segment was unreadable. Its batches are unknown, so from then on no other file is compared with the log.
+    has_unread_batches: bool,
 }
 
 /// How far the batches of a segment could be read.
@@ -171,13 +173,20 @@ impl<'a> LogWalk<'a> {
             epoch_end: Offset(0),
             cpu: CpuKind::detect(),
             last_mismatch: None,
+            has_unread_batches: false,
         }
     }
 
-    /// Checks the remaining snapshots, and returns the log end offset and the counts.
+    pub(super) fn has_unread_batches(&self) -> bool {
+        self.has_unread_batches
+    }
+
+    /// Checks the remaining snapshots, and returns the offset after the last readable batch and the counts.
     pub(super) fn finish(mut self, directory: &Path, findings: &mut Findings) -> (Offset, VerifyCounts) {
         self.contents.finish(directory, findings);
-        self.snapshots.finish(self.end, &mut self.counts, findings);
+        if !self.has_unread_batches {
+            self.snapshots.finish(self.end, &mut self.counts, findings);
+        }
         self.stable_offsets.report(findings);
         (self.end, self.counts)
     }
@@ -212,7 +221,9 @@ impl<'a> LogWalk<'a> {
             };
 
         let readable = self.walk_batches(segment, &mut reader, &mut indexes, scan, findings)?;
-        self.check_indexes(segment, indexes, readable, findings);
+        if !self.has_unread_batches {
+            self.check_indexes(segment, indexes, readable, findings);
+        }
         Ok(())
     }
 
@@ -387,7 +398,9 @@ impl<'a> LogWalk<'a> {
     fn report_read_error(&mut self, path: &Path, error: &Error, findings: &mut Findings) {
         self.snapshots.invalidate_state();
         self.contents.stop_load_check();
-        findings.push(Location::file(path), kind_of(error, self.is_held));
+        let kind = kind_of(error, self.is_held);
+        self.has_unread_batches |= matches!(kind, FindingKind::Unreadable(_));
+        findings.push(Location::file(path), kind);
     }
 
     /// Reports an invalid batch, and returns the position to resume at, if any. `budget` limits the search for it.

@@ -12,3 +12,4 @@ mod damage;
 mod fast_path;
 mod healthy;
 mod reports;
+mod unreadable;

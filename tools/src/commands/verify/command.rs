@@ -144,7 +144,7 @@ fn check(args: &VerifyArgs, configurations: &[Configuration], bar: Bar) -> Resul
     }
     if !is_filtered {
         for dir in &dirs {
-            let refusal = super::store::refusal(dir, &files.findings);
+            let refusal = super::store::refusal(dir, &files);
             files.findings.extend(refusal);
         }
     }
@@ -158,6 +158,7 @@ fn check(args: &VerifyArgs, configurations: &[Configuration], bar: Bar) -> Resul
     retention::check_coordinators(&mut files, &inputs);
     commits::check(&mut files, &inputs, threads, args.limit.limits(), &cancel)?;
 
+    let has_unreadable_file = files.has_unreadable_file();
     let has_cross_check = transactions.is_ok();
     let checks =
         Scope { files: &files, inputs: &inputs, is_filtered, has_cross_check, configurations, space_doubt }
@@ -169,6 +170,7 @@ fn check(args: &VerifyArgs, configurations: &[Configuration], bar: Bar) -> Resul
         prediction,
         files,
         transactions,
+        has_unreadable_file,
         may_lack_records,
         has_partition_count: args.transaction_partitions.is_some(),
     })
@@ -217,7 +219,7 @@ fn escalate_uncertain_ends(files: &mut VerifyReport, inputs: &Directories) {
 
 /// The exit status. An unreadable file takes precedence over errors, and errors over records that were not checked.
 fn status(report: &Report) -> Status {
-    if report.files.all_findings().any(|finding| matches!(finding.kind, FindingKind::Unreadable(_))) {
+    if report.has_unreadable_file {
         Status::Unreadable
     } else if report.errors() > 0 {
         Status::FoundWrong

@@ -80,15 +80,16 @@ pub(super) fn check(
     Ok(())
 }
 
-/// The index of the report about each data partition's longest replica. A partition with a damaged replica is left out,
-/// because its end depends on the repair.
+/// The index of the report about each data partition's longest replica. A partition with a damaged or unreadable replica is
+/// left out, because its end is unknown.
 fn longest_replicas(files: &VerifyReport) -> HashMap<TopicPartition, usize> {
     let reports = Vec::from_iter(files.partitions.iter().enumerate());
     let mut longest = HashMap::new();
     for replicas in reports.chunk_by(|(_, one), (_, other)| one.topic_partition == other.topic_partition) {
-        let is_damaged = replicas.iter().any(|(_, report)| report.findings.iter().any(is_log_damaged));
+        let mut findings = replicas.iter().flat_map(|(_, report)| &report.findings);
+        let is_end_unknown = findings.any(|finding| is_log_damaged(finding) || finding.is_unreadable());
         if let Some((index, report)) = replicas.iter().max_by_key(|(_, report)| report.log_end_offset)
-            && !is_damaged
+            && !is_end_unknown
             && report.topic_partition.topic != CONSUMER_OFFSETS_TOPIC
         {
             longest.insert(report.topic_partition.clone(), *index);

@@ -37,6 +37,7 @@ pub(super) struct Report {
     pub(super) files: VerifyReport,
     /// The cross-check, or why it was skipped.
     pub(super) transactions: Result<CrossCheck, &'static str>,
+    pub(super) has_unreadable_file: bool,
     /// Whether a crash may have left records [unapplied](crate::input::journal).
     pub(super) may_lack_records: bool,
     /// Whether the partition count of `__transaction_state` was given.
@@ -134,6 +135,7 @@ impl Report {
             message += &format!("; the next readable offset is {next}");
             fields["nextOffset"] = json!(next.0);
         }
+        let steps = remedy(finding, &self.files, &self.inputs);
         Row {
             kind: kind.name(),
             severity,
@@ -147,8 +149,17 @@ impl Report {
             message,
             fields,
             id: None,
-            remedy: remedy(finding, &self.files, &self.inputs),
+            remedy: if finding.is_unreadable() { steps } else { self.unless_in_doubt(steps) },
         }
+    }
+
+    /// Withholds a repair while any file is unreadable. That file may explain the finding, or have damage that makes the
+    /// repair lose records.
+    fn unless_in_doubt(&self, steps: Vec<Step>) -> Vec<Step> {
+        if steps.is_empty() || !self.has_unreadable_file {
+            return steps;
+        }
+        vec![Step::new("repair nothing yet; verify again once every file can be read")]
     }
 
     fn describe<'a>(&self, finding: &'a Inconsistency) -> Description<'a> {
@@ -274,7 +285,7 @@ impl Report {
             offset: offset.map(|offset| offset.0),
             position: None,
             is_repaired_at_start: false,
-            remedy,
+            remedy: self.unless_in_doubt(remedy),
             message,
             fields,
             id,

@@ -86,6 +86,10 @@ impl Prediction {
         let unchecked_reason =
             checks.iter().filter(|check| check.required).find_map(|check| check.reason.clone());
         let doubt = match worst {
+            // The errors may be false. For example, two replicas are duplicates unless their node ids can be read.
+            _ if worst > Startup::Unknown && files.has_unreadable_file() => {
+                Some("some files cannot be read".to_owned())
+            }
             // A check that did not run cannot make these outcomes better.
             Startup::Fails | Startup::LosesData => None,
             // The errors need repair whatever else was not checked, unless the directory is not a broker's at all.

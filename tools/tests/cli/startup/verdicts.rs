@@ -51,7 +51,9 @@ fn a_file_that_its_owner_cannot_write_withholds_the_prediction_but_is_no_error()
     ] {
         let node = Node::healthy();
         fs::set_permissions(node.path(path), Permissions::from_mode(mode)).unwrap();
-        let report = node.run("verify --format json").expect(0).json();
+        // Root can read a file whatever its mode.
+        let status = if fs::File::open(node.path(path)).is_ok() { 0 } else { 3 };
+        let report = node.run("verify --format json").expect(status).json();
         assert_eq!(report["startup"], startup, "{path}");
         assert_eq!(report["checks"].to_string().contains(path), startup == "unknown", "{path}");
         // Without root, only a writable directory can be deleted.
@@ -137,6 +139,38 @@ fn a_commit_after_the_log_end_is_an_error_whose_remedy_moves_the_group_back() {
     // Without the metadata, another broker may have the records.
     fs::remove_dir_all(node.path(METADATA_LOG)).unwrap();
     node.run("verify").expect(0).prints("[commit-beyond-log]");
+}
+
+#[test]
+fn an_unreadable_segment_is_not_taken_for_lost_records() {
+    let node = Node::with_tail(&[commit("billing", 1, 10)]);
+    // A link to itself cannot be opened, even by root.
+    let segment = node.path("disk2/orders-1/00000000000000000000.log");
+    fs::remove_file(&segment).unwrap();
+    symlink(&segment, &segment).unwrap();
+
+    assert_eq!(node.run("verify --format json").expect(3).json()["startup"], "unknown");
+    let errors = errors(&node);
+    assert!(!errors.is_empty() && errors.iter().all(|error| error["kind"] == "unreadable"), "{errors:?}");
+
+    // Another error is listed, but with neither a prediction nor a repair.
+    node.write("disk1/orders-0/00000000000000000000.log", [1; 100]);
+    let report = node.run("verify").expect(3);
+    assert_contains(report.text(), "repair nothing yet");
+    assert_contains(report.text(), "cannot tell whether a broker will start");
+    assert_lacks(report.text(), "mv ");
+}
+
+#[test]
+fn an_unreadable_file_of_a_stray_partition_is_reported() {
+    let node = Node::healthy();
+    let segment = format!("disk2/old-0.{}-stray/00000000000000000000.log", "5a".repeat(16));
+    node.write(&segment, []);
+    node.run("verify").expect(0);
+
+    fs::remove_file(node.path(&segment)).unwrap();
+    symlink(node.path(&segment), node.path(&segment)).unwrap();
+    node.run("verify").expect(3).prints("[unreadable]");
 }
 
 #[test]
