@@ -102,8 +102,20 @@ fn a_directory_with_a_failed_sync_recovers() {
 const FIRST_STORES: [&str; 2] = ["released-56e8cf9/store-clean", "released-56e8cf9/store-killed"];
 
 /// The releases from 0.3.0 on, whose stores all have the same contents.
-const RELEASES_WITH_TABLES: [&str; 8] =
-    ["49cd147e", "5ba78d9e", "a07e51fe", "03efdfc9", "bb092c73", "e254acb6", "b56e8656", "26bd1c9d"];
+const RELEASES_WITH_TABLES: [&str; 9] = [
+    "49cd147e", "5ba78d9e", "a07e51fe", "03efdfc9", "bb092c73", "e254acb6", "b56e8656", "26bd1c9d",
+    "9874f63e",
+];
+
+/// The releases that have also written a replica and a directory of `Logs`.
+const RELEASES_WITH_ALL_OWNERS: [&str; 2] = ["26bd1c9d", "9874f63e"];
+
+/// The closed and the killed directory of one owner, from each of those releases.
+fn directories_of(owner: &str) -> impl Iterator<Item = String> {
+    RELEASES_WITH_ALL_OWNERS
+        .into_iter()
+        .flat_map(move |release| ["clean", "killed"].map(|end| format!("released-{release}/{owner}-{end}")))
+}
 
 /// The directories that each release with a journal has written.
 fn stores_of(release: &str) -> [String; 3] {
@@ -264,8 +276,8 @@ fn committed_values(log: &Log) -> Vec<String> {
 
 #[test]
 fn a_replica_opens_with_every_record_and_can_lead() -> Outcome {
-    for name in ["released-26bd1c9d/replica-clean", "released-26bd1c9d/replica-killed"] {
-        let dir = copy(name);
+    for name in directories_of("replica") {
+        let dir = copy(&name);
         let store = Store::options().replicated().open(&dir)?;
         assert!(store.suspected_losses()?.is_empty(), "{name}");
         let broker = store.broker();
@@ -325,8 +337,8 @@ fn a_first_store_that_has_never_had_a_producer_is_not_taken_for_a_replica() -> O
 fn bare_logs_open_with_their_records_and_transactions() -> Outcome {
     let kept = LogConfig { retention_ms: -1, ..LogConfig::default() };
     let compacted = LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..kept.clone() };
-    for name in ["released-26bd1c9d/logs-clean", "released-26bd1c9d/logs-killed"] {
-        let dir = copy(name);
+    for name in directories_of("logs") {
+        let dir = copy(&name);
         let logs = Logs::open(&dir, LogsOptions::new(kept.clone()).topic("stock", compacted.clone()))?;
         assert!(logs.suspected_losses().is_empty(), "{name}");
 

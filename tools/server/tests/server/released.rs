@@ -19,6 +19,8 @@ fn a_released_directory_is_served_with_its_records_and_transactions() {
         "released-56e8cf9/server-killed",
         "released-26bd1c9d/server-clean",
         "released-26bd1c9d/server-killed",
+        "released-9874f63e/server-clean",
+        "released-9874f63e/server-killed",
     ] {
         let fixture = redrive_tests::corpus::fixtures().join(name);
         let dir = tempfile::tempdir().unwrap();
