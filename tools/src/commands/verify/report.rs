@@ -37,6 +37,7 @@ pub(super) struct Report {
     pub(super) files: VerifyReport,
     /// The cross-check, or why it was skipped.
     pub(super) transactions: Result<CrossCheck, &'static str>,
+    /// Every row needs this, so the findings are searched for it only once.
     pub(super) has_unreadable_file: bool,
     /// Whether a crash may have left records [unapplied](crate::input::journal).
     pub(super) may_lack_records: bool,
